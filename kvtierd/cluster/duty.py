@@ -198,6 +198,8 @@ def _lead(seen: Seen, epoch: int, master: str) -> list[Duty]:
 def _tier_state(seen: Seen) -> str:
     """For the others a MetaService that answers is up: they may come back to it while it still has to prove itself."""
     endpoint = seen.endpoint
+    if seen.now_seconds < seen.standing.serve_after_seconds and not seen.meta.running:
+        return "down"  # the keeper's state may be left from an earlier term of this node
     if seen.clients is not None:
         up = seen.meta.ready and seen.tier_state == "down" and not seen.handing_over
         return "meta_up" if up else seen.tier_state

@@ -451,10 +451,12 @@ def _endpoint_seen(status: Mapping[str, Any] | None, node: str) -> EndpointSeen 
     """The endpoint's status as the duties need it; an endpoint of before epochs is none."""
     if status is None or status.get("protocol", 1) < 2:
         return None
-    target = status["target"]
+    target, told, seen = status["target"], int(status["epoch"]), int(status["epoch_seen"])
+    # Once a peer has named a later epoch, the endpoint relays nothing until it gets a target again, even the same one.
+    relays = target is not None and told > 0 and told >= seen
     return EndpointSeen(
-        epoch=max(int(status["epoch"]), int(status["epoch_seen"])),
-        target="" if target is None or int(status["epoch"]) == 0 else str(target.get("peer", node)),
+        epoch=max(told, seen),
+        target=str(target.get("peer", node)) if relays else "",
         mode=str(status["mode"]),
         admission=str(status["admission"]),
         life=str(status["backend"]["life"] or ""),

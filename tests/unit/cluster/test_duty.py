@@ -248,3 +248,7 @@ def test_without_endpoints_the_master_says_by_itself_that_it_is_up_and_open() ->
     assert told(meta=UP).tier_state == "meta_up"
     assert told(meta=UP).served_life == ""
     assert told(meta=UP, tier_state="joinable", tier_serving=True).served_life == "epoch 5"
+
+
+def test_a_master_that_is_elected_again_does_not_publish_the_state_of_its_earlier_term() -> None:
+    assert duties(seen(now_seconds=100.5, tier_state="joinable"))[-1] == Publish(5, "down", "")

@@ -440,3 +440,17 @@ async def test_a_master_counts_the_survivors_of_nodes_without_endpoints(tmp_path
     world.peer("b", endpoint_life="epoch 4", survivors_missing=2)
     world.peer("c", endpoint_life="epoch 3")
     assert world.mastership.elsewhere.survivors_missing() == 3, "node c has not been led yet"
+
+
+@pytest.mark.parametrize(
+    ("standing", "target"),
+    [(MASTER, {"meta": "127.0.0.1:5001"}), (Standing("follower", 4, "b"), {"peer": "b"})],
+)
+async def test_an_endpoint_that_heard_the_new_epoch_from_a_peer_first_gets_its_old_target_again(
+    tmp_path: Path, standing: Standing, target: dict[str, str]
+) -> None:
+    world = World(tmp_path, standing)
+    world.told.newest = ClusterView(4, standing.master, tier_state="meta_up")
+    world.node.endpoint_status = endpoint_status(epoch=2, epoch_seen=4, target=target)
+    await world.mastership.round()
+    assert [call[2] for call in world.told.calls if call[0] == "point"] == [4]
