@@ -16,7 +16,7 @@ PYTEST_UNIT := tests/unit tests/compat tests/sim $(PLUGINS:%=%/tests)
 ELECTIONS ?= 100000
 SEED ?=
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions bench bench-load bench-engines lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -115,9 +115,13 @@ bench-engines: setup  ## TTFT of the real vLLM on the CPU; installs it into a ca
 	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py
 	$(BIN)/python -m bench.real_vllm
 
+bench-hangs: setup  ## how soon a hung real vLLM is found, and that a busy one is left alone (about an hour)
+	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py
+	$(BIN)/python -m bench.hangs
+
 lock:  ## renew requirements.lock (needs uv)
 	uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --no-annotate --no-emit-package kvtierd --no-emit-package kvtierd-refengine \
-	  --extra memcache --extra workload --group dev pyproject.toml $(PLUGINS:%=%/pyproject.toml) requirements.build.in -o requirements.lock
+	  --extra memcache --extra workload --extra stacks --group dev pyproject.toml $(PLUGINS:%=%/pyproject.toml) requirements.build.in -o requirements.lock
 
 clean:  ## remove .venv and caches
 	rm -rf $(VENV) .cache .mypy_cache .ruff_cache .pytest_cache

@@ -372,6 +372,8 @@ def _leaves_nobody(proposal: Proposal, picture: Picture) -> Blocked | None:
     if not isinstance(proposal.action, RestartUnit):
         return None
     unit = proposal.action.unit
+    if any(e.unit == unit and e.hung for e in picture.engines):
+        return None  # it serves nobody as it is
     group = next((e.group for e in picture.engines if e.unit == unit), "")
     others = [e for e in picture.engines if group and e.group == group and e.unit != unit]
     if others and not any(e.ready and e.instance is not None for e in others):

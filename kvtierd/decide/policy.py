@@ -50,6 +50,8 @@ class Policy:
     evict_high_least: int
     evict_high_most: int
     meta_hung_seconds: float
+    engine_hung_seconds: float
+    engine_hung_busy_seconds: float
     alloc_failing: float
     alloc_hold_seconds: float
     unregistered: Literal["restart", "detach", "advise"]
@@ -72,6 +74,7 @@ class Policy:
         """For how long a rule's condition must have held before anything is done."""
         holds: dict[str, float] = {
             "meta-hung": 0.0,  # hung_seconds has counted already
+            "engine-hung": 0.0,  # and so has the hang detector
             "failed-loads": 0.0,  # one is enough to say so
             "failed-loads-everywhere": 0.0,
             "host-short": self.short_hold_seconds,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvtierd.decide import engine_rules, hit_rules, meta_rules, pool_rules, threshold_rules
+from kvtierd.decide import engine_rules, hang_rule, hit_rules, meta_rules, pool_rules, threshold_rules
 from kvtierd.decide.finding import Rule
 from kvtierd.settings.policy import RuleName
 
 REGISTRY: Mapping[RuleName, Rule] = {
     "meta-hung": meta_rules.meta_hung,
+    "engine-hung": hang_rule.engine_hung,
     "failed-loads": engine_rules.failed_loads,
     "failed-loads-everywhere": engine_rules.failed_loads_everywhere,
     "host-short": pool_rules.host_short,

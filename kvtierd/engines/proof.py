@@ -1,8 +1,7 @@
 """Ready is proved by a real generated token, not by an open port: vLLM answers /health before it can generate,
 and an engine whose worker died goes on answering.
 
-Proved once a run of the engine; afterwards its health probe and metrics tell. The request goes out when the probes
-already hold, so it costs a ready engine one token in its life.
+Proved once a run of the engine, when the probes already hold; afterwards ``node.hangs`` watches it.
 """
 
 from __future__ import annotations

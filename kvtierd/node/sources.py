@@ -17,6 +17,7 @@ from kvtierd.cluster.comeback import ClientSeen
 from kvtierd.cluster.hello import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.node.coordination import HASH_SEED
+from kvtierd.node.hangs import HangWatch
 from kvtierd.node.mastership import Mastership
 from kvtierd.node.returning import RelayedClients
 from kvtierd.node.state import Node
@@ -38,11 +39,13 @@ class NodeSources:
 
     Attributes:
         mastership: This node's part in its cluster, once it has one.
+        hangs: Which engines hang; the daemon calls its ``round``.
     """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.mastership: Mastership | None = None
+        self.hangs = HangWatch(node, self.pool_is_away)
         self._relayed = RelayedClients(node)
         self._clients: tuple[ClientSeen, ...] = ()
         self._unseen = False
@@ -94,6 +97,13 @@ class NodeSources:
         ranks = tuple(OwnRank(rank, unit) for rank, (_, unit) in sorted(self._own_ranks().items()))
         return dataclasses.replace(facts, memory=memory, ranks=ranks, engines=engines)
 
+    def pool_is_away(self) -> bool:
+        """Whether an engine's calls into the pool may block now, through no fault of the engine."""
+        node = self._node
+        if node.tier.state == "down" or node.tier.phase == "recovering":
+            return True
+        return (node.endpoint is not None or self.mastership is not None) and not self._reaches_pool()
+
     # -- parts
 
     def _cluster(self) -> tuple[str, bool]:
@@ -128,6 +138,7 @@ class NodeSources:
                     l3_detached=node.detached.is_off(view.id, view.instance),
                     hash_seed=unit.env.get(HASH_SEED),
                     l2_capacity_bytes=unit.l2_bytes,
+                    hung=self.hangs.reason(unit.id),
                 )
             )
         return looks

@@ -65,6 +65,7 @@ class EngineLook:
     model: str = ""
     block_tokens: int | None = None
     l2_capacity_bytes: int | None = None
+    hung: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -228,6 +229,7 @@ class _Engine:
                 if counters.total(f"{tier}_query") is not None or counters.total(f"{tier}_hit") is not None
             },
             flagged=counters.flagged,
+            hung=seen.hung,
         )
 
 

@@ -146,6 +146,7 @@ class EnginePicture:
         l1_capacity_tokens: Room of L1.
         totals: Tier -> figures since the first look (lifted).
         flagged: Values that could not be what it says they are; they were left out.
+        hung: Why it counts as hung; "" when it does not.
     """
 
     unit: str
@@ -178,6 +179,7 @@ class EnginePicture:
     l1_capacity_tokens: int | None = None
     totals: Mapping[Tier, TierWindow] = dataclasses.field(default_factory=dict)
     flagged: int = 0
+    hung: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

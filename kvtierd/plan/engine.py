@@ -151,6 +151,9 @@ class EngineObservation(Record):
     requests took at most that. ``l3_load_buckets`` is that of the time which one load from L3 took, ``l3_load_keys`` how
     many keys those loads asked for. ``l3_saving_requests`` have ended and keep ``l3_saving_blocks`` of L1 until L3 has
     taken them. ``fatal`` is a sign that the engine cannot go on, in its own words.
+
+    ``progress`` is the sum of the engine's counters that grow only while it computes (tokens, steps); hangs are found by
+    it. ``paused`` says why the engine computes nothing on purpose: it then gets no probe and does not count as hung.
     """
 
     l1_query_tokens: int | None = None
@@ -179,6 +182,8 @@ class EngineObservation(Record):
     l3_saving_requests: int | None = None
     l3_saving_blocks: int | None = None
     fatal: str | None = None
+    progress: int | None = None
+    paused: str | None = None
 
 
 class TierTokens(Record):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.settings.section import AbsolutePath, Duration, Port, RunnerSettings, Size, UnitName
@@ -85,6 +85,12 @@ class EngineSettings(RunnerSettings):
         description="how long its start may go without progress before it has failed, four times that in all;"
         " default: the driver's",
         examples=["30min"],
+    )
+    idle_probe: Annotated[Duration, BeforeValidator(lambda value: 0 if value == "off" else value)] = Field(
+        20.0,
+        description="after this long without progress it is asked for one token, to see whether it hangs;"
+        " off: never, for engines that bill or log each request",
+        examples=["5min", "off"],
     )
     env: dict[str, str] = Field(
         default_factory=dict,

@@ -10,6 +10,7 @@ from kvtierd.settings.section import Duration, Section, Size
 
 RuleName = Literal[
     "meta-hung",
+    "engine-hung",
     "failed-loads",
     "failed-loads-everywhere",
     "host-short",
@@ -115,6 +116,16 @@ class PolicySettings(Section):
     meta_hung: Duration = Field(
         30.0, description="meta-hung: a MetaService that runs and has not answered for that long is restarted"
     )
+    engine_hung: Duration = Field(
+        30.0,
+        ge=2.0,
+        description="engine-hung: how long work may wait without progress when the engine is seen not to compute",
+    )
+    engine_hung_busy: Duration = Field(
+        600.0,
+        ge=2.0,
+        description="engine-hung: the same when it may be computing; must be longer than its longest prefill step",
+    )
     alloc_failing: Share = Field(
         0.5, description="alloc-failing: share of allocations that fail though there is room"
     )
@@ -164,6 +175,8 @@ class PolicySettings(Section):
             raise ValueError(
                 f"evict_high_least ({self.evict_high_least}) must not be above evict_high_most ({self.evict_high_most})"
             )
+        if self.engine_hung_busy < self.engine_hung:
+            raise ValueError("engine_hung_busy must not be shorter than engine_hung")
         if self.reversal < self.settle:
             raise ValueError("reversal must not be shorter than settle")
         return self

@@ -19,6 +19,7 @@ vllm:external_prefix_cache_hits_total{engine="0",model_name="m"} 4000.0
 vllm:prompt_tokens_by_source_total{engine="0",model_name="m",source="local_compute"} 12000.0
 vllm:prompt_tokens_by_source_total{engine="0",model_name="m",source="local_cache_hit"} 9000.0
 vllm:prompt_tokens_by_source_total{engine="0",model_name="m",source="external_kv_transfer"} 4000.0
+vllm:generation_tokens_total{engine="0",model_name="m"} 700.0
 vllm:cache_config_info{block_size="128",engine="0",kv_cache_size_tokens="1048576",num_gpu_blocks="8192"} 1.0
 """
 SGLANG_METRICS = """\

@@ -61,7 +61,7 @@ def _sane(what: str, seen: EngineObservation) -> None:
 
 def _figures(seen: EngineObservation) -> Iterator[tuple[str, float]]:
     for field, value in seen:
-        if value is not None and field != "fatal":
+        if value is not None and field not in {"fatal", "paused"}:
             yield field, value
 
 
@@ -117,6 +117,38 @@ def observe_missing(subject: Subject) -> None:
                     not made_up,
                     f"observe() of {what} {name}: {', '.join(made_up)} is 0, but it is not there: say None",
                 )
+
+
+def observe_progress(subject: Subject) -> None:
+    """Where a driver offers ``progress``: it grows with the engine's counters, and with nothing that moves in a hang."""
+    for text in _scrapes(subject):
+        first = _observe(subject, "a recorded scrape", text)
+        if first is None or first.progress is None:
+            continue
+        again = _observe(subject, "a recorded scrape", text)
+        expect(
+            again and again.progress == first.progress, "progress differs between two readings of one scrape"
+        )
+        lines = [line for line in text.splitlines() if line and not line.startswith("#")]
+        grows = False
+        for name in dict.fromkeys(re.split(r"[{ ]", line)[0] for line in lines):
+            changed = "".join(f"{_raised(line) if _has_name(line, name) else line}\n" for line in lines)
+            seen = _observe(subject, f"a larger {name}", changed)
+            if seen is None or seen.progress == first.progress:
+                continue
+            expect((seen.progress or 0) > first.progress, f"progress falls when {name} grows")
+            expect(
+                (seen.running, seen.waiting) == (first.running, first.waiting)
+                and not name.startswith(("process_", "python_", "http_")),
+                f"progress grows with {name}, which also moves while the engine hangs",
+            )
+            grows = True
+        expect(grows, "progress grows with no metric of the scrape: a busy engine would count as hung")
+
+
+def _raised(line: str) -> str:
+    sample, _, value = line.rpartition(" ")
+    return f"{sample} {float(value) + 1000}"
 
 
 def _has_name(line: str, name: str) -> bool:
@@ -304,6 +336,7 @@ CHECKS = (
     Check("observe-nothing", observe_nothing),
     Check("observe-reads", observe_reads),
     Check("observe-missing-is-none", observe_missing),
+    Check("observe-progress", observe_progress),
     Check("read-line-hostile", read_line_hostile),
     Check("read-line-quick", read_line_quick),
     Check("read-line-half", read_line_half),

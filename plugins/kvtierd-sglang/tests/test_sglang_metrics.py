@@ -136,3 +136,8 @@ def test_any_part_of_a_scrape_gives_the_same_or_nothing(lines: list[str]) -> Non
         return
     for name in ("l1_query_tokens", "l1_capacity_tokens", "running", "waiting", "l1_used_ratio"):
         assert getattr(part, name) in (None, getattr(whole, name))
+
+
+def test_progress_is_the_sum_of_token_counters() -> None:
+    assert observe("sglang:prompt_tokens_total 5\nsglang:generation_tokens_total 2\n").progress == 7
+    assert observe("sglang:num_queue_reqs 5\n").progress is None

@@ -15,9 +15,14 @@ from prometheus_client.parser import text_string_to_metric_families
 REAL = (Path(__file__).parents[3] / "tests/fixtures/engines/vllm/metrics.txt").read_text(encoding="utf-8")
 
 
+def test_sleep_mode_is_a_pause() -> None:
+    assert read_metrics(REAL.replace('sleep_state="awake"} 1.0', 'sleep_state="awake"} 0.0')).paused
+
+
 def test_a_real_scrape() -> None:
     made = read_metrics(REAL)
     assert made.model_dump(exclude_none=True) == {
+        "progress": 25040,
         "l1_query_tokens": 25_000,
         "l1_hit_tokens": 7296,
         "l3_query_tokens": 17_704,

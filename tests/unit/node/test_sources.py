@@ -337,3 +337,19 @@ async def test_a_pool_out_of_reach_is_no_fault_of_the_engines(world: World, stat
     assert world.asked.engines()[0].registered is False
     world.node.endpoint_status = status
     assert world.asked.engines()[0].registered is None
+
+
+@pytest.mark.parametrize(
+    ("state", "phase", "endpoint", "away"),
+    [
+        ("joinable", "serving", OPEN, False),
+        ("joinable", "serving", None, False),
+        ("joinable", "serving", OPEN | {"mode": "quiesce"}, True),
+        ("meta_up", "recovering", None, True),
+        ("down", "serving", OPEN, True),
+    ],
+)
+def test_when_calls_into_the_pool_may_block(world: World, state, phase, endpoint, away) -> None:
+    world.node.tier = SimpleNamespace(state=state, phase=phase)
+    world.node.endpoint = world.node.endpoint_status = endpoint
+    assert world.own.pool_is_away() is away

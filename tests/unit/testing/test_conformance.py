@@ -133,6 +133,18 @@ def read_a_file(launch: EngineLaunch, context: EngineContext) -> dict[str, Any]:
     return {}
 
 
+def with_progress(progress: Callable[[EngineObservation], int | None]) -> Any:
+    def observe(self: Good, text: str) -> EngineObservation:
+        seen = Good.observe(self, text)
+        return seen.model_copy(update={"progress": progress(seen)})
+
+    return with_member(observe=observe)
+
+
+def test_a_driver_without_progress_conforms() -> None:
+    assert conformance_problems(Subject(with_progress(lambda seen: None)())) == []
+
+
 def counting_by_absence(self: Good, text: str) -> EngineObservation:
     found = dict(re.findall(r"^(vllm:\w+)\{.*\} (\S+)$", text, re.MULTILINE))
     if not found:
@@ -229,6 +241,10 @@ MUTANTS: list[tuple[str, type[Good]]] = [
     ("observe-nothing", with_member(observe=lambda self, text: EngineObservation(running=0))),
     ("observe-reads", with_member(observe=lambda self, text: EngineObservation())),
     ("observe-missing-is-none", with_member(observe=counting_by_absence)),
+    ("observe-progress", with_progress(lambda seen: 5)),
+    ("observe-progress", with_progress(lambda seen: seen.waiting)),
+    ("observe-progress", with_progress(lambda seen: time.monotonic_ns())),
+    ("observe-progress", with_progress(lambda seen: 10**6 - (seen.progress or 0))),
     ("read-line-hostile", with_member(read_line=lambda self, line: line.split()[0] and None)),
     ("read-line-quick", with_member(read_line=backtracking)),
     ("read-line-half", with_member(read_line=half_numbers)),

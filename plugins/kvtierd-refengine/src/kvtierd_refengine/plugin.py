@@ -39,6 +39,7 @@ _STOP_TIMEOUT_SECONDS: Final = 20.0
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
 _FAILED_LOADS: Final = "refengine:l3_failed_loads_total"
 _SAVED: Final = "refengine:l3_saved_blocks_total"
+_GENERATED: Final = "vllm:generation_tokens_total"
 _TTFT: Final = "vllm:time_to_first_token_seconds_bucket"
 
 
@@ -125,6 +126,7 @@ class RefengineDriver:
             waiting=_count(sums, "vllm:num_requests_waiting"),
             failed_loads=_count(sums, _FAILED_LOADS),
             ttft_buckets=read_buckets(read_samples(metrics_text, (_TTFT,)), _TTFT),
+            progress=_count(sums, _GENERATED),
         )
 
     def read_line(self, line: str) -> EngineObservation | None:
@@ -215,6 +217,7 @@ _READ = frozenset(
     {
         _FAILED_LOADS,
         _SAVED,
+        _GENERATED,
         "vllm:prefix_cache_queries_total",
         "vllm:prefix_cache_hits_total",
         "vllm:external_prefix_cache_queries_total",

@@ -28,6 +28,7 @@ _WRITTEN: Final = "sglang:backuped_tokens_total"  # to storage; hicache_backup_t
 _TTFT: Final = "sglang:time_to_first_token_seconds_bucket"
 # Exported from the start by a scheduler that has a storage backend, and by no other.
 _STORAGE: Final = ("sglang:storage_prefetch_unfulfilled_tokens_total", "sglang:prefetched_tokens_total")
+_PROGRESS: Final = (_PROMPT, _SCHEDULED, "sglang:generation_tokens_total", "sglang:realtime_tokens_total")
 NAMES: Final = frozenset(
     {
         _PROMPT,
@@ -43,6 +44,7 @@ NAMES: Final = frozenset(
         _WRITTEN,
         _TTFT,
         *_STORAGE,
+        *_PROGRESS,
     }
 )
 
@@ -69,6 +71,7 @@ def observe(text: str) -> EngineObservation:
         l3 = None
     room = _smallest(samples, _ROOM)
     memory_gib = min((s.value for s in samples.get(_KV_MEMORY, ())), default=None)
+    progress = [sample.value for name in _PROGRESS for sample in samples.get(name, ())]
     return EngineObservation(
         l1_query_tokens=prompt,
         l1_hit_tokens=l1,
@@ -89,6 +92,7 @@ def observe(text: str) -> EngineObservation:
         kv_tokens=room,
         ttft_buckets=read_buckets(samples, _TTFT),
         kv_memory_bytes=None if memory_gib is None else round(memory_gib * 1024**3),
+        progress=int(sum(progress)) if progress else None,
     )
 
 

@@ -26,9 +26,11 @@ _LOAD: Final = "vllm:ascend_store_load_get_duration_seconds_bucket"
 _LOAD_KEYS: Final = "vllm:ascend_store_load_get_keys_total"
 _SAVING_REQUESTS: Final = "vllm:ascend_store_delayed_release_requests"
 _SAVING_BLOCKS: Final = "vllm:ascend_store_delayed_release_blocks"
+_PROGRESS: Final = ("vllm:prompt_tokens_total", "vllm:generation_tokens_total")
+_SLEEP: Final = "vllm:engine_sleep_state"
 _NAMES: Final = (
     _L1_QUERIES, _L1_HITS, _L3_QUERIES, _L3_HITS, _USED, _RUNNING, _WAITING, _INFO, _TTFT,
-    _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS,
+    _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, *_PROGRESS,
 )  # fmt: skip
 _ROOM: Final = frozenset({"kv_cache_size_tokens", "num_gpu_blocks", "block_size"})
 
@@ -47,6 +49,8 @@ def read_metrics(text: str) -> EngineObservation:
     samples = read_samples(text, _NAMES)
     capacities = [_capacity_tokens(sample.labels) for sample in samples.get(_INFO, ())]
     known = [c for c in capacities if c is not None]
+    progress = [sample.value for name in _PROGRESS for sample in samples.get(name, ())]
+    asleep = any(s.labels.get("sleep_state") == "awake" and not s.value for s in samples.get(_SLEEP, ()))
     return EngineObservation(
         l1_query_tokens=_total(samples, _L1_QUERIES),
         l1_hit_tokens=_total(samples, _L1_HITS),
@@ -62,6 +66,8 @@ def read_metrics(text: str) -> EngineObservation:
         l3_saving_requests=_total(samples, _SAVING_REQUESTS),
         l3_saving_blocks=_total(samples, _SAVING_BLOCKS),
         kv_memory_bytes=_memory_bytes(samples.get(_INFO, ())),
+        progress=int(sum(progress)) if progress else None,
+        paused="it is in sleep mode" if asleep else None,
     )
 
 

@@ -1,0 +1,28 @@
+"""PURE: a hung engine is restarted. ``observe.hang_detector`` says which engines hang."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtierd.decide.finding import Finding, Memory, unit_group
+from kvtierd.decide.policy import Policy
+from kvtierd.decide.proposals import Proposal, RestartUnit
+from kvtierd.observe.picture import Picture
+
+
+def engine_hung(picture: Picture, _policy: Policy, _memory: Memory) -> Iterator[Finding]:
+    """Without a drain: its requests would never end."""
+    rule = "engine-hung"
+    for engine in picture.engines:
+        if engine.instance is None:
+            yield Finding(rule, engine.unit, "unknown", "it does not run")
+        elif not engine.hung:
+            yield Finding(rule, engine.unit, "clear", "it shows no sign of a hang")
+        else:
+            text = f"{engine.unit} is hung: {engine.hung}"
+            proposal = Proposal(
+                rule, engine.unit, RestartUnit(engine.unit, drained=False, rolling=True), text,
+                severity="error", group=unit_group(engine), urgent=True,
+                expected="it serves requests again", verified_by="its new run generates a token",
+            )  # fmt: skip
+            yield Finding(rule, engine.unit, "holds", text, proposal)

@@ -1,0 +1,163 @@
+"""Watches the running engines for hangs: probes them, degrades one that hangs and dumps its stacks.
+
+It restarts nothing: the rule ``engine-hung`` does, by ``HangWatch.reason``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.engines.talk import ask
+from kvtierd.errors import KvtierError, UnitError
+from kvtierd.foreign import told_of
+from kvtierd.node.state import Node
+from kvtierd.observe.engine_processes import EngineProcesses
+from kvtierd.observe.hang_detector import Activity, HangDetector, HangLimits
+from kvtierd.observe.probe_filter import ProbeFilter
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.model import HttpCall, NodePlan, UnitSpec
+
+log = structlog.get_logger(__name__)
+
+CHECK_SECONDS: Final = 1.0
+FRESH_SECONDS: Final = 5.0
+PROBE_TIMEOUT_SECONDS: Final = 86400.0  # it stays open through a hang: its answer shows that the hang is over
+PROBLEM_SOURCE: Final = "hang"
+
+
+class HangWatch:
+    """All engines of a node. ``pool_away`` tells whether calls into the pool may block now."""
+
+    def __init__(self, node: Node, pool_away: Callable[[], bool]) -> None:
+        self._node = node
+        self._pool_away = pool_away
+        self._runs: dict[tuple[str, str | None], _Run] = {}  # by unit and instance
+
+    def round(self, plan: NodePlan) -> None:
+        """Begins to watch engines that have become ready, and drops runs that are over."""
+        before, self._runs = self._runs, {}
+        for spec in plan.units:
+            view = self._node.view(spec.id) if spec.kind == "engine" else None
+            if view is not None and view.pid is not None and view.state in {"ready", "degraded"}:
+                key = (spec.id, view.instance)
+                self._runs[key] = before.pop(key, None) or _Run(self._node, spec, view.pid, self._pool_away)
+        for run in before.values():
+            run.cancel()
+
+    def reason(self, unit_id: str) -> str:
+        """Why the engine's current run counts as hung, once its stacks are dumped; else ""."""
+        run = self._current(unit_id)
+        return run.reason if run is not None else ""
+
+    def without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
+        """A new observation of an engine, without what the probes have added to its counters."""
+        run = self._current(unit_id)
+        return run.filter.apply(seen) if run is not None else seen
+
+    def cancel(self) -> None:
+        """Ends all watching."""
+        while self._runs:
+            self._runs.popitem()[1].cancel()
+
+    def _current(self, unit_id: str) -> _Run | None:
+        view = self._node.view(unit_id)
+        return self._runs.get((unit_id, view.instance)) if view is not None else None
+
+
+class _Run:
+    """One run of one engine, watched by a task of its own. It keeps its ``spec``: a reload does not move its port."""
+
+    def __init__(self, node: Node, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]) -> None:
+        self.reason = ""
+        self.filter = ProbeFilter()
+        self._node = node
+        self._spec = spec
+        self._pool_away = pool_away
+        self._processes = EngineProcesses(spec, pid)
+        self._detector = HangDetector(boottime_seconds())
+        self._dumped = False  # in this stall
+        self._probing: asyncio.Task[None] | None = None
+        self._watching = asyncio.create_task(self._watch(), name=f"hang watch {spec.id}")
+
+    def cancel(self) -> None:
+        self._watching.cancel()
+        self._cancel_probe()
+        self._node.supervisor.set_problem(self._spec.id, PROBLEM_SOURCE, None)
+
+    async def _watch(self) -> None:
+        failed = False
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            try:
+                reason = "" if "engine-hung" in self._node.settings.policy.off else await self._check()
+                await self._report(reason)
+            except Exception:  # a fault of ours neither ends the watch nor restarts an engine
+                if not failed:
+                    log.exception("hang-watch.failed", unit=self._spec.id)
+                failed = True
+                await self._report("")
+
+    async def _check(self) -> str:
+        node, spec, detector = self._node, self._spec, self._detector
+        limits = HangLimits(
+            node.settings.policy.engine_hung,
+            node.settings.policy.engine_hung_busy,
+            next((e.idle_probe for e in node.settings.engine if e.name == spec.name), 0.0),
+        )
+        activity = await asyncio.to_thread(self._processes.activity) if detector.stalled else Activity()
+        if node.plan is None or not node.plan.emulated:  # an NPU may compute while the host sleeps
+            activity = dataclasses.replace(activity, busy=True)
+        seen = await self._observation(
+            fresh=detector.stalled or detector.probe_due(boottime_seconds(), limits)
+        )
+        now = boottime_seconds()
+        reason = detector.check(now, seen, activity, limits, pool_away=spec.uses_pool and self._pool_away())
+        if spec.talk is not None and spec.talk.generation is not None and detector.probe_due(now, limits):
+            self._cancel_probe()  # one that other requests have overtaken
+            detector.probe_sent()
+            self.filter.expect_probe()
+            self._probing = asyncio.create_task(self._probe(spec.talk.generation), name=f"probe {spec.id}")
+        return reason
+
+    async def _observation(self, *, fresh: bool) -> EngineObservation | None:
+        observer, unit_id = self._node.observer, self._spec.id
+        sample = observer.samples.get(unit_id)
+        if sample is None or unit_id in observer.problems:
+            return None
+        if fresh and boottime_seconds() - (sample.at_seconds or 0.0) > FRESH_SECONDS:
+            return await observer.observe_now(unit_id)
+        return sample.observation
+
+    async def _probe(self, call: HttpCall) -> None:
+        answered = False
+        try:
+            await ask(self._spec, call, timeout_seconds=PROBE_TIMEOUT_SECONDS)
+            answered = True
+        except UnitError as error:
+            log.debug("hang-watch.probe-failed", unit=self._spec.id, error=error.message)
+        self._detector.probe_ended(boottime_seconds(), answered=answered)
+
+    def _cancel_probe(self) -> None:
+        if self._probing is not None:
+            self._probing.cancel()
+
+    async def _report(self, reason: str) -> None:
+        node, unit_id = self._node, self._spec.id
+        node.supervisor.set_problem(unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None)
+        self._dumped &= self._detector.stalled
+        if reason and not self._dumped:
+            self._dumped = True
+            logs = Path(node.settings.paths.logs)
+            try:
+                stacks = f"are in {await asyncio.to_thread(self._processes.dump_stacks, logs, reason)}"
+            except (KvtierError, OSError) as error:
+                stacks = f"could not be saved: {told_of(error)}"
+            node.events.add("error", "engine.hung", f"hung: {reason}. Its stacks {stacks}", unit=unit_id)
+        self.reason = reason

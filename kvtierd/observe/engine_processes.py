@@ -1,0 +1,117 @@
+"""The processes of a stalled engine: whether they compute, and a dump of their stacks. Blocking: call it in a thread."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sysconfig
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from kvtierd.accounts import runs_as
+from kvtierd.errors import KvtierError
+from kvtierd.files import write_atomic
+from kvtierd.host.containers import container_pid
+from kvtierd.observe.hang_detector import Activity
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import UnitSpec
+from kvtierd.readable import readable, readable_lines
+from kvtierd.redact import Redactor, secrets_in
+from kvtierd.units import procfs
+from kvtierd.units.progress import BUSY_SHARE
+
+DUMP_SECONDS: Final = 20.0  # for all processes together: the restart waits for it
+PY_SPY_SECONDS: Final = 5.0
+MAX_STACK_CHARS: Final = 256 * 1024
+MAX_DUMPS: Final = 5  # of one engine
+
+
+class EngineProcesses:
+    """Of one run of an engine, whose main process is ``pid``."""
+
+    def __init__(self, spec: UnitSpec, pid: int) -> None:
+        self._spec = spec
+        self._container = container_of(spec.argv)
+        self._root = None if self._container else pid
+        self._usage = (0.0, 0.0)  # when, processor seconds
+
+    def activity(self) -> Activity:
+        """What they do now. A thread that waits for a processor or for a disk counts as busy, and so does the unknown."""
+        processes = self._processes()
+        now, used = time.monotonic(), sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
+        (then, used_then), self._usage = self._usage, (now, used)
+        return Activity(
+            stopped=next((_name(p) for p in processes if p.state == "T"), ""),
+            busy=not processes
+            or used - used_then >= BUSY_SHARE * (now - then)
+            or any(thread.state in "RD" for p in processes for thread, _ in _threads(p.pid)),
+        )
+
+    def dump_stacks(self, logs: Path, reason: str) -> Path:
+        """Writes each thread's state and, with py-spy, the Python stacks into a new file below ``logs``.
+
+        Raises:
+            StateError, OSError: The file cannot be written.
+        """
+        deadline = time.monotonic() + DUMP_SECONDS
+        lines = [f"{self._spec.id}: {reason}"]
+        for process in self._processes():
+            lines += ["", f"== {_name(process)}, state {process.state}"]
+            lines.append(self._python_stacks(process.pid, deadline - time.monotonic()))
+            lines += [f"thread {t.pid} {t.comm}: {t.state} {wchan}" for t, wchan in _threads(process.pid)]
+        redact = Redactor(secrets_in((self._spec.argv, self._spec.env)))
+        directory = logs / "stacks" / self._spec.id
+        directory.mkdir(parents=True, exist_ok=True)
+        path = directory / time.strftime("%Y%m%dT%H%M%SZ.txt", time.gmtime())
+        write_atomic(path, f"{readable_lines(redact(os.linesep.join(lines)))}\n".encode(), mode=0o640)
+        for old in sorted(set(directory.glob("*Z.txt")) - {path}, reverse=True)[MAX_DUMPS - 1 :]:
+            old.unlink(missing_ok=True)
+        return path
+
+    def _processes(self) -> list[procfs.Stat]:
+        if self._root is None and self._container:
+            self._root = container_pid(*self._container)
+        table = procfs.process_table()
+        if self._root is None or self._root not in table:
+            return []
+        return [table[self._root], *procfs.descendants([self._root], table)]
+
+    def _python_stacks(self, pid: int, left_seconds: float) -> str:
+        program = shutil.which("py-spy", path=sysconfig.get_path("scripts")) or shutil.which("py-spy")
+        if program is None:
+            return "no Python stacks: py-spy is not installed (pip install py-spy, beside kvtierd or on its PATH)"
+        if left_seconds <= 0:
+            return "no Python stacks: the time for the dump is up"
+        try:
+            account = runs_as(program, self._spec.user)
+            # --nonblocking only reads memory: it does not attach, so it works on a stopped process and stops none.
+            done = subprocess.run(
+                [program, "dump", "--nonblocking", "--pid", str(pid)],
+                stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", env={}, cwd="/",
+                timeout=min(left_seconds, PY_SPY_SECONDS), check=False, **(account.process if account else {}),
+            )  # fmt: skip
+        except (OSError, KvtierError, subprocess.TimeoutExpired) as error:
+            return f"no Python stacks: {error}"
+        if done.returncode:
+            return f"no Python stacks: py-spy says: {done.stderr.strip()[:500]}"
+        # It begins with the command line, which may hold a secret of settings that have changed since.
+        return str(done.stdout[max(done.stdout.find("\nPython v"), 0) :][:MAX_STACK_CHARS].strip())
+
+
+def _name(process: procfs.Stat) -> str:
+    return f"{readable(process.comm)} (pid {process.pid})"
+
+
+def _threads(pid: int) -> Iterator[tuple[procfs.Stat, str]]:
+    """Each thread, with the kernel function that it waits in where that can be read."""
+    with contextlib.suppress(OSError):
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            wchan = ""
+            with contextlib.suppress(OSError):
+                wchan = (task / "wchan").read_text()
+            with contextlib.suppress(OSError, ValueError):
+                yield procfs.parse_stat((task / "stat").read_bytes()), wchan

@@ -1,0 +1,141 @@
+"""PURE: whether one run of an engine hangs, and when to send it a probe (a request for one token).
+
+An engine is stalled while work waits and nothing moves. A long prefill looks the same in the metrics, so a stall is a hang
+after the short limit only with evidence that nothing computes, and otherwise after the long limit. Idle processes are no
+such evidence on an NPU, where the host may sleep while the device works; busy ones prove nothing, since a deadlock may spin.
+
+Request gauges cannot be trusted either way: vLLM's keep their last value when its EngineCore stops. An unanswered probe
+shows waiting work that they hide, and an answered one refutes work that they claim.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import deque
+from typing import Final
+
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.quantities import format_duration
+
+MAX_GAP_SECONDS: Final = 30.0
+"""After a longer gap between two checks (kvtierd or the whole host was frozen) a stall is timed anew."""
+POOL_GRACE_SECONDS: Final = 60.0
+"""A call into MemCache may stay blocked for this long after the MetaService is back."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HangLimits:
+    """``[policy] engine_hung`` and ``engine_hung_busy``, and the engine's ``idle_probe`` (0: no probes)."""
+
+    short_seconds: float
+    long_seconds: float
+    probe_seconds: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Activity:
+    """What an engine's processes do. ``stopped`` names one that a signal has stopped; ``busy``: it may be computing."""
+
+    stopped: str = ""
+    busy: bool = True
+
+
+class HangDetector:
+    """Call ``check`` every few seconds, and report probes with ``probe_sent`` and ``probe_ended``."""
+
+    def __init__(self, now_seconds: float) -> None:
+        self._checked_at = self._quiet_since = now_seconds
+        self._stalled_since: float | None = None
+        self._excused_until = -math.inf
+        self._probe_waits = False
+        self._counters: tuple[object, ...] | None = None
+        self._activity: deque[tuple[float, Activity]] = deque()
+        self._paused = False
+        self._verdict = ""  # holds until the stall ends: a busy moment is no recovery
+
+    @property
+    def stalled(self) -> bool:
+        """Work waits and nothing moves: only then does ``check`` need the processes' activity."""
+        return self._stalled_since is not None
+
+    def probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
+        """Whether to send a probe now. In a stall it goes out early enough to be answered within the short limit."""
+        if not limits.probe_seconds or self._probe_waits or self._paused:
+            return False
+        wait_seconds = min(limits.probe_seconds, limits.short_seconds / 2 if self.stalled else math.inf)
+        return now_seconds - self._quiet_since >= wait_seconds
+
+    def probe_sent(self) -> None:
+        """From now on work is known to wait."""
+        self._probe_waits = True
+
+    def probe_ended(self, now_seconds: float, *, answered: bool) -> None:
+        """An answer is progress. A refusal, such as 429, comes from the API server and proves nothing."""
+        self._probe_waits, self._quiet_since = False, now_seconds
+        if answered:
+            self._reset(now_seconds)
+
+    def check(
+        self,
+        now_seconds: float,
+        seen: EngineObservation | None,
+        activity: Activity,
+        limits: HangLimits,
+        *,
+        pool_away: bool = False,
+    ) -> str:
+        """Why the engine counts as hung; "" when it does not.
+
+        Args:
+            now_seconds: A monotonic clock.
+            seen: Its current metrics; ``None`` when they cannot be read.
+            activity: Of its processes.
+            limits: From the settings.
+            pool_away: It uses the pool, and calls into the pool may block now.
+        """
+        counters = self._counters
+        if seen is not None:
+            counters, self._paused = _counters(seen), seen.paused is not None
+        if counters != self._counters or self._paused or now_seconds - self._checked_at > MAX_GAP_SECONDS:
+            self._reset(now_seconds)
+            self._counters, self._checked_at = counters, now_seconds
+            return ""
+        self._checked_at = now_seconds
+        if pool_away:
+            self._excused_until = now_seconds + POOL_GRACE_SECONDS
+        has_requests = seen is not None and bool(seen.running or seen.waiting)
+        if not has_requests and not self._probe_waits:
+            self._stalled_since = None
+            return ""
+        if self._stalled_since is None:
+            self._stalled_since, self._verdict = now_seconds, ""
+            self._activity.clear()
+            return ""
+        self._activity.append((now_seconds, activity))
+        while self._activity[0][0] < now_seconds - limits.short_seconds:
+            self._activity.popleft()
+
+        recent = [each for _, each in self._activity]
+        what = "requests wait" if has_requests else "a request for one token waits"
+        short = f"{what} and nothing has moved for over {format_duration(limits.short_seconds)}"
+        if now_seconds - self._stalled_since >= limits.short_seconds and all(a.stopped for a in recent):
+            return f"{activity.stopped} is stopped by a signal; {short}"
+        if self._verdict:
+            return self._verdict
+        stalled_seconds = now_seconds - max(self._stalled_since, self._excused_until)
+        idle = 2 * sum(a.busy for a in recent) < len(recent)  # answering a scrape makes it busy for a moment
+        if stalled_seconds >= limits.short_seconds and idle and self._probe_waits:
+            self._verdict = f"its processes are idle; {short}"
+        # Without a progress counter a long queue cannot be told from a deadlock that spins.
+        elif stalled_seconds >= limits.long_seconds and seen is not None and seen.progress is not None:
+            self._verdict = f"{what} and nothing has moved for over {format_duration(limits.long_seconds)}"
+        return self._verdict
+
+    def _reset(self, now_seconds: float) -> None:
+        self._quiet_since, self._stalled_since, self._probe_waits = now_seconds, None, False
+
+
+def _counters(seen: EngineObservation) -> tuple[object, ...]:
+    """What only a working scheduler changes. L1's use grows with each chunk of a prefill; a queue grows in a hang too."""
+    return (seen.progress, seen.l1_query_tokens, seen.l1_used_ratio, seen.ttft_buckets)

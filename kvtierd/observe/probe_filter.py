@@ -1,0 +1,50 @@
+"""PURE: takes kvtierd's own probes out of an engine's counters.
+
+Otherwise an idle engine would show a hit rate of 0 and a very short time to the first token, and raise the alerts on both.
+A probe that is counted in the same scrape as real requests stays in: a few tokens among theirs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from kvtierd.plan.engine import EngineObservation
+
+MAX_PROBE_TOKENS: Final = 64
+_TOKENS: Final = tuple(f"{tier}_{kind}_tokens" for tier in ("l1", "l2", "l3") for kind in ("query", "hit"))
+
+
+class ProbeFilter:
+    """For one run of one engine; every observation passes through ``apply``."""
+
+    def __init__(self) -> None:
+        self._last = EngineObservation()
+        self._tokens: Counter[str] = Counter()
+        self._buckets: Counter[float] = Counter()
+        self._tokens_due = self._ttft_due = False  # engines count the two at different moments
+
+    def expect_probe(self) -> None:
+        """The next growth of the counters is a probe's, if it is small enough for one."""
+        self._tokens_due = self._ttft_due = True
+
+    def apply(self, seen: EngineObservation) -> EngineObservation:
+        """The observation without the probes so far."""
+        last, self._last = self._last, seen
+        grown = {name: (getattr(seen, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
+        if self._tokens_due and grown["l1_query_tokens"]:
+            self._tokens_due = False
+            if 0 < grown["l1_query_tokens"] <= MAX_PROBE_TOKENS:
+                self._tokens.update(grown)
+        if self._ttft_due and (requests := Counter(seen.ttft_buckets) - Counter(last.ttft_buckets)):
+            self._ttft_due = False
+            if max(requests.values()) == 1:
+                self._buckets.update(requests)
+        update: dict[str, object] = {
+            name: max(0, value - own)
+            for name, own in self._tokens.items()
+            if (value := getattr(seen, name)) is not None
+        }
+        if seen.ttft_buckets:
+            update["ttft_buckets"] = {b: max(0, n - self._buckets[b]) for b, n in seen.ttft_buckets.items()}
+        return seen.model_copy(update=update)

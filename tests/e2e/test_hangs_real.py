@@ -1,0 +1,69 @@
+"""A real daemon, and a reference engine whose compute thread deadlocks behind a green /health."""
+
+import os
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+from kvtierd_refengine.plugin import RefengineDriver
+from lab import wait_until
+
+from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+
+FAULT = """
+import os, sys, threading
+if sys.orig_argv[1:3] == ["-m", "kvtierd_refengine.server"]:
+    from kvtierd_refengine.core import EngineCore
+    step = EngineCore._step
+    def deadlocking_step(self, sequence):
+        if os.path.exists(os.environ["TRIGGER"]):
+            os.unlink(os.environ["TRIGGER"])
+            threading.Event().wait()
+        return step(self, sequence)
+    EngineCore._step = deadlocking_step
+"""
+
+
+def kvtierctl(node, *argv):
+    command = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *argv]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    print(done.stdout, done.stderr)
+    return done.returncode
+
+
+@pytest.fixture
+def node(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(FAULT)
+    engine = f"""{REFERENCE_ENGINE}idle_probe = "0.5s"
+args = {{ preset = "tiny", drain = "0s" }}
+env = {{ PYTHONPATH = "{tmp_path}", TRIGGER = "{tmp_path}/trigger", OPENBLAS_NUM_THREADS = "1" }}
+"""
+    extra = '[policy]\nengine_hung = "4s"\n'
+    with DemoNode(lambda _: None, pool="64MiB", orderly=False, engine=engine, extra=extra) as running:
+        yield running
+
+
+def test_probes_disturb_nothing_and_find_a_deadlock(node, tmp_path):
+    def engine():
+        return next(unit for unit in node.status().units if unit.kind == "engine")
+
+    def asked_tokens():
+        with urllib.request.urlopen(f"http://127.0.0.1:{node.engine_port}/metrics", timeout=10) as answer:
+            return RefengineDriver().observe(answer.read().decode()).l1_query_tokens
+
+    pid = engine().pid
+    wait_until(lambda: asked_tokens() > 64, 90, "more probes than the proof of readiness could explain")
+    assert next(t for t in node.status().tiers if t.name == "L1").query_tokens <= 16
+    assert kvtierctl(node, "verify", "ref", "--length", "700") == 0
+    assert engine().pid == pid
+
+    (tmp_path / "trigger").touch()
+    wait_until(lambda: (unit := engine()).pid != pid and unit.state == "ready", 150, "a new run")
+    kvtierctl(node, "events")
+    (event,) = (e for e in node.client.events() if e.kind == "engine.hung")
+    (dump,) = (node.directory / "logs" / "stacks").glob("*/*.txt")
+    assert str(dump) in event.message
+    assert ("deadlocking_step" if os.geteuid() == 0 else f"thread {pid}") in dump.read_text()
