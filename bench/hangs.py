@@ -127,8 +127,9 @@ def measure(node: DemoNode) -> Iterator[Row]:
         yield detection(node, "under load")
     kvtierctl(node, "resume")
 
-    for thread in core(node).threads():
-        os.setpriority(os.PRIO_PROCESS, thread.id, 10)
+    for process in psutil.Process(engine(node).pid).children(recursive=True):
+        for thread in process.threads():
+            os.setpriority(os.PRIO_PROCESS, thread.id, 10)
     pid, before = engine(node).pid, hangs(node)
 
     def false_alarms(what: str, *, valid: bool = True) -> Row:

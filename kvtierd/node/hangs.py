@@ -47,7 +47,8 @@ class HangWatch:
             view = self._node.view(spec.id) if spec.kind == "engine" else None
             if view is not None and view.pid is not None and view.state in {"ready", "degraded"}:
                 key = (spec.id, view.instance)
-                self._runs[key] = before.pop(key, None) or _Run(self._node, spec, view.pid, self._pool_away)
+                known = before.pop(key, None)
+                self._runs[key] = known or _Run(self._node, spec, view.pid, self._pool_away)
         for run in before.values():
             run.cancel()
 

@@ -86,7 +86,7 @@ class EngineSettings(RunnerSettings):
         " default: the driver's",
         examples=["30min"],
     )
-    idle_probe: Annotated[Duration, BeforeValidator(lambda value: 0 if value == "off" else value)] = Field(
+    idle_probe: Annotated[Duration, BeforeValidator(lambda value: "0s" if value == "off" else value)] = Field(
         20.0,
         description="after this long without progress it is asked for one token, to see whether it hangs;"
         " off: never, for engines that bill or log each request",
