@@ -111,6 +111,7 @@ class Daemon:
         self._tier = TierLook(self.node)
         self._rollout = Rollout(self.node, self._verbs)
         self._sources = NodeSources(self.node)
+        self.node.observer.adjust = self._sources.hangs.without_probes
         self._hands = NodeHands(self.node, self._takeover, self._verbs)
         self._pilot: Pilot | None = None
         self._showing: Showing | None = None
@@ -263,6 +264,7 @@ class Daemon:
             await self._mastership.part.network.close()
         if self._gates.start_checks is not None:
             await self._gates.start_checks.close()
+        self._sources.hangs.cancel()
         await self._proof.close()
         await node.lines.close()
         if node.keeper is not None:
@@ -308,6 +310,7 @@ class Daemon:
             self._mastership.look_at_clients(self._rollout.roll_client)
         await self.node.supervisor.step(plan.units)
         await self._tier.round(at_rest=self._at_rest())
+        self._sources.hangs.round(plan)
         self._observe(plan)
         self._rollout.round(plan)
         self._steer()

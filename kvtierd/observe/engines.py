@@ -30,6 +30,7 @@ class EngineObserver:
 
     def __init__(self, fetch: Fetch) -> None:
         self._fetch = fetch
+        self.adjust: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen
         self.samples: dict[str, Sample] = {}
         self.problems: dict[str, str] = {}
         self._targets: dict[str, Target] = {}
@@ -65,6 +66,7 @@ class EngineObserver:
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {told_of(error)}"
         else:
+            observation = self.adjust(target.unit_id, observation)
             self.samples[target.unit_id] = Sample(time.time(), observation, boottime_seconds())
             self.problems.pop(target.unit_id, None)
 

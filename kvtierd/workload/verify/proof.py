@@ -107,7 +107,7 @@ class _Run:
     async def everything(self) -> None:
         self._model = self._model or await self._served_model()
         first = await self._look()
-        self._check_leave(first)
+        await self._check_leave(first)
         self._written_before = None if first is None else first.l3_written_tokens
         cold = await self._step("cold")
         if self._stop(judge_cold(cold)):
@@ -151,12 +151,26 @@ class _Run:
         )
         return None if self._stop(judge_restored(warm, restored, stored)) else restored
 
-    def _check_leave(self, look: EngineObservation | None) -> None:
+    async def _only_probed(self, look: EngineObservation) -> bool:
+        """Whether all its requests so far were of the size of kvtierd's idle probe; one more tells that size."""
+        talk, asked = self._subject.spec.talk, look.l1_query_tokens
+        requests = max((look.ttft_buckets or {}).values(), default=0)
+        if talk is None or talk.generation is None or asked is None or asked > requests * FEW_TOKENS:
+            return False
+        try:
+            body = await self._subject.ask(talk.generation, timeout_seconds=SCRAPE_SECONDS)
+            return asked <= FEW_TOKENS + requests * (self._subject.driver.tokens(body).prompt or 0)
+        except (KvtierError, ValueError):
+            return False
+
+    async def _check_leave(self, look: EngineObservation | None) -> None:
         """Emptying L1 and L2 costs whoever uses the engine what it has cached for them."""
         if self._options.yes:
             return
         asked = None if look is None else look.l1_query_tokens
         if asked is not None and asked <= FEW_TOKENS:
+            return
+        if look is not None and await self._only_probed(look):
             return
         how = "is not known to be unused" if asked is None else f"has served {asked:,} prompt tokens already"
         what = "restarted" if self._options.restart else "emptied"
@@ -260,7 +274,7 @@ class _Run:
             await asyncio.sleep(0.1)
         if after is None or asked < tokens.prompt:
             return tokens
-        if asked > tokens.prompt:
+        if asked > tokens.prompt + FEW_TOKENS:  # more than an idle probe
             remark = "others used the engine meanwhile: its counters are of all requests together"
             if remark not in self.remarks:
                 self.remarks.append(remark)
