@@ -101,5 +101,5 @@ def _backend(
 
 def _link_ports(meta: MetaSettings, pool: PoolPlan) -> range:
     """One for each rank, from [meta] hcom_port on, for the protocols that need them."""
-    ranks = pool.providers + pool.clients if uses_hcom(pool.protocol) else 0
+    ranks = pool.providers + len(pool.extra_holders) + pool.clients if uses_hcom(pool.protocol) else 0
     return range(meta.hcom_port, meta.hcom_port + ranks)

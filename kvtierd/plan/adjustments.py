@@ -69,6 +69,15 @@ class Adjustments(Record):
 NOTHING = Adjustments()
 
 
+def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
+    """The die of an added holder: its index counts the dies that the plan's own holders leave free."""
+    die = pool.providers + holder.index
+    for extra in pool.extra_holders:  # in ascending order
+        if extra.die <= die:
+            die += 1
+    return die
+
+
 def check_holders(
     holders: Iterable[AddedHolder], pool: PoolPlan, devices: int | None, remarks: Remarks
 ) -> tuple[AddedHolder, ...]:
@@ -85,7 +94,7 @@ def check_holders(
         why = ""
         if pool.placement != "standalone":
             why = "the engines hold the pool here"
-        elif devices is not None and pool.providers + holder.index >= devices:
+        elif devices is not None and added_die(pool, holder) >= devices:
             why = f"it needs a die of its own, and this node has {devices}"
         elif align_down(min(holder.dram_bytes, pool.dram_bytes_per_provider), pool.alignment_bytes or 1) == 0:
             why = f"{format_size(holder.dram_bytes)} is less than one alignment unit"
@@ -117,7 +126,8 @@ def room_for_holder(
         keep_free_bytes: What must be left of it.
         shm_free_bytes: Room in /dev/shm, where the pool's memory goes there; ``None``: it does not.
     """
-    if pool.placement != "standalone" or (devices is not None and pool.providers + added >= devices):
+    holders = pool.providers + len(pool.extra_holders) + added
+    if pool.placement != "standalone" or (devices is not None and holders >= devices):
         return 0
     limits = [pool.dram_bytes_per_provider, available_bytes - keep_free_bytes]
     if shm_free_bytes is not None:

@@ -14,6 +14,7 @@ from kvtierd.plan.addresses import LOOPBACK, bracketed, node_address
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.direct import is_direct_cluster
 from kvtierd.plan.model import FileSpec, MemcacheTls, MetaAddress, PoolPlan
+from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.tls import tls_keys
 from kvtierd.settings import Settings
@@ -140,11 +141,11 @@ class MemcacheConf:
                 exposed = is_direct_cluster(self.settings)
                 text = render_meta(self.meta, version, allow_exposed=exposed)
                 files.append(self._file("mmc-meta.conf", text))
-            if self.pool.placement == "standalone":
-                files.append(self._file("mmc-local-pool.conf", render_local(self.holder, version, a3=a3)))
-            for added in self.adjustments.holders:
-                conf = self.holder.model_copy(update={"dram_size_bytes": added.dram_bytes})
-                files.append(self._file(f"mmc-local-{added.name}.conf", render_local(conf, version, a3=a3)))
+            for name, dram_bytes in {
+                h.file: h.dram_bytes for h in pool_holders(self.pool, self.adjustments)
+            }.items():
+                conf = self.holder.model_copy(update={"dram_size_bytes": dram_bytes})
+                files.append(self._file(name, render_local(conf, version, a3=a3)))
             files.append(FileSpec(path=self.engine_path, content=render_local(self.engine, version, a3=a3)))
             if has_meta:
                 files.append(self._file("mmc-local-admin.conf", render_local(self.admin, version, a3=a3)))

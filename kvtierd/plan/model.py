@@ -263,6 +263,13 @@ class HugepagePlan(Record):
     per_numa_node: dict[int, int] = Field(default_factory=dict)
 
 
+class ExtraHolder(Record):
+    """A holder with which ``apply`` has made a running pool larger; its unit is ``kvtier-pool-<die>``."""
+
+    die: int
+    dram_bytes: int
+
+
 class PoolPlan(Record):
     """What the pool of this node should look like to the MetaService."""
 
@@ -276,6 +283,8 @@ class PoolPlan(Record):
     alignment_bytes: int = 0
     world_size: int = 0
     added_bytes: int = 0  # of holders that kvtierd has added by itself, beside the capacity
+    extra_holders: tuple[ExtraHolder, ...] = ()  # beside the providers; part of the capacity
+    pending_bytes: int = 0  # the capacity after ``apply``, while a change of size waits for it
 
 
 class Note(Record):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
+from kvtierd.errors import PlanError
 from kvtierd.plan.addresses import plan_addresses
 from kvtierd.plan.adjustments import NOTHING, Adjustments, check_holders
 from kvtierd.plan.cluster_check import check_cluster
@@ -28,14 +29,16 @@ from kvtierd.plan.model import (
     MemcacheTls,
     MetaAddress,
     NodePlan,
+    Note,
     PoolPlan,
     Series,
     UnitSpec,
 )
 from kvtierd.plan.place import memcache_place
-from kvtierd.plan.pool import check_memory, plan_hugepages, plan_pool
+from kvtierd.plan.pool import check_memory, plan_hugepages, plan_pool, pool_holders
 from kvtierd.plan.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
+from kvtierd.plan.resize import is_resize, keep_size, resize_in_place
 from kvtierd.plan.resources import engine_resources
 from kvtierd.plan.series import detect_series
 from kvtierd.plan.tls import plan_tls
@@ -64,6 +67,8 @@ def make_plan(
     owned_pages: int = 0,
     master: str | None = None,
     adjustments: Adjustments = NOTHING,
+    running: PoolPlan | None = None,
+    resize: bool = False,
 ) -> NodePlan:
     """The plan of one node.
 
@@ -78,6 +83,8 @@ def make_plan(
         master: the node that is the master now; default: the one the settings name. It makes a difference only to the
             addresses of clients without an endpoint: every node that may become the master has the MetaService in its plan.
         adjustments: what kvtierd's own actions have changed beside the settings.
+        running: the pool in force, while members of it run. It keeps its size unless ``resize`` is set.
+        resize: give that pool the size of the settings, by extra holders where that is possible.
 
     Returns:
         The plan. What must not be applied is in ``refusals``; this function does not raise for it.
@@ -85,13 +92,33 @@ def make_plan(
     given = (settings, inventory, drivers, toolchain, node, owned_pids, owned_pages, master, adjustments)
     planner = _Planner(*given)
     plan = planner.plan()
+
+    def plan_again(pool: PoolPlan | None) -> NodePlan:
+        again = _Planner(*given)
+        again.clients = planner.clients
+        return again.plan(pool)
+
     if planner.clients_differ:
         # Drivers say how many MemCache clients an engine opens only with its launch, and the launch needs the pool.
         # They are pure, so they are simply asked again.
-        second = _Planner(*given)
-        second.clients = planner.clients
-        plan = second.plan()
-    return plan
+        plan = plan_again(None)
+    if running is None or not is_resize(running, plan.pool):
+        return plan
+    if plan.refusals and plan.pool.budget_bytes != running.budget_bytes:
+        return plan  # a size that the host cannot have is refused when it is first read
+    if not resize:
+        return plan_again(keep_size(running, plan.pool))
+    dies = None if plan.emulated else plan.dies
+    try:
+        pool = resize_in_place(
+            running, plan.pool, adjustments.holders, dies=dies, clustered=not planner.alone
+        )
+    except PlanError as error:
+        if plan.pool.dram_bytes_per_provider == running.dram_bytes_per_provider:
+            return plan
+        note = Note(code="pool.rebuilt", message=f"the pool cannot be resized in place: {error.message}")
+        return plan.model_copy(update={"notes": (*plan.notes, note)})
+    return plan_again(pool)
 
 
 class _Planner:
@@ -198,7 +225,7 @@ class _Planner:
 
     # -- the plan
 
-    def plan(self) -> NodePlan:
+    def plan(self, kept_pool: PoolPlan | None = None) -> NodePlan:
         engines = [e for e in self.settings.engine if not e.nodes or self.node in e.nodes]
         check_devices(engines, self.inventory, self.remarks, emulated=self.emulated)
         ranks = self._engine_ranks(engines)
@@ -212,6 +239,7 @@ class _Planner:
             spare_ranks=max(0, sum(map(_one_a_device, engines)) - ranks),
             growth=self.settings.policy.grow_holders,
         )
+        pool = kept_pool or pool
         dies = None if self.emulated else len(self.inventory.npus)
         added = check_holders(self.adjustments.holders, pool, dies, self.remarks)
         self.adjustments = self.adjustments.model_copy(update={"holders": added})
@@ -363,17 +391,12 @@ class _Planner:
                     f"pool holders look for CANN in {IMAGE_CANN_HOME} of {place.container.image},"
                     " as engines in containers do; the driver's libraries are the host's",
                 )
-            holders = [(str(i), i, "mmc-local-pool.conf") for i in range(pool.providers)]
-            holders += [
-                (h.name, pool.providers + h.index, f"mmc-local-{h.name}.conf")
-                for h in self.adjustments.holders
-            ]
             units += [
                 pool_unit(
                     self.toolchain, die, place=place, conf_path=f"{self.conf_dir}/{file}", name=name,
                     emulated=self.emulated, hugepages=hugepages, after=self._after_meta(), tls=tls is not None,
                 )
-                for name, die, file in holders
+                for name, die, _, file in pool_holders(pool, self.adjustments)
             ]  # fmt: skip
         return units
 

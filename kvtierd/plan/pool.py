@@ -6,7 +6,10 @@ aligned downward, since upward would take memory nobody granted; the plan says w
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes
+from kvtierd.plan.adjustments import Adjustments, added_die
 from kvtierd.plan.hardware import facts_of, needs_hugepages
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series
@@ -95,6 +98,35 @@ def plan_pool(
         alignment_bytes=step,
         world_size=world_size,
     )
+
+
+class Holder(NamedTuple):
+    """One pool holder: its unit's name, its die, its memory, and the name of its conf file."""
+
+    name: str
+    die: int
+    dram_bytes: int
+    file: str
+
+
+def pool_holders(pool: PoolPlan, adjustments: Adjustments) -> list[Holder]:
+    """All holders of this node: those of the settings, the extra ones of ``apply``, and those that the policy added."""
+    if pool.placement != "standalone":
+        return []
+    full_bytes = pool.dram_bytes_per_provider
+    sizes = dict.fromkeys(range(pool.providers), full_bytes) | {
+        h.die: h.dram_bytes for h in pool.extra_holders
+    }
+    holders = [
+        Holder(
+            str(die), die, size, "mmc-local-pool.conf" if size == full_bytes else f"mmc-local-pool-{die}.conf"
+        )
+        for die, size in sizes.items()
+    ]
+    return holders + [
+        Holder(h.name, added_die(pool, h), h.dram_bytes, f"mmc-local-{h.name}.conf")
+        for h in adjustments.holders
+    ]
 
 
 def all_bytes(pool: PoolPlan) -> int:

@@ -19,7 +19,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.docker import IMAGE_PYTHON
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import NodePlan
+from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import UNIT_PATH, Emulation, Toolchain
 from kvtierd.plugins import PluginSet
@@ -204,6 +204,8 @@ def plan_for(
     owned_pages: int = 0,
     master: str | None = None,
     adjustments: Adjustments = NOTHING,
+    running: PoolPlan | None = None,
+    resize: bool = False,
 ) -> NodePlan:
     """The plan of one node with this installation's programs and plugins."""
     return make_plan(
@@ -216,4 +218,6 @@ def plan_for(
         owned_pages=owned_pages,
         master=master,
         adjustments=adjustments,
+        running=running,
+        resize=resize,
     )

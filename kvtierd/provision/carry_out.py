@@ -32,11 +32,11 @@ class HugepageState:
     problem: str = ""
 
 
-def sync_files(files: tuple[FileSpec, ...]) -> list[str]:
+def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[str]:
     """Writes the files whose content, mode or owner differ; returns the paths written. A link in place of a file counts.
 
     A secret that is there is kept, since an engine may run with it. What lies in a directory of its user is written as
-    that user.
+    that user. With ``dry_run`` the paths are only returned.
 
     Raises:
         HostError: an unknown user.
@@ -53,12 +53,14 @@ def sync_files(files: tuple[FileSpec, ...]) -> list[str]:
         data = content.encode()
         if holds(spec.path, data, mode=mode, owner=owner if spec.private else None):
             continue
+        changed.append(spec.path)
+        if dry_run:
+            continue
         owners = {passed.st_uid for passed in way_to(str(Path(spec.path).parent))}
         if account is not None and account.owner[0] in owners:
             write_as(account, spec.path, data, mode=mode)
         else:
             write_atomic(spec.path, data, mode=mode, owner=owner)
-        changed.append(spec.path)
     return changed
 
 

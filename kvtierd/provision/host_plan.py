@@ -8,7 +8,7 @@ from pathlib import Path
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import NodePlan
+from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.assembly import inventory_of_this_host, plan_for
 from kvtierd.provision.carry_out import owned_pages
@@ -23,13 +23,15 @@ async def plan_this_host(
     node: str | None = None,
     master: str | None = None,
     adjustments: Adjustments | None = None,
+    running: PoolPlan | None = None,
+    resize: bool = False,
 ) -> NodePlan:
     """Looks at this host and plans for it. Changes nothing.
 
     Args:
         settings: The settings.
         plugins: With the engines' drivers.
-        node, master: As in ``make_plan``.
+        node, master, running, resize: As in ``make_plan``.
         adjustments: What actions have changed; default: what is kept in the state directory.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
@@ -45,6 +47,8 @@ async def plan_this_host(
             owned_pids=pids,
             owned_pages=pages,
             adjustments=adjusted,
+            running=running,
+            resize=resize,
         )
     )
 

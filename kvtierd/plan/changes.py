@@ -1,0 +1,68 @@
+"""PURE: what going from one plan to the next does to units and to cached blocks."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Literal
+
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
+
+Blocks = Literal["kept", "partly_lost", "lost"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Changes:
+    """The difference between two plans, with the fields of the control service's ``ReloadReply``."""
+
+    new_units: list[str]
+    removed_units: list[str]
+    stale_units: list[str]
+    changed_down_units: list[str]
+    cached_blocks: Blocks
+    cached_blocks_why: str
+    pool_before_bytes: int
+    pool_after_bytes: int
+
+
+def compare_plans(
+    before: NodePlan | None, after: NodePlan, running: Mapping[str, str], *, purge_on_unclean: bool
+) -> Changes:
+    """What ``after`` costs once its stale units have restarted.
+
+    Args:
+        before: The plan in force, if there is one.
+        after: The new plan.
+        running: Unit id -> the digest that its process was started with.
+        purge_on_unclean: The setting of that name.
+    """
+    old = {u.id: u.digest for u in before.units} if before else {}
+    new = {u.id: u.digest for u in after.units}
+    stale = [unit for unit, digest in new.items() if running.get(unit, digest) != digest]
+    removed = [unit for unit in old if unit not in new]
+    in_force = before or after
+    holding = [u.id for u in in_force.units if u.id in running and _holds_memory(in_force, u)]
+    ending = [unit for unit in holding if unit in stale or unit in removed]
+    quiesced = ENDPOINT_ID in running and ENDPOINT_ID not in (*stale, *removed)
+    blocks: Blocks = "kept"
+    why = ""
+    if ending:
+        blocks = "lost" if ending == holding else "partly_lost"
+        why = f"they are in the memory of {', '.join(ending)}"
+    if blocks != "lost" and META_ID in stale and purge_on_unclean and not quiesced:
+        blocks, why = "lost", "the MetaService restarts with no endpoint holding requests back meanwhile"
+    return Changes(
+        new_units=[unit for unit in new if unit not in old],
+        removed_units=removed,
+        stale_units=stale,
+        changed_down_units=[u for u in new if u not in running and u in old and old[u] != new[u]],
+        cached_blocks=blocks,
+        cached_blocks_why=why,
+        pool_before_bytes=before.pool.capacity_bytes if before else 0,
+        pool_after_bytes=after.pool.capacity_bytes,
+    )
+
+
+def _holds_memory(plan: NodePlan, unit: UnitSpec) -> bool:
+    return unit.kind == "pool" or (plan.pool.placement == "engine" and unit.uses_pool)
