@@ -24,6 +24,10 @@ class NodeApi(Protocol):
         """Reads settings again."""
         ...
 
+    async def preview_apply(self) -> pb.ReloadReply:
+        """What a reload with restarts would do; changes nothing."""
+        ...
+
     def events(self, last: int) -> list[Event]:
         """Kept events."""
         ...

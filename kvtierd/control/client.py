@@ -63,6 +63,12 @@ class ControlClient:
             seconds=RELOAD_SECONDS,
         )
 
+    def preview_apply(self) -> pb.ReloadReply:
+        """What a reload with restarts would do; changes nothing."""
+        return self._call(
+            self._stub.PreviewApply, pb.PreviewApplyRequest(), pb.ReloadReply, seconds=RELOAD_SECONDS
+        )
+
     def events(self, *, last: int = 0, follow: bool = False, cluster: bool = False) -> Iterator[pb.Event]:
         """Events of this node, or of all; with ``follow`` it does not end by itself."""
         request = pb.EventsRequest(last=last, follow=follow, cluster=cluster)
@@ -177,6 +183,13 @@ class ControlClient:
         if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
             return DaemonUnreachableError(
                 f"kvtierd did not answer on {self._path} within {seconds:.0f} s", hint="see kvtierd's log"
+            )
+        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+            return KvtierError(
+                "the kvtierd that runs does not know this request; nothing was changed",
+                why="it is older than this kvtierctl",
+                hint="systemctl restart kvtierd starts the installed version; it reads the settings as reload does",
+                code="control.unsupported",
             )
         return KvtierError(f"kvtierd answered {error.code().name}: {error.details()}")
 

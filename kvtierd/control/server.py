@@ -65,6 +65,9 @@ class _Servicer(control_pb2_grpc.ControlServicer):
     async def Reload(self, request: pb.ReloadRequest, context: Context) -> pb.ReloadReply:  # noqa: N802
         return await _guarded(context, lambda: self._node.reload(restart_changed=request.restart_changed))
 
+    async def PreviewApply(self, request: pb.PreviewApplyRequest, context: Context) -> pb.ReloadReply:  # noqa: N802
+        return await _guarded(context, self._node.preview_apply)
+
     async def Events(self, request: pb.EventsRequest, context: Context) -> AsyncIterator[pb.Event]:  # noqa: N802
         if request.cluster:
             async for named in self._cluster_events(request, context):

@@ -7,6 +7,7 @@ within.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import sys
 from collections.abc import Awaitable, Callable
 
@@ -22,10 +23,12 @@ from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import Adjustments
+from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
-from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
+from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import ENDPOINT_ID, META_ID, engine_id
-from kvtierd.plugins import load_plugins
+from kvtierd.plugins import PluginSet, load_plugins
 from kvtierd.provision.assembly import make_toolchain, prepare_emulation, purge_script
 from kvtierd.provision.carry_out import (
     make_directories,
@@ -66,6 +69,16 @@ class Takeover:
         async with self._reload_lock:
             return await self._try(None, restart_changed=restart_changed)
 
+    async def preview(self) -> pb.ReloadReply:
+        """What ``reload`` with restarts would do now; changes nothing. Raises as ``reload`` does."""
+        async with self._reload_lock:
+            plugins = await asyncio.to_thread(load_plugins)
+            settings, plan, _ = await self._new_plan(plugins, None, restart_changed=True)
+            files = await asyncio.to_thread(sync_files, plan.files, dry_run=True)
+            reply = self._describe(settings, plan, files)
+            reply.dry_run = True
+            return reply
+
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> NodePlan:
         """Takes over what an action changes beside the settings; the plan that is in force then.
 
@@ -81,14 +94,10 @@ class Takeover:
 
     async def _try(self, adjustments: Adjustments | None, *, restart_changed: bool) -> pb.ReloadReply:
         try:
-            settings, plan, adjusted = await self._new_plan(adjustments)
-            if plan.refusals:
-                raise PlanError(
-                    "the plan is refused: " + redact("; ".join(r.message for r in plan.refusals)),
-                    hint=redact("; ".join(dict.fromkeys(r.hint for r in plan.refusals if r.hint))),
-                    code="plan.refused",
-                )
-            self._refuse_harm(settings, plan, restart_changed=restart_changed)
+            self.node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
+            settings, plan, adjusted = await self._new_plan(
+                self.node.plugins, adjustments, restart_changed=restart_changed
+            )
             if adjustments is None:
                 reply = await self._take_over(settings, plan, adjusted, restart_changed=restart_changed)
                 self.node.problems = []
@@ -154,7 +163,9 @@ class Takeover:
                 code="plan.needs-apply",
             )
 
-    async def _new_plan(self, adjustments: Adjustments | None) -> tuple[Settings, NodePlan, Adjustments]:
+    async def _new_plan(
+        self, plugins: PluginSet, adjustments: Adjustments | None, *, restart_changed: bool
+    ) -> tuple[Settings, NodePlan, Adjustments]:
         node = self.node
         # An action rests on what is in force, not on what an operator is about to write.
         settings = (
@@ -166,13 +177,47 @@ class Takeover:
             raise PlanError(
                 "[paths] cannot change while kvtierd runs", hint="kvtierctl stop --all, then restart kvtierd"
             )
-        node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
         led_to = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
         adjusted = read_adjustments(self._adjustments) if adjustments is None else adjustments
-        plan = await plan_this_host(settings, node.plugins, master=led_to, adjustments=adjusted)
+        plan = await plan_this_host(
+            settings,
+            plugins,
+            master=led_to,
+            adjustments=adjusted,
+            running=self._running_pool(),
+            resize=restart_changed,
+        )
         if plan.direct is not None and plan.direct.alias:
             await asyncio.to_thread(check_writable)
+        if plan.refusals:
+            raise PlanError(
+                "the plan is refused: " + redact("; ".join(r.message for r in plan.refusals)),
+                hint=redact("; ".join(dict.fromkeys(r.hint for r in plan.refusals if r.hint))),
+                code="plan.refused",
+            )
+        self._refuse_harm(settings, plan, restart_changed=restart_changed)
         return settings, plan, adjusted
+
+    def _running_pool(self) -> PoolPlan | None:
+        """The pool in force, while any member of it runs."""
+        plan, running = self.node.plan, self.node.supervisor.running_digests()
+        if plan is not None and any(
+            u.id in running and (u.kind == "pool" or u.uses_pool) for u in plan.units
+        ):
+            return plan.pool
+        return None
+
+    def _describe(self, settings: Settings, plan: NodePlan, files: list[str]) -> pb.ReloadReply:
+        running = self.node.supervisor.running_digests()
+        changes = compare_plans(
+            self.node.plan, plan, running, purge_on_unclean=settings.pool.purge_on_unclean
+        )
+        return pb.ReloadReply(
+            **dataclasses.asdict(changes),
+            changed_files=files,
+            pool_pending=bool(plan.pool.pending_bytes),
+            notes=[*pending_notes(plan.pool), *(note.message for note in plan.notes)],
+        )
 
     def _tell_of_faults(self, plan: NodePlan, programs: list[str]) -> None:
         """Events for what is wrong with plugins and programs: each text when it comes up, not with every reload."""
@@ -191,7 +236,6 @@ class Takeover:
         self, settings: Settings, plan: NodePlan, adjusted: Adjustments, *, restart_changed: bool
     ) -> pb.ReloadReply:
         node = self.node
-        before = {u.id: u for u in node.plan.units} if node.plan else {}
         if plan.emulated:
             await asyncio.to_thread(prepare_emulation, settings)
         node.hugepages = await reserve_hugepages(
@@ -205,21 +249,17 @@ class Takeover:
             await asyncio.to_thread(prepare_tls, plan.tls, account.owner if account else None)
         written = await asyncio.to_thread(sync_files, plan.files)
         await asyncio.to_thread(save_plan, settings, plan)
+        reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
         node.settings, node.plan, node.adjusted = settings, plan, adjusted
         await self.connect_tier(settings, plan)
         self._tell_of_faults(plan, await asyncio.to_thread(open_programs, plan))
-        running = {v.id: v for v in node.supervisor.views() if v.pid}
-        stale = [
-            u.id
-            for u in plan.units
-            if u.id in running
-            and (running[u.id].stale or (u.id in before and u.digest != before[u.id].digest))
-        ]
-        if written or stale or before.keys() != {u.id for u in plan.units}:
+        stale = list(reply.stale_units)
+        changed = len(stale) + len(reply.changed_down_units)
+        if written or changed or reply.new_units or reply.removed_units:
             node.events.add(
                 "info",
                 "daemon.plan",
-                f"new plan: {len(written)} files written, {len(plan.units)} units, {len(stale)} changed",
+                f"new plan: {len(written)} files written, {len(plan.units)} units, {changed} changed",
             )
         if restart_changed:
             # The MetaService is quiesced through the endpoint, so that goes last.
@@ -229,13 +269,7 @@ class Takeover:
                     ask_for(node.due_engines, unit)  # one by one, drained, in the loop's rounds
                     continue
                 await self._act(unit, "restart", "its specification changed")
-        return pb.ReloadReply(
-            changed_files=written,
-            new_units=[u.id for u in plan.units if u.id not in before],
-            removed_units=[u for u in before if plan.unit(u) is None],
-            stale_units=stale,
-            notes=[note.message for note in plan.notes],
-        )
+        return reply
 
     async def connect_tier(self, settings: Settings, plan: NodePlan) -> None:
         """Makes the keeper that the plan needs; one whose basis has not changed stays, with what it knows."""
@@ -244,8 +278,10 @@ class Takeover:
         expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
         purge = settings.pool.purge_on_unclean
         address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
-        basis = (address, plan.tls, expected, relay, purge, (meta.argv, meta.user) if meta else None)
+        basis = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
         if node.keeper is not None and basis == self._keeper_basis:
+            # A new keeper would take holders that are stopped on purpose for lost ones, and restart the others.
+            node.keeper.expect(expected)
             return  # what it knows of the pool stays true
         if node.keeper is not None:
             await node.keeper.close()

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.events import EventLog, Severity
 from kvtierd.host.view import SystemRunner
-from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.health import ExpectedPool, PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.memcache.run_purge import EXIT_CONFIG
 from kvtierd.plan.model import NodePlan
@@ -50,7 +50,7 @@ class Endpoint(Protocol):
 
 
 class TierKeeper:
-    """Keeps the tier honest. One instance a plan; ``close`` it before making the next."""
+    """Keeps the tier honest. One instance per MetaService configuration; ``close`` it before making the next."""
 
     def __init__(
         self,
@@ -90,6 +90,10 @@ class TierKeeper:
     def view(self) -> TierView:
         """What the tier was at the last step."""
         return self._machine.view
+
+    def expect(self, expected: ExpectedPool) -> None:
+        """Takes the pool size of a new plan."""
+        self._machine.expected = expected
 
     def recall(self) -> None:
         """Takes up what an earlier daemon knew. A file that cannot be read counts as an unclean end."""

@@ -49,6 +49,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.ReloadRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
                 _registered_method=True)
+        self.PreviewApply = channel.unary_unary(
+                '/kvtierd.v1.Control/PreviewApply',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.PreviewApplyRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
+                _registered_method=True)
         self.Events = channel.unary_stream(
                 '/kvtierd.v1.Control/Events',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.EventsRequest.SerializeToString,
@@ -151,6 +156,14 @@ class ControlServicer:
     def Reload(self, request, context):
         """Reads the settings again and takes over what needs no restart; units whose specification changed are
         marked stale. With restart_changed they are restarted too.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewApply(self, request, context):
+        """What Reload with restart_changed would do; changes nothing. A call of its own, because an older daemon would
+        ignore a new field of ReloadRequest and apply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -279,6 +292,11 @@ def add_ControlServicer_to_server(servicer, server):
             'Reload': grpc.unary_unary_rpc_method_handler(
                     servicer.Reload,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.ReloadRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.SerializeToString,
+            ),
+            'PreviewApply': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewApply,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.PreviewApplyRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.SerializeToString,
             ),
             'Events': grpc.unary_stream_rpc_method_handler(
@@ -442,6 +460,33 @@ class Control:
             target,
             '/kvtierd.v1.Control/Reload',
             kvtierd_dot_v1_dot_control__pb2.ReloadRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewApply(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/PreviewApply',
+            kvtierd_dot_v1_dot_control__pb2.PreviewApplyRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
             options,
             channel_credentials,

@@ -32,8 +32,12 @@ class World:
         monkeypatch.setattr(takeover_module, "prepare_emulation", lambda _: None)
         backend: Any = SimpleNamespace(name="shim")
         self.views: list[Any] = []
+        self.running: dict[str, str] = {}
         supervisor: Any = SimpleNamespace(
-            views=lambda: self.views, poke=lambda: None, request_restart=lambda *_: None
+            views=lambda: self.views,
+            running_digests=lambda: self.running,
+            poke=lambda: None,
+            request_restart=lambda *_: None,
         )
         settings = load_settings(self.file)
         self.node = Node(
@@ -203,3 +207,32 @@ async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_nex
     assert ": thresholds and pool holders are as the settings say" in said
     assert world.node.adjusted == NOTHING
     write_adjustments(adjustments_file(world.node.state), NOTHING)
+
+
+async def test_a_preview_changes_nothing_and_says_what_apply_then_does(world: World) -> None:
+    before, conf = world.node.plan, world.conf()
+    world.say(high=88)
+    preview = await world.takeover.preview()
+    assert preview.dry_run
+    assert preview.changed_files
+    assert (world.node.plan, world.conf()) == (before, conf)
+    preview.dry_run = False
+    assert await world.takeover.reload(True) == preview
+    world.file.write_text("nonsense")
+    with pytest.raises(KvtierError):
+        await world.takeover.preview()
+    assert world.node.problems == []
+
+
+async def test_the_pool_keeps_its_size_only_while_it_runs(world: World) -> None:
+    assert world.node.plan is not None
+    world.running = {u.id: u.digest for u in world.node.plan.units}
+    world.file.write_text(world.file.read_text().replace("64MiB", "32MiB"))
+    assert (await world.takeover.reload(False)).pool_pending
+    assert (await world.takeover.adjust(lower)).pool.capacity_bytes == 64 << 20
+    keeper = world.node.keeper
+    del world.running["kvtier-pool-0"]
+    reply = await world.takeover.reload(False)
+    assert (reply.pool_pending, reply.pool_after_bytes) == (False, 32 << 20)
+    assert reply.changed_down_units == ["kvtier-pool-0"]
+    assert world.node.keeper is keeper
