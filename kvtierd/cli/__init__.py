@@ -16,6 +16,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     import typer
 
     from kvtierd.cli.app import app
+    from kvtierd.cli.common import final_warnings, warn
 
     usage_error: type[Exception] = typer.BadParameter.__bases__[0]  # typer brings a click of its own
 
@@ -44,6 +45,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         # The reader went away (head, less): not an error of ours. Keep the interpreter from saying so at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
+    while final_warnings:
+        warn(final_warnings.pop())
     sys.exit(code)
 
 

@@ -95,7 +95,7 @@ def pause(
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=True, reason=reason)
-    _show(reply, as_json)
+    _show_pause(reply, as_json)
 
 
 def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -105,7 +105,23 @@ def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=False)
-    _show(reply, as_json)
+    _show_pause(reply, as_json)
+
+
+def _show_pause(reply: pb.PeersReply, as_json: bool) -> None:
+    clustered = reply.mode != "standalone"
+    if as_json or clustered:
+        _show(reply, as_json)
+    if as_json:
+        return
+    if not reply.paused:
+        print_text("this node is resumed: the policy may act again")
+        return
+    role = "; it stays the master" if reply.role == "master" else "; it does not become the master"
+    print_text(
+        f"this node is paused: the policy takes no action{role if clustered else ''}",
+        "units go on, and are still restarted when they crash; to end the pause: kvtierctl resume",
+    )
 
 
 def _show(reply: pb.PeersReply, as_json: bool) -> None:

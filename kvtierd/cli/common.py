@@ -36,6 +36,8 @@ UnitArgument = Annotated[
 
 # Options given before the verb; the verb's own win.
 chosen: dict[str, Path | None] = {"settings": None, "socket": None}
+# Warnings that are printed when the verb has ended.
+final_warnings: set[str] = set()
 
 
 def settings_path(option: Path | None) -> tuple[Path, bool]:
@@ -53,8 +55,12 @@ def load(option: Path | None) -> Settings:
     return load_settings(settings_path(option)[0].absolute())
 
 
-def socket_path(settings: Path | None, socket: Path | None) -> Path:
-    """Where the daemon listens: by option, by the settings, else the default place."""
+def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> Path:
+    """Where the daemon listens: by option, by the settings, else the default place.
+
+    Raises:
+        InvalidSettingsError: the settings are wrong, and either lead to no socket or the verb ``needs_settings``.
+    """
     explicit = socket or chosen["socket"]
     if explicit is None and os.environ.get("KVTIERD_SOCKET"):
         explicit = Path(os.environ["KVTIERD_SOCKET"])
@@ -63,14 +69,28 @@ def socket_path(settings: Path | None, socket: Path | None) -> Path:
     file, named = settings_path(settings)
     if not named and not file.exists():
         return DEFAULT_SOCKET
-    return Path(load(settings).paths.runtime) / "kvtierd.sock"
+    from kvtierd.settings.load import InvalidSettingsError
+    from kvtierd.settings.runtime_dir import find_runtime_dir
+
+    try:
+        return Path(load(settings).paths.runtime) / DEFAULT_SOCKET.name
+    except InvalidSettingsError as error:
+        runtime = find_runtime_dir(file, os.environ) or (None if named else DEFAULT_SOCKET.parent)
+        if needs_settings or runtime is None or not os.access(runtime / DEFAULT_SOCKET.name, os.F_OK):
+            raise
+        # A misspelled key is also a missing one; the unknown name shows the typo.
+        first, *others = sorted(error.problems, key=lambda problem: problem.code != "unknown-key")
+        more = f" (and {len(others)} more: kvtierctl conf check {file})" if others else ""
+        text = "; ".join(line.strip() for line in str(first).splitlines())
+        final_warnings.add(f"the settings are not valid: {text}{more}")
+        return runtime / DEFAULT_SOCKET.name
 
 
-def connect(settings: Path | None, socket: Path | None) -> ControlClient:
+def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> ControlClient:
     """A client for the daemon; it connects with the first call."""
     from kvtierd.control.client import ControlClient
 
-    return ControlClient(socket_path(settings, socket))
+    return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
 
 
 def warn(text: str) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json
+from kvtierd.cli.units import unit_reason
 from kvtierd.control.messages import message_dict
 from kvtierd.quantities import format_duration, format_size
 
@@ -41,7 +42,7 @@ def status(
     JSON: node, series, emulated, epoch, master, backend, version, memcache_version, tier_state, tier_reasons;
     tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, age_seconds, ...}];
     units [{id, kind, name, state, reason, remark, pid, since, restarts, last_lines, ...}]; clients of the endpoint;
-    hugepages; problems; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
+    hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master itself said so), paused; started and at (unix seconds); last_decision {rule, what,
     why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run. null is unknown.
     """
@@ -102,6 +103,7 @@ def render(reply: pb.StatusReply) -> RenderableType:
     if reply.endpoint_mode not in {"", "serve"}:
         parts.append(styled(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
     parts += [styled(line, style="cyan") for line in _decisions(reply)]
+    parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
     parts += [styled(f"! {problem}", style="bold red") for problem in reply.problems]
     return Group(*parts)
 
@@ -181,9 +183,7 @@ def _tiers(reply: pb.StatusReply) -> Any:
 def _units(reply: pb.StatusReply) -> Any:
     table = _table("UNIT", "STATE", "PID", "SINCE", "RESTARTS", "WHY", right=("PID", "SINCE", "RESTARTS"))
     for unit in reply.units:
-        why = unit.reason
-        if unit.HasField("next_try_in_seconds"):
-            why += f" (next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"
+        why = unit_reason(unit)
         if unit.remark:
             why = f"{why}; " if why else ""
             why += unit.remark

@@ -17,6 +17,7 @@ from kvtierd.cli.common import (
 )
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import UsageError
+from kvtierd.quantities import format_duration
 
 WaitOption = Annotated[
     float,
@@ -139,9 +140,19 @@ def _control(action: str, unit: str, settings: Any, socket: Any, wait: float, as
         raise typer.Exit(1)
 
 
-def _print(unit: Any) -> None:
-    reason = f": {unit.reason}" if unit.reason else ""
-    print_text(f"{unit.id} is {unit.state}{reason}")
+def unit_reason(unit: Any) -> str:
+    """Why a unit is in its state; after a failure, also whether it will be tried again."""
+    outlook = ""
     if unit.state == "failed":
+        outlook = f"(failed for good: no further try until kvtierctl start {unit.id.removeprefix('kvtier-')})"
+    elif unit.HasField("next_try_in_seconds"):
+        outlook = f"(next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"
+    return f"{unit.reason} {outlook}".strip()
+
+
+def _print(unit: Any) -> None:
+    reason = unit_reason(unit)
+    print_text(f"{unit.id} is {unit.state}{': ' if reason else ''}{reason}")
+    if unit.state in {"failed", "backoff"}:
         for line in unit.last_lines[-5:]:
             print_text(f"  | {line}")
