@@ -134,7 +134,9 @@ async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int
 
 def save_plan(settings: Settings, plan: NodePlan) -> None:
     """Keeps the plan in force, so that a restarted daemon knows its units even when no new plan can be made."""
-    _plan_file(settings, lambda _: None).write(plan.model_dump(mode="json"))
+    # Release 0.1.0 refuses a plan with fields that it does not know, so these are written only when in use.
+    unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(plan.pool, name)}
+    _plan_file(settings, lambda _: None).write(plan.model_dump(mode="json", exclude={"pool": unused}))
 
 
 def last_plan(settings: Settings, say: Callable[[str], object]) -> NodePlan | None:

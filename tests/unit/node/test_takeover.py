@@ -236,3 +236,14 @@ async def test_the_pool_keeps_its_size_only_while_it_runs(world: World) -> None:
     assert (reply.pool_pending, reply.pool_after_bytes) == (False, 32 << 20)
     assert reply.changed_down_units == ["kvtier-pool-0"]
     assert world.node.keeper is keeper
+
+
+async def test_the_stored_plan_has_fields_of_a_resize_only_when_in_use(world: World) -> None:
+    assert world.node.plan is not None
+    stored = world.node.state / "plan.json"
+    assert "extra_holders" not in stored.read_text()
+    world.running = {u.id: u.digest for u in world.node.plan.units}
+    world.file.write_text(world.file.read_text().replace("64MiB", "96MiB"))
+    await world.takeover.reload(True)
+    assert "extra_holders" in stored.read_text()
+    assert "pending_bytes" not in stored.read_text()
