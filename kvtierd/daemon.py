@@ -100,7 +100,7 @@ class Daemon:
             adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
             witness=witness,
         )
-        self._verbs = NodeVerbs(self.node, self._reload)
+        self._verbs = NodeVerbs(self.node, self._reload, self._preview)
         self._takeover = Takeover(self.node, self._verbs.act)
         self._stopping = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -234,6 +234,9 @@ class Daemon:
         if self._mastership is not None and self._mastership.outdated:
             reply.notes.append(self._mastership.outdated)
         return reply
+
+    async def _preview(self) -> pb.ReloadReply:
+        return await self._takeover.preview()
 
     async def _reload_by_signal(self, service: ServiceManager) -> None:
         service.reloading(time.monotonic())

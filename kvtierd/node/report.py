@@ -10,6 +10,7 @@ from kvtierd import __version__
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.observe.tiers import TierLine
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.resize import pending_notes
 from kvtierd.provision.carry_out import HugepageState
 from kvtierd.tier.machine import TierView
 from kvtierd.units.views import UnitView
@@ -108,6 +109,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         clients=_clients(state.endpoint, views),
         hugepages=_hugepages(plan, state.hugepages),
         problems=state.problems,
+        notes=pending_notes(plan.pool) if plan else (),
         endpoint_mode=str(state.endpoint["mode"]) if state.endpoint else "",
         started=state.started_unix_seconds,
         at=state.now_unix_seconds,

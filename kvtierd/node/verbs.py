@@ -42,9 +42,10 @@ def _is_news(action: str, before: UnitView | None, view: UnitView) -> bool:
 class NodeVerbs:
     """The control service's ``NodeApi`` over a running node. ``reload`` is the daemon's own."""
 
-    def __init__(self, node: Node, reload: Reload) -> None:
+    def __init__(self, node: Node, reload: Reload, preview: Callable[[], Awaitable[pb.ReloadReply]]) -> None:
         self._node = node
         self._reload = reload
+        self._preview = preview
         self._l3 = L3Verbs(node)
         self.cluster = ClusterVerbs(node)
         self.policy = PolicyVerbs(node)
@@ -64,6 +65,10 @@ class NodeVerbs:
     async def reload(self, *, restart_changed: bool) -> pb.ReloadReply:
         """Reads the settings again. A client that goes away does not leave half of it done."""
         return await asyncio.shield(asyncio.ensure_future(self._reload(restart_changed)))
+
+    async def preview_apply(self) -> pb.ReloadReply:
+        """What a reload with restarts would do."""
+        return await self._preview()
 
     def events(self, last: int) -> list[Event]:
         """Kept events."""

@@ -134,6 +134,10 @@ class Supervisor:
         """All units, in the plan's order; units that are being removed come last."""
         return tuple(self._view(managed) for managed in self._units.values())
 
+    def running_digests(self) -> dict[str, str]:
+        """Unit id -> the digest of the specification that its process was started with, for units that run."""
+        return {u: m.process.spec_digest for u, m in self._units.items() if m.process and m.process.running}
+
     def view(self, unit_id: str) -> UnitView | None:
         """One unit; ``None`` when there is none of this id."""
         managed = self._units.get(unit_id)
