@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
@@ -18,6 +19,7 @@ from typing import NamedTuple
 import structlog
 
 from kvtierd.errors import UnitError
+from kvtierd.units.backend import UnitProcess
 
 READ_LIMIT_SECONDS = 10.0
 SYNC_LIMIT_SECONDS = 3.0
@@ -30,7 +32,7 @@ KEPT_RUNS = 256
 BACKOFF_SECONDS = 1.0
 OVERLAP_SECONDS = 2.0
 LONGEST_BACKOFF_SECONDS = 30.0
-_FIELDS = "MESSAGE,_SYSTEMD_INVOCATION_ID"
+_FIELDS = "MESSAGE,_SYSTEMD_INVOCATION_ID,_STREAM_ID"
 
 _log = structlog.get_logger(__name__)
 
@@ -41,6 +43,7 @@ class JournalEntry(NamedTuple):
     cursor: str
     instance: str
     text: str
+    stream: str = ""
 
     def is_after(self, other: JournalEntry) -> bool:
         """Whether it was written later; journald numbers all entries (``i=`` in the cursor, of the series ``s=``)."""
@@ -69,7 +72,7 @@ def parse_entry(line: bytes) -> JournalEntry | None:
         return None
     if not isinstance(cursor, str) or not isinstance(instance, str):
         return None
-    return JournalEntry(cursor, instance, text[:LONGEST_LINE_CHARS])
+    return JournalEntry(cursor, instance, text[:LONGEST_LINE_CHARS], str(entry.get("_STREAM_ID", "")))
 
 
 def _arguments(*more: str) -> list[str]:
@@ -167,6 +170,30 @@ async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECON
 async def last_lines(instance: str, count: int) -> list[JournalEntry]:
     """The last lines of one run, oldest first."""
     return await read([f"--lines={max(0, count)}", *of_run(instance)]) if count > 0 else []
+
+
+async def final_lines(process: UnitProcess, service: str, count: int) -> list[str]:
+    """The last lines of a run that has ended, oldest first.
+
+    journald looks up a line's run when it reads the line, and finds none when the writer is gone by then. Such lines
+    still have the id of the run's output stream, which any line of its main process or its service gives.
+    """
+    if count <= 0:
+        return []
+    run = of_run(process.instance)
+    main = [f"_PID={process.pid}", f"SYSLOG_IDENTIFIER={process.unit_id}", "_TRANSPORT=stdout"]
+    newest = await read(["--lines=1", *run, "+", *main, "+", *of_service(service)])
+    if newest and newest[0].stream and _written_since(newest[0], process):
+        run += ["+", f"_STREAM_ID={newest[0].stream}"]
+    return [entry.text for entry in await read([f"--lines={count}", *run])]
+
+
+def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
+    """Whether the entry is not one of an earlier run. ``t=`` in the cursor is its Unix time in microseconds."""
+    if entry.instance:
+        return entry.instance == process.instance
+    stamp = re.search(r";t=([0-9a-f]+)", entry.cursor)
+    return stamp is not None and int(stamp[1], 16) / 1_000_000 >= process.started_unix_seconds
 
 
 async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:

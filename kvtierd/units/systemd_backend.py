@@ -105,7 +105,9 @@ class SystemdBackend:
                 raise
             now = await self._watch.read(spec.id)
             problem = setup_problem(now)
-            if result != "done" and (result or problem):
+            # The job fails too when the program ran and ended before systemd had seen it start.
+            ran = problem is None and now.get("Result") in {"exit-code", "signal", "core-dump", "oom-kill"}
+            if result != "done" and (result or problem) and not ran:
                 await self._watch.unload(spec.id)
                 raise not_started(spec, program, result, problem)
             process = await self._judge(spec.id, now)
@@ -199,6 +201,8 @@ class SystemdBackend:
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
         """The last lines of the current or last run."""
         process = await self.find(unit_id)
+        if process is not None and not process.running:
+            return await journal.final_lines(process, service_name(unit_id), lines)
         return [] if process is None else await self._lines.tail(process.instance, lines)
 
     async def logged(self, unit_id: str, text: str) -> bool:
