@@ -1,11 +1,13 @@
-"""What a unit backend costs: a start over a plain exec, and finding units again. ``python -m bench.units`` alone prints it.
+"""What a unit backend costs: a start over a plain exec, and finding units again; and whether it loses last output.
 
+``python -m bench.units`` alone prints it.
 For systemd's figures inside a booted one: ``python tests/systemd/lab.py .venv/bin/python -m bench.units``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import statistics
 import tempfile
 import time
@@ -13,14 +15,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench.report import Row, print_table
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.choice import systemd_problem
 from kvtierd.units.shim_backend import ShimBackend
+from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.systemd_backend import SystemdBackend
 
 ROUNDS = 20
 UNITS = 16
+SHORT_RUNS = 100
 SLEEP = ("/bin/sleep", "300")
 
 
@@ -39,6 +43,31 @@ async def _plain_exec() -> float:
     return statistics.median(taken)
 
 
+async def _complete_reasons(backend: UnitBackend) -> int:
+    """Of processes that end at once: how many fail with their own cause and all their output. Half run as nobody."""
+    supervisor, complete, since = Supervisor(backend), 0, 0.0
+    for number in range(SHORT_RUNS):
+        lines = (f"start {number}", f"bad setting {number}.", "no newline")
+        spec = _spec(0).model_copy(
+            update={
+                "argv": ("/bin/sh", "-c", 'echo "$1"; echo "$2" >&2; printf "$3"; exit 1', "sh", *lines),
+                "restart": RestartPolicy(fatal_patterns=("bad setting",), limit=0),
+                "user": "nobody" if number % 2 and os.geteuid() == 0 else None,
+            }
+        )
+        async with asyncio.timeout(60):
+            while True:
+                await supervisor.step([spec])
+                (view,) = supervisor.views()
+                if view.state == "failed" and view.since_unix_seconds != since:
+                    since = view.since_unix_seconds
+                    break
+                await supervisor.wait(0.1)
+        complete += view.last_lines == lines and lines[1] in view.reason
+    await supervisor.close()
+    return complete
+
+
 async def _measure(make: Callable[[Path], UnitBackend], base: Path) -> list[Row]:
     plain = await _plain_exec()
     backend = make(base)
@@ -50,6 +79,7 @@ async def _measure(make: Callable[[Path], UnitBackend], base: Path) -> list[Row]
         taken.append(time.perf_counter() - started)
         await backend.stop(_spec(0).id, signal="SIGKILL", timeout_seconds=5)
     over = (statistics.median(taken) - plain) * 1000
+    complete = await _complete_reasons(backend)
     for number in range(UNITS):
         await backend.start(_spec(number))
     await backend.close()
@@ -68,6 +98,8 @@ async def _measure(make: Callable[[Path], UnitBackend], base: Path) -> list[Row]
         Row(f"{name}: unit start over a plain exec, median of {ROUNDS}", f"{over:.0f} ms", promise,
             name != "systemd" or over <= 50),
         Row(f"{name}: {UNITS} units found again by another daemon", f"{adopted:.2f} s", "<= 1 s", adopted <= 1),
+        Row(f"{name}: complete reasons, {SHORT_RUNS} starts of a process that ends at once", str(complete),
+            str(SHORT_RUNS), complete == SHORT_RUNS),
     ]  # fmt: skip
 
 

@@ -3,7 +3,7 @@
 
 ``MetaService.main()`` returns -1 on any start failure and the interpreter would then exit 0. This script exits
 0 after SIGTERM, 1 on a failed start (the reason is on stderr, from MemCache) and 78 when the interpreter
-that runs it has no usable memcache_hybrid.
+that runs it has no usable memcache_hybrid or MemCache's lock file cannot be opened.
 
 It is run by path in the inference engine's interpreter: standard library and memcache_hybrid only, nothing of
 kvtierd. MMC_META_CONFIG_PATH in the environment names the configuration.
@@ -17,6 +17,21 @@ from pathlib import Path
 
 EXIT_FAILED = 1
 EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot mend it
+LOCK = Path("/tmp/mmc_meta_service.lock")  # noqa: S108 - MemCache's choice
+
+
+def lock_problem() -> str | None:
+    """Why the lock file cannot be opened; MemCache says "already running" whatever the reason is."""
+    try:
+        owner = LOCK.lstat().st_uid
+    except OSError:
+        return None
+    try:
+        # O_CREAT as in MemCache: with fs.protected_regular it is what fails on another user's file, also for root.
+        os.close(os.open(LOCK, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600))
+    except OSError as error:
+        return f"cannot open its lock file {LOCK} (owner: uid {owner}): {error.strerror}"
+    return None
 
 
 def main() -> int:
@@ -34,7 +49,14 @@ def main() -> int:
         return EXIT_CONFIG
     result = MetaService.main()
     if result != 0:
-        print(f"kvtierd-meta: the MetaService failed to start (it returned {result})", file=sys.stderr)
+        problem = lock_problem()
+        if problem is not None:
+            print(f"kvtierd-meta: {problem}", file=sys.stderr)
+            return EXIT_CONFIG
+        print(
+            f"kvtierd-meta: the MetaService failed to start (it returned {result}): see the lines above",
+            file=sys.stderr,
+        )
         return EXIT_FAILED
     return 0
 

@@ -147,6 +147,8 @@ def _clients(endpoint: Mapping[str, Any] | None, views: Sequence[UnitView]) -> l
 
 def unit_problems(views: Sequence[UnitView]) -> list[str]:
     """Units that are not as they should be: failed first, then those that are tried again or limp."""
-    failed = [f"{v.id} has failed: {v.reason}" for v in views if v.state == "failed"]
-    limping = [f"{v.id} is {v.state}: {v.reason}" for v in views if v.state in {"backoff", "degraded"}]
-    return failed + limping
+    failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state == "failed"]
+    held = [f"{v.id} cannot start: {v.reason}" for v in views if v.port_held]
+    words = {"backoff": "has ended and will be tried again", "degraded": "is degraded"}
+    limping = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
+    return failed + held + limping

@@ -124,7 +124,8 @@ def meta_unit(
             first_seconds=0.1,
             longest_seconds=30,
             limit=20,
-            fatal_patterns=META_FATAL,
+            # Our start script tells a lock that cannot be opened from one that is held; MemCache's program does not.
+            fatal_patterns=(*META_FATAL, "already running") if place.program else META_FATAL,
             fatal_exit_codes=FATAL_EXITS,
         ),
         stop=StopPolicy(timeout_seconds=STOP_SECONDS),

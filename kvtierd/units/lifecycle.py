@@ -17,6 +17,7 @@ from dataclasses import replace
 from kvtierd.plan.model import Readiness, RestartPolicy, UnitSpec
 from kvtierd.quantities import format_duration
 from kvtierd.units.backend import ProcessExit, UnitProcess
+from kvtierd.units.diagnosis import advice, diagnose
 from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
@@ -34,6 +35,7 @@ from kvtierd.units.unit_state import (
 
 STOP_ORDER_LIMIT_SECONDS = 120.0  # the longest that a stop waits for the units that depend on this one
 STOP_RETRY_SECONDS = 2.0
+_FATAL_SIGN = "it cannot become ready: "
 
 
 def advance(spec: UnitSpec, status: UnitStatus, seen: Seen) -> Step:
@@ -57,16 +59,12 @@ def start_ends_at(readiness: Readiness, run_since: float, progress_at: float) ->
     )
 
 
-def fatal_line(policy: RestartPolicy, lines: tuple[str, ...]) -> str | None:
-    """The newest line that says that trying again is pointless, or ``None``."""
-    return next((line for line in reversed(lines) if any(p in line for p in policy.fatal_patterns)), None)
-
-
 class _Pass:
     """One call of ``advance``, taken apart. Mutates only itself."""
 
     def __init__(self, spec: UnitSpec, status: UnitStatus, seen: Seen) -> None:
         self.spec = spec
+        self.run_spec = seen.run_spec or spec
         self.status = status
         self.seen = seen
         self.events: list[Event] = []
@@ -103,6 +101,7 @@ class _Pass:
             instance=process.instance,
             ended=False,
             adopted=not ours,
+            in_start=ours,
             had_run=True,
             run_since=self.status.since if ours else self.seen.now,
             next_try_at=None,
@@ -136,7 +135,12 @@ class _Pass:
             self.update(stale=stale)
 
     def starting(self) -> Step:
-        readiness, probe, now = self.spec.readiness, self.seen.probe, self.seen.now
+        readiness, probe, now = self.run_spec.readiness, self.seen.probe, self.seen.now
+        if (conflict := self.seen.port_conflict) is not None:
+            if not self.status.adopted:
+                return self.begin_stop(Cause.FAILURE, conflict)
+            self.tell("degraded", conflict, "warning")  # it may be serving
+            return self.ready()
         if probe is not None and probe.ok:
             if self.status.holdoff_since is None:
                 self.update(holdoff_since=now)
@@ -153,7 +157,7 @@ class _Pass:
             if probe is not None:
                 self.enter(UnitState.STARTING, self.seen.telling_line or probe.reason)
         if self.seen.fatal_sign is not None and not self.status.adopted:
-            return self.begin_stop(Cause.FAILURE, f"it cannot become ready: {self.seen.fatal_sign}")
+            return self.begin_stop(Cause.FAILURE, _FATAL_SIGN + self.seen.fatal_sign)
         if now >= start_ends_at(readiness, self.status.run_since, self.seen.progress_at):
             detail = f": {probe.reason}" if probe is not None and not probe.ok else ""
             return self.begin_stop(Cause.FAILURE, self.why_late() + detail)
@@ -161,7 +165,7 @@ class _Pass:
 
     def why_late(self) -> str:
         """Which of the two bounds of a start is over."""
-        readiness, took = self.spec.readiness, self.seen.now - self.status.run_since
+        readiness, took = self.run_spec.readiness, self.seen.now - self.status.run_since
         if took >= readiness.longest_seconds:
             return (
                 f"not ready within {format_duration(readiness.longest_seconds)}, the longest that a start may take"
@@ -173,18 +177,19 @@ class _Pass:
 
     def become_ready(self) -> Step:
         took = self.seen.now - self.status.run_since
+        self.update(in_start=False)
         self.enter(UnitState.READY, "")
         self.tell("ready", f"ready after {format_duration(took)}")
         return self.ready()
 
     def ready(self) -> Step:
-        readiness, probe, now = self.spec.readiness, self.seen.probe, self.seen.now
+        readiness, probe, now = self.run_spec.readiness, self.seen.probe, self.seen.now
         failing = probe is not None and not probe.ok
         if not failing:
             self.update(failing_since=None)
         elif self.status.failing_since is None:
             self.update(failing_since=now)
-        signs = (self.seen.fatal_sign,) if self.seen.fatal_sign is not None else ()
+        signs = [sign for sign in (self.seen.port_conflict, self.seen.fatal_sign) if sign is not None]
         wrong = (*((probe.reason,) if probe is not None and failing else ()), *signs, *self.seen.problems)
         if self.status.failing_since is not None and readiness.liveness_seconds is not None:
             failing_seconds = now - self.status.failing_since
@@ -229,7 +234,7 @@ class _Pass:
             if in_order and self.seen.stop_gate is not None:
                 return self.done()
             self.update(stop_issued=True)
-            if status.hung and self.spec.readiness.kill_when_hung:
+            if status.hung and self.run_spec.readiness.kill_when_hung:
                 return self.done(KillTree(status.reason))
             return self.done(StopProcess(status.reason))
         if status.retry_stop_at is None:
@@ -255,14 +260,14 @@ class _Pass:
             return self.stay_stopped()
         if self.status.state is UnitState.STARTING:  # the start is over and has left no process
             failure = self.seen.failure or ActionFailure("the start left no process")
-            self.fail(failure.message, fatal=failure.fatal)
+            self.fail(failure.message, fatal=failure.fatal, hint=failure.hint)
         self.consider_requests()
         return self.maybe_start()
 
     def meet_ended(self, process: UnitProcess, end: ProcessExit) -> None:
         """A run that was over when it was first seen: it ended while no daemon looked, or very quickly."""
         ours = self.status.state is UnitState.STARTING
-        self.update(instance=process.instance, ended=True, last_exit=end, stale=False)
+        self.update(instance=process.instance, ended=True, last_exit=end, stale=False, in_start=ours)
         if ours or not end.requested:
             self.update(had_run=True)
             self.fail_by(end, self.describe_end(process, end))
@@ -277,7 +282,7 @@ class _Pass:
         told = self.describe_end(process, end)
         if cause is Cause.FAILURE:
             self.tell("exited", told)
-            self.fail(reason, output=self.seen.last_lines)
+            self.fail_by(replace(end, requested=True), reason)
         elif cause is None and not end.requested:
             self.fail_by(end, told)
         else:
@@ -289,25 +294,27 @@ class _Pass:
         return end.describe() + (f" ({process.note})" if process.note else "")
 
     def fail_by(self, end: ProcessExit, reason: str) -> None:
-        """An end nobody asked for, judged by its status and its last words."""
-        fatal = end.code in self.spec.restart.fatal_exit_codes
-        words = self.seen.last_lines[-1:] if fatal else ()
-        self.fail("; ".join((reason, *words)), fatal=fatal, output=self.seen.last_lines)
+        """A run that crashed, or was stopped because it was no good, judged by its exit status and output."""
+        if self.seen.port_conflict is not None and self.status.in_start:
+            self.fail(self.seen.port_conflict)  # never fatal: the port may become free
+            return
+        cause, fatal = diagnose(self.run_spec, end, self.seen.last_lines, during_start=self.status.in_start)
+        # What a process writes when it is stopped at a deadline is not why it was late.
+        if cause not in reason and (fatal or not end.requested or reason.startswith(_FATAL_SIGN)):
+            reason = f"{reason.rstrip('.')}: {cause}"
+        self.fail(reason, fatal=fatal)
 
-    def fail(self, reason: str, *, fatal: bool = False, output: tuple[str, ...] = ()) -> None:
+    def fail(self, reason: str, *, fatal: bool = False, hint: str = "") -> None:
         """Counts a failure and decides between another try and giving up."""
         policy, now = self.spec.restart, self.seen.now
         failures = self.status.failures + 1
-        line = fatal_line(policy, output)
         self.update(failures=failures, next_try_at=None, cause=None)
-        if line is not None:
-            reason = f"{reason}; trying again cannot help: {line.strip()[:200]}"
         if self.seen.desired == "stop":
             self.tell("exited", reason, "warning")
-        elif fatal or line is not None or failures > policy.limit:
-            if not fatal and line is None:
-                reason = f"gave up after {failures} failures in a row: {reason}"
-            self.update(failed_digest=self.spec.digest)
+        elif fatal or failures > policy.limit:
+            verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
+            reason = f"{reason}; {verdict}: {advice(self.spec, reason, hint)}"
+            self.update(failed_digest=self.run_spec.digest)
             self.enter(UnitState.FAILED, reason)
             self.tell("failed", reason, "error")
         else:
@@ -344,10 +351,12 @@ class _Pass:
             and self.seen.now < status.next_try_at
         ):
             return self.done()
-        if self.seen.gate is not None:
-            if status.reason != self.seen.gate:
-                self.tell("waiting", self.seen.gate)
-            self.enter(UnitState.PLANNED, self.seen.gate)
+        conflict = self.seen.port_conflict
+        gate = self.seen.gate if conflict is None else f"{conflict}; it starts when the port is free"
+        if gate is not None:
+            if status.reason != gate:
+                self.tell("waiting", gate, "info" if conflict is None else "warning")
+            self.enter(UnitState.PLANNED, gate)
             return self.done()
         self.update(
             restarts=status.restarts + (1 if status.had_run else 0),

@@ -17,6 +17,8 @@ from kvtierd.units.views import ExtraCheck
 
 STEADY_PROBE_SECONDS = 2.0  # between two probes of a ready unit, at least
 PROBES_AT_ONCE = 16
+PORT_CHECK_SECONDS = 30.0  # between two checks of who listens, while all is well
+PORT_CHECK_UNREADY_SECONDS = 1.0
 _PROBED_STATES = frozenset({UnitState.STARTING, UnitState.READY, UnitState.DEGRADED})
 
 _log = structlog.get_logger(__name__)
@@ -56,7 +58,7 @@ class Prober:
                 process.instance,
                 self._clock(),
             )
-        if not self._has_something_to_ask(managed.spec):
+        if not self._has_something_to_ask(managed.spec_to_probe()):
             managed.probe = OK
         elif managed.probing is None and self._clock() >= managed.next_probe_at:
             managed.probing = asyncio.create_task(
@@ -66,10 +68,12 @@ class Prober:
     def next_due(self, managed: Managed) -> float | None:
         """When the next probe is to start, or ``None`` when none is waiting for its time."""
         waits = managed.running and managed.probing is None and managed.status.state in _PROBED_STATES
-        return managed.next_probe_at if waits and self._has_something_to_ask(managed.spec) else None
+        return (
+            managed.next_probe_at if waits and self._has_something_to_ask(managed.spec_to_probe()) else None
+        )
 
     def _has_something_to_ask(self, spec: UnitSpec) -> bool:
-        return bool(spec.readiness.probes) or spec.kind in self._extra_checks
+        return bool(spec.readiness.probes or spec.ports) or spec.kind in self._extra_checks
 
     async def _probe(self, managed: Managed, process: UnitProcess) -> None:
         spec = managed.spec_to_probe()
@@ -82,17 +86,33 @@ class Prober:
             result = await run_probes(
                 readiness.probes, timeout_seconds=readiness.timeout_seconds, has_logged=has_logged
             )
+            conflict = managed.port_conflict
+            if spec.ports and self._port_check_due(managed, result):
+                managed.ports_checked_at = self._clock()
+                try:
+                    conflict = await asyncio.to_thread(managed.port_check.conflict, spec, process.pid)
+                except KvtierError as error:
+                    if result.ok and managed.status.in_start:  # what serves already is not doubted for this
+                        result = ProbeResult(ok=False, reason=error.message)
             check = self._extra_checks.get(spec.kind)
-            if result.ok and check is not None:
+            if result.ok and conflict is None and check is not None:
                 result = await _run_check(check, spec, process, readiness.timeout_seconds)
-        if managed.probed_instance != process.instance:  # it was restarted meanwhile
+        if managed.probed_instance != process.instance or not managed.running:  # it has ended meanwhile
             return
         changed = managed.probe is None or managed.probe.ok != result.ok
         starting = managed.status.state in {UnitState.PLANNED, UnitState.STARTING}
-        managed.probe = result
+        managed.probe, managed.port_conflict = result, conflict
         managed.next_probe_at = self._next_time(readiness.interval_seconds, starting=starting)
         if changed or starting:
             self._poke()
+
+    def _port_check_due(self, managed: Managed, result: ProbeResult) -> bool:
+        """Always when the probes begin to hold: it may be somebody else who answers."""
+        if result.ok and (managed.probe is None or not managed.probe.ok):
+            return True
+        well = managed.status.state is UnitState.READY
+        age_seconds = self._clock() - managed.ports_checked_at
+        return age_seconds >= (PORT_CHECK_SECONDS if well else PORT_CHECK_UNREADY_SECONDS)
 
     def _next_time(self, interval_seconds: float, *, starting: bool) -> float:
         """Ready units are probed on the same beat, so that the loop wakes once for all of them."""

@@ -19,10 +19,12 @@ from kvtierd.errors import KvtierError, UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.units.backend import UnitBackend, UnitProcess
+from kvtierd.units.diagnosis import START_LINES
 from kvtierd.units.intents import StopIntents
 from kvtierd.units.lifecycle import advance, start_ends_at
 from kvtierd.units.managed import Managed
 from kvtierd.units.prober import Prober
+from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
@@ -56,7 +58,7 @@ class Supervisor:
         gate: The reason why a unit may not start yet, or ``None``.
         extra_checks: Further readiness and liveness checks by kind of unit: ``None`` = well, else why not.
         on_event: Called with each event; must not block.
-        state_dir: Where it is remembered what the operator stopped; ``None``: nowhere.
+        state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
     """
 
@@ -80,6 +82,7 @@ class Supervisor:
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._intent_problem_told = ""
+        self._started = StartedSpecs(state_dir, lambda text: self._tell("", Event("note", text, "warning")))
         self._units: dict[str, Managed] = {}
         self._problems: dict[str, dict[str, str]] = {}
         self._poke = asyncio.Event()
@@ -98,7 +101,7 @@ class Supervisor:
             managed = self._units.setdefault(
                 process.unit_id, Managed(stand_in_spec(process.unit_id), planned=True)
             )
-            managed.process = process
+            managed.process, managed.started_spec = process, self._started.load(process.unit_id)
         return tuple(process for process in found if process.running)
 
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
@@ -108,6 +111,7 @@ class Supervisor:
         await self._look_at_all()
         views = {managed.spec.id: self._view(managed) for managed in self._units.values()}
         for managed in list(self._units.values()):
+            self._follow_plan(managed)
             self._prober.start_if_due(managed)
             self._decide(managed, views)
             views[managed.spec.id] = self._view(managed)
@@ -139,11 +143,20 @@ class Supervisor:
         managed = self._units.get(unit_id)
         return None if managed is None else self._view(managed)
 
+    def running_spec(self, planned: UnitSpec) -> UnitSpec:
+        """The specification that this unit of the plan runs with: whoever talks to its process must go by it."""
+        managed = self._units.get(planned.id)
+        if managed is None or not managed.running:
+            return planned
+        spec = managed.run_spec
+        return spec if spec.argv else planned
+
     def request_restart(self, unit_id: str, reason: str) -> None:
         """Stops and starts the unit in the next pass; a stopped or failed one is just started."""
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
         managed.restart_requested, managed.stopped_for_now = reason, False
+        managed.reset_port_conflict()
         self._poke.set()
 
     def request_stop(self, unit_id: str, *, remember: bool = True) -> None:
@@ -161,6 +174,7 @@ class Supervisor:
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
         managed.start_requested, managed.stopped_for_now = True, False
+        managed.reset_port_conflict()
         self._poke.set()
 
     def poke(self) -> None:
@@ -226,6 +240,18 @@ class Supervisor:
             managed.planned = False
             self._units[unit_id] = managed
 
+    def _follow_plan(self, managed: Managed) -> None:
+        """Changes that need no restart, such as time-outs, hold for a running process at once."""
+        spec, process = managed.spec, managed.process
+        changed = spec is not managed.started_spec and managed.action is None
+        if changed and process is not None and process.spec_digest == spec.digest:
+            self._set_started_spec(managed, spec)
+
+    def _set_started_spec(self, managed: Managed, spec: UnitSpec) -> None:
+        if spec != managed.started_spec:
+            self._started.save(spec)
+        managed.started_spec = spec
+
     async def _look_at_all(self) -> None:
         for managed in self._units.values():
             managed.collect()
@@ -242,6 +268,8 @@ class Supervisor:
         try:
             process = await self._backend.find(unit_id)
             await self._read_lines(managed, process)
+            if process is None or not process.running:
+                managed.port_conflict = await self._held_port(managed)
         except KvtierError as error:
             self.set_problem(unit_id, "backend", error.message)
             return
@@ -252,6 +280,16 @@ class Supervisor:
         managed.process, managed.looked = process, True
         self.set_problem(unit_id, "backend", None)
 
+    async def _held_port(self, managed: Managed) -> str | None:
+        """Who is in the way of a unit that is to be started."""
+        asked = managed.start_requested or managed.restart_requested is not None
+        given_up = managed.status.state is UnitState.FAILED and not asked
+        if not managed.spec.ports or given_up or not self._wanted(managed):
+            return None
+        # It may bind more addresses than the one that it is probed at.
+        refused = any("address already in use" in line.lower() for line in managed.output)
+        return await asyncio.to_thread(managed.port_check.conflict, managed.spec, None, any_address=refused)
+
     async def _read_lines(self, managed: Managed, process: UnitProcess | None) -> None:
         if process is None:
             return
@@ -261,10 +299,18 @@ class Supervisor:
         due = process.running and age >= (LINES_AGE_UNREADY_SECONDS if unready else LINES_AGE_SECONDS)
         if run != managed.lines_of or due:
             # Engines print their options.
-            redact = Redactor(secrets_in((managed.spec.argv, managed.spec.env)))
-            managed.last_lines = tuple(map(redact, await self._backend.tail(managed.spec.id, LINES_SHOWN)))
+            specs = (managed.spec, managed.run_spec)
+            redact = Redactor(secret for spec in specs for secret in secrets_in((spec.argv, spec.env)))
+            lines = await self._backend.tail(managed.spec.id, LINES_SHOWN if process.running else START_LINES)
+            if len(lines) > LINES_SHOWN:
+                managed.output = await asyncio.to_thread(lambda: tuple(map(redact, lines)))
+            else:
+                managed.output = tuple(map(redact, lines))
+            # A retry that has written nothing yet does not hide what the failed run wrote.
+            if lines or not (process.running and unready and managed.status.failures):
+                managed.last_lines = managed.output[-LINES_SHOWN:]
             managed.lines_of, managed.lines_at = run, self._clock()
-            managed.progress.read(process.instance, managed.last_lines, managed.lines_at)
+            managed.progress.read(process.instance, managed.output, managed.lines_at)
         if process.running and managed.status.state is UnitState.STARTING:
             await managed.progress.look(process, self._clock())
 
@@ -284,6 +330,8 @@ class Supervisor:
             else None,
             busy=busy,
             gate=self._why_not_start(spec, views) if desired_run and not managed.running else None,
+            port_conflict=managed.port_conflict,
+            run_spec=managed.spec_to_probe(),
             stop_gate=None if desired_run else self._still_used_by(spec.id),
             problems=tuple(self._problems.get(spec.id, {}).values()),
             fatal_sign=managed.fatal_sign[1]
@@ -291,7 +339,7 @@ class Supervisor:
             and process is not None
             and managed.fatal_sign[0] == process.instance
             else None,
-            last_lines=managed.last_lines,
+            last_lines=managed.output,
             # Of kvtierd's and MemCache's own processes the probes say more than their logs do.
             telling_line=managed.progress.line if spec.kind == "engine" else "",
             progress_at=managed.progress.at,
@@ -301,9 +349,7 @@ class Supervisor:
             random=self._rng.random(),
         )
         step = advance(spec, managed.status, seen)
-        if step.status.since != managed.status.since or not managed.since_unix_seconds:
-            managed.since_unix_seconds = self._wall_clock()
-        managed.status = step.status
+        managed.set_status(step.status, self._wall_clock())
         if not busy:
             managed.failure, managed.restart_requested = None, None
             managed.start_requested = False
@@ -319,10 +365,11 @@ class Supervisor:
         try:
             match action:
                 case StartProcess():
+                    self._set_started_spec(managed, spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
                 case StopProcess():
-                    stop = spec.stop
+                    stop = managed.run_spec.stop
                     managed.process = await self._backend.stop(
                         spec.id, signal=stop.signal, timeout_seconds=stop.timeout_seconds
                     )
@@ -330,7 +377,9 @@ class Supervisor:
                     await self._backend.kill(spec.id)
         except UnitError as error:
             message = f"{error.message} ({error.why})" if error.why else error.message
-            managed.failure = ActionFailure(message, fatal=error.stable_code == "unit.exec")
+            managed.failure = ActionFailure(
+                message, fatal=error.stable_code == "unit.exec", hint=error.hint or ""
+            )
         except Exception as error:  # noqa: BLE001 - shown as the unit's problem; the loop goes on
             _log.exception("an action on a unit failed", unit=spec.id, action=type(action).__name__)
             managed.failure = ActionFailure(f"{type(error).__name__}: {error}")
@@ -369,6 +418,7 @@ class Supervisor:
 
         if managed.process is None:
             del self._units[managed.spec.id]
+            self._started.remove(managed.spec.id)
             self._problems.pop(managed.spec.id, None)
         else:
             managed.looked = False
@@ -387,9 +437,10 @@ class Supervisor:
             if next_probe_at is not None:
                 due.append(next_probe_at)
             if status.state is UnitState.STARTING and managed.running:
-                due.append(start_ends_at(managed.spec.readiness, status.run_since, managed.progress.at))
+                readiness = managed.spec_to_probe().readiness
+                due.append(start_ends_at(readiness, status.run_since, managed.progress.at))
                 if status.holdoff_since is not None:
-                    due.append(status.holdoff_since + managed.spec.readiness.holdoff_seconds)
+                    due.append(status.holdoff_since + readiness.holdoff_seconds)
             if status.state is UnitState.STOPPING and status.retry_stop_at is not None:
                 due.append(status.retry_stop_at)
         return max(0.0, min(due) - now)
@@ -411,6 +462,9 @@ class Supervisor:
             stale=status.stale,
             instance=process.instance if process is not None else None,
             last_exit=status.last_exit,
+            port_held=status.state is UnitState.PLANNED
+            and managed.port_conflict is not None
+            and managed.port_conflict in status.reason,
         )
 
     def _reason(self, managed: Managed) -> str:

@@ -33,10 +33,11 @@ def pids_under_systemd(
     return found
 
 
-def is_in_service(pid: int) -> bool:
-    """Whether a process is in the control group of a unit, whichever daemon's it is."""
+def is_in_service(pid: int, unit_id: str = "") -> bool:
+    """Whether a process is in the control group of this unit, or else of any, whichever daemon's it is."""
+    group = unit_id + SUFFIX if unit_id else "kvtier-"
     with contextlib.suppress(OSError):
-        return f"/{SLICE}/kvtier-" in Path(f"/proc/{pid}/cgroup").read_text()
+        return f"/{SLICE}/{group}" in Path(f"/proc/{pid}/cgroup").read_text()
     return False
 
 

@@ -6,6 +6,7 @@ import dataclasses
 from enum import StrEnum
 from typing import Literal
 
+from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.probes import ProbeResult
 
@@ -70,6 +71,7 @@ class ActionFailure:
 
     message: str
     fatal: bool = False
+    hint: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -84,6 +86,8 @@ class Seen:
         probe: The newest result of this run's probes, or ``None`` when there is none yet.
         busy: An action on this unit is still being carried out; nothing new is decided then.
         gate: Why the unit must not start yet, or ``None``.
+        port_conflict: Which of its ports another process holds, or ``None``.
+        run_spec: What ``process`` was started with; ``None``: the plan's specification.
         stop_gate: Why it should not stop yet (others still use it), or ``None``.
         problems: Things found wrong elsewhere; they degrade a ready unit.
         fatal_sign: What this run's output said of why it cannot go on. It ends a start, and degrades a ready unit:
@@ -104,6 +108,8 @@ class Seen:
     probe: ProbeResult | None = None
     busy: bool = False
     gate: str | None = None
+    port_conflict: str | None = None
+    run_spec: UnitSpec | None = None
     stop_gate: str | None = None
     problems: tuple[str, ...] = ()
     fatal_sign: str | None = None
@@ -134,6 +140,7 @@ class UnitStatus:
         restarts: How often it was started again.
         had_run: It ran before, so the next start is a restart.
         adopted: The watched run was not started by this daemon.
+        in_start: This daemon started the watched run, and it has not been ready yet.
         note: What the run's note said when it was last looked at.
         stale: It runs with another specification than the plan's.
         cause: Why it is being stopped.
@@ -157,6 +164,7 @@ class UnitStatus:
     restarts: int = 0
     had_run: bool = False
     adopted: bool = False
+    in_start: bool = False
     note: str = ""
     stale: bool = False
     cause: Cause | None = None

@@ -13,7 +13,10 @@ from kvtierd.units.unit_state import Severity, UnitState
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UnitView:
-    """One unit as others see it. ``next_try_in_seconds`` is set in backoff only."""
+    """One unit as others see it. ``next_try_in_seconds`` is set in backoff only.
+
+    ``port_held``: it is not started because another process has its port; ``reason`` names that process.
+    """
 
     id: str
     kind: UnitKind
@@ -28,6 +31,7 @@ class UnitView:
     stale: bool
     instance: str | None
     last_exit: ProcessExit | None
+    port_held: bool = False
 
     @property
     def ready(self) -> bool:

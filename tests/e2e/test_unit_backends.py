@@ -12,6 +12,7 @@ import pwd
 import resource
 import secrets
 import signal
+import socket
 import subprocess
 import sys
 import textwrap
@@ -35,11 +36,12 @@ from backend_lab import (
 )
 
 from kvtierd.errors import UnitError
-from kvtierd.plan.model import LogProbe, Readiness, Resources, UnitSpec
+from kvtierd.plan.model import LogProbe, Readiness, Resources, TcpProbe, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.guard import EXIT_NO_LEASE
 from kvtierd.units.guard_file import now_seconds, write_deadline
+from kvtierd.units.supervisor import Supervisor
 
 only_in_guest = pytest.mark.skipif(
     not IN_GUEST, reason="needs a systemd as process 1: make test-systemd boots one"
@@ -389,6 +391,49 @@ async def test_output_keeps_its_order(backend: UnitBackend) -> None:
     await backend.start(unit(code))
     await wait_ended(backend, "kvtier-engine-a")
     assert await backend.tail("kvtier-engine-a", 500) == [f"line {i}" for i in range(200)]
+
+
+@pytest.mark.parametrize("user", [None, pytest.param("nobody", marks=pytest.mark.root)])
+async def test_the_output_of_a_process_that_ends_at_once_is_complete(
+    backend: UnitBackend, user: str | None
+) -> None:
+    for number in range(10):
+        argv = ("/bin/sh", "-c", f"/bin/echo child; echo run {number}; exit 1")
+        await backend.start(unit("").model_copy(update={"argv": argv, "user": user}))
+        await wait_ended(backend, "kvtier-engine-a")
+        assert await backend.tail("kvtier-engine-a") == ["child", f"run {number}"]
+
+
+async def test_a_stranger_on_the_port_does_not_make_a_unit_ready(backend: UnitBackend) -> None:
+    supervisor, states = Supervisor(backend), set()
+
+    async def until(state: str, *, runs: bool) -> str:
+        async with asyncio.timeout(30):
+            while True:
+                await supervisor.step([spec])
+                (view,) = supervisor.views()
+                states.add(view.state)
+                if (view.state, view.pid is not None) == (state, runs):
+                    return view.reason
+                await supervisor.wait(0.1)
+
+    with socket.socket() as stranger:
+        stranger.bind(("127.0.0.1", 0))
+        port = stranger.getsockname()[1]
+        spec = unit("import time; time.sleep(100)").model_copy(
+            update={"ports": (port,), "readiness": Readiness(probes=(TcpProbe(port=port),))}
+        )
+        await until("starting", runs=True)
+        stranger.listen()
+        assert f"(pid {os.getpid()})" in await until("planned", runs=False)
+    await until("starting", runs=True)
+    await supervisor.close()
+    with socket.create_server(("127.0.0.1", port)):
+        supervisor = Supervisor(backend)
+        await supervisor.adopt()
+        assert f"(pid {os.getpid()})" in await until("degraded", runs=True), "what was adopted may be serving"
+        await supervisor.close()
+    assert "ready" not in states
 
 
 async def test_tail_shows_the_last_run_only(backend: UnitBackend) -> None:

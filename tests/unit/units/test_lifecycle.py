@@ -251,7 +251,7 @@ def test_a_start_that_can_never_work_fails_at_once() -> None:
     story = Story()
     story.step()
     story.step(failure=ActionFailure("no such program", fatal=True))
-    assert (story.state, story.status.reason) == (UnitState.FAILED, "no such program")
+    assert (story.state, story.status.reason.split(";")[0]) == (UnitState.FAILED, "no such program")
     assert story.step(1000) is None
 
 
@@ -327,7 +327,7 @@ def test_more_failures_in_a_row_than_the_limit_is_failed() -> None:
     story.begin()
     story.crash()
     assert story.state is UnitState.FAILED
-    assert story.status.reason == "gave up after 5 failures in a row: exit 1"
+    assert story.status.reason.startswith("exit 1; gave up after 5 failures in a row: ")
     assert story.step(10_000) is None
 
 
@@ -336,7 +336,7 @@ def test_a_fatal_line_is_failed_at_once_and_shown() -> None:
     story.until_ready()
     story.crash(last_lines=("x", "Error, Invalid conf: key a", "bye"))
     assert story.state is UnitState.FAILED
-    assert story.status.reason == "exit 1; trying again cannot help: Error, Invalid conf: key a"
+    assert story.status.reason.startswith("exit 1: Error, Invalid conf: key a; trying again cannot help: ")
 
 
 def test_a_fatal_exit_status_is_failed_at_once_with_its_last_words() -> None:
@@ -345,7 +345,7 @@ def test_a_fatal_exit_status_is_failed_at_once_with_its_last_words() -> None:
     story.end(78)
     story.step(last_lines=("x", "no usable memcache_hybrid"))
     assert story.state is UnitState.FAILED
-    assert story.status.reason == "exit 78; no usable memcache_hybrid"
+    assert story.status.reason.startswith("exit 78: last output: no usable memcache_hybrid; trying again")
 
 
 def test_lines_of_an_earlier_run_do_not_condemn_a_start_that_failed() -> None:

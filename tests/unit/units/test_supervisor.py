@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import UnitError
-from kvtierd.plan.model import LogProbe, Readiness, RestartPolicy, UnitSpec
+from kvtierd.plan.model import LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.managed import Managed
@@ -40,6 +40,7 @@ class FakeBackend:
         self.calls: list[tuple[str, str]] = []
         self.hold: dict[tuple[str, str], asyncio.Event] = {}
         self.refuse: dict[tuple[str, str], UnitError] = {}
+        self.stop_signals: list[str] = []
         self.changed = asyncio.Event()
 
     async def _called(self, what: str, unit_id: str) -> None:
@@ -70,6 +71,7 @@ class FakeBackend:
     async def stop(
         self, unit_id: str, *, signal: str = "SIGTERM", timeout_seconds: float = 20.0
     ) -> UnitProcess:
+        self.stop_signals.append(signal)
         await self._called("stop", unit_id)
         return self.end(unit_id, 0, requested=True)
 
@@ -201,7 +203,11 @@ async def test_a_crash_shows_its_last_lines_and_the_next_try(world: World) -> No
     world.backend.end("kvtier-engine-a", 3)
     await world.steps(1, after=0.5)
     view = world.view()
-    assert (view.state, view.reason, view.pid) == (UnitState.BACKOFF, "exit 3", None)
+    assert (view.state, view.reason, view.pid) == (
+        UnitState.BACKOFF,
+        "exit 3: last output: out of memory",
+        None,
+    )
     assert view.last_lines == ("out of memory",)
     assert view.next_try_in_seconds == 1.0
     assert view.last_exit is not None
@@ -305,7 +311,7 @@ async def test_a_start_that_can_never_work_is_failed_until_start_is_asked_for(wo
     world.plan = [spec()]
     world.backend.refuse["start", "kvtier-engine-a"] = UnitError("no such program", code="unit.exec")
     await world.steps()
-    assert (world.view().state, world.view().reason) == (UnitState.FAILED, "no such program")
+    assert (world.view().state, world.view().reason.split(";")[0]) == (UnitState.FAILED, "no such program")
     world.backend.refuse.clear()
     await world.steps(after=1000)
     assert world.view().state is UnitState.FAILED
@@ -473,7 +479,7 @@ async def test_a_resting_unit_is_kept_stopped_says_why_and_comes_back(
 
 def test_a_living_process_is_probed_as_it_was_started() -> None:
     old, new = spec("a"), spec("a", argv=("another",))
-    managed = Managed(old, planned=True)
+    managed = Managed(old, planned=True, started_spec=old)
     managed.process = UnitProcess("kvtier-engine-a", "one", 5, 1.0, old.digest)
     assert managed.spec_to_probe() is old
     managed.spec = new
@@ -668,3 +674,58 @@ async def test_an_engine_that_goes_on_writing_may_take_longer() -> None:
         assert world.view().state is UnitState.STARTING
     await world.steps(after=31)
     assert "no progress for 30s" in next(e.message for e in world.events if e.kind == "stopping")
+
+
+async def test_a_fatal_line_is_seen_behind_long_tracebacks(world: World) -> None:
+    never = Readiness(probes=(LogProbe(contains="ready"),))
+    world.plan = [spec(readiness=never, restart=RestartPolicy(fatal_patterns=("bad conf",)))]
+    await world.steps()
+    world.backend.lines["kvtier-engine-a"] = ["bad conf: x", *["  a frame"] * 500]
+    world.backend.end("kvtier-engine-a")
+    await world.steps()
+    assert world.view().state is UnitState.FAILED
+    assert "bad conf: x" in world.view().reason
+
+
+async def test_a_retry_that_is_still_silent_shows_the_last_output(world: World) -> None:
+    world.plan = [spec(readiness=Readiness(probes=(LogProbe(contains="ready"),)))]
+    await world.steps()
+    world.backend.lines["kvtier-engine-a"] = ["no memory"]
+    world.backend.end("kvtier-engine-a")
+    await world.steps()
+    world.backend.lines.clear()
+    await world.steps(after=2)
+    assert (world.view().state, world.view().last_lines) == (UnitState.STARTING, ("no memory",))
+
+
+async def test_the_next_daemon_probes_and_stops_a_unit_as_it_was_started(
+    make_world: Callable[..., World], tmp_path: Path
+) -> None:
+    world = make_world(state_dir=tmp_path)
+    old = spec(stop=StopPolicy(signal="SIGINT"))
+    new = spec(argv=("new",), readiness=Readiness(probes=(LogProbe(contains="never"),)))
+    world.plan = [old]
+    await world.steps()
+    await world.supervisor.close()
+    world.plan, world.supervisor = [new], world.new_supervisor()
+    await world.supervisor.adopt()
+    await world.steps()
+    assert (world.view().state, world.supervisor.running_spec(new)) == (UnitState.READY, old)
+    world.supervisor.request_restart(new.id, "apply")
+    await world.steps()
+    assert (world.backend.stop_signals, world.supervisor.running_spec(new)) == (["SIGINT"], new)
+
+
+async def test_what_is_found_dates_from_the_process(world: World) -> None:
+    world.plan = [spec("a"), spec("b", restart=RestartPolicy(fatal_exit_codes=(78,)))]
+    world.backend.run("kvtier-engine-a", world.plan[0].digest, started=500.0)
+    ended = dataclasses.replace(
+        world.backend.run("kvtier-engine-b"), exit=ProcessExit(78, None, 600.0, False)
+    )
+    world.backend.units[ended.unit_id] = ended
+    await world.supervisor.adopt()
+    await world.steps()
+    assert [view.since_unix_seconds for view in world.supervisor.views()] == [500.0, 600.0]
+    world.supervisor.set_problem("kvtier-engine-a", "test", "slow")
+    await world.steps(after=5)
+    assert world.view().since_unix_seconds == 1_000_105.0

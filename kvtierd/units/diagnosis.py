@@ -1,0 +1,117 @@
+"""Why a run ended, from its exit status and last output: the cause, whether a retry can help, and the remedy. Pure."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import UnitSpec
+from kvtierd.readable import readable
+from kvtierd.units.backend import ProcessExit
+from kvtierd.units.progress import telling_line
+
+START_LINES: Final = 1000  # searched after a failed start: each worker adds a traceback after the cause
+CRASH_LINES: Final = 100  # searched for an exception when the run had been ready
+RECENT_LINES: Final = 20
+MAX_CAUSE_CHARS: Final = 300
+
+_COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
+_LOG_PREFIX: Final = re.compile(r"^(\(\w+ pid=\d+\) )?([A-Z]+ [\d-]+ [\d:]+ \[[^\]]*\] )?")
+_ERROR: Final = re.compile(r"\w(Error|Exception): |\b(error|fatal): |\[Errno \d+\]|^kvtierd[- ]\w+: ")
+_COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|already)\b", re.IGNORECASE)
+_HARMLESS: Final = re.compile(r"\b(DEBUG|INFO|WARN|WARNING)\b|Warning: ")
+_REFERS_BACK: Final = re.compile(r"\b[Ss]ee .{0,30}above|in the lines above|most recent call last")
+_BAD_OPTION: Final = re.compile(r"error: (argument |unrecognized arguments|the following arguments)")
+_REMEDIES: Final = (
+    (_BAD_OPTION, "correct its options in the settings and run kvtierctl reload"),
+    (
+        re.compile(r"cannot (run|execute) |: (command )?not found"),
+        "install the program, or correct its path in the settings and run kvtierctl reload",
+    ),
+    (
+        re.compile(r"No module named|cannot open shared object|no usable memcache_hybrid"),
+        "install what is missing in the environment that it runs in",
+    ),
+    (
+        re.compile(r"already running|mmc_meta_service\.lock"),
+        "stop any other MetaService on this host and remove /tmp/mmc_meta_service.lock",
+    ),
+)
+
+
+class Diagnosis(NamedTuple):
+    """``cause`` is a line of the output, or "" when none says anything. ``fatal``: a retry cannot help."""
+
+    cause: str
+    fatal: bool
+
+
+def diagnose(spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_start: bool) -> Diagnosis:
+    """Judges an ended run. ``during_start``: it never was ready, so no client has had a say in its output."""
+    lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
+    killed = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested
+    serious = [line for line in lines if not _HARMLESS.search(line)]
+    recent = lines[-RECENT_LINES:]
+    for line in reversed([*(serious if during_start and not killed else ()), *recent]):
+        for pattern in spec.restart.fatal_patterns:
+            if pattern in line:
+                return Diagnosis(_excerpt(line, pattern), fatal=True)
+    if killed:  # from outside: the output knows nothing of it
+        return Diagnosis("", fatal=False)
+    cause = _newest(_ERROR, serious)
+    if end.requested:
+        return Diagnosis(cause, fatal=False)
+    cause = cause or _newest(_COMPLAINT, [line for line in recent if line in serious])
+    if not cause and (last := telling_line(recent)):
+        cause = f"last output: {last}"
+    fatal = end.code in spec.restart.fatal_exit_codes or (during_start and _cannot_launch(spec, end, cause))
+    return Diagnosis(cause, fatal)
+
+
+def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
+    """What to do about a unit that has failed for good; ``hint`` is the remedy where the error brought one."""
+    name = spec.id.removeprefix("kvtier-")
+    known = next((remedy for pattern, remedy in _REMEDIES if pattern.search(reason)), "")
+    remedy = hint[:1].lower() + hint[1:].rstrip(".") or known or f"fix the cause (kvtierctl logs {name})"
+    return f"{remedy}, then kvtierctl start {name}"
+
+
+def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:
+    """Exit statuses that mean the same for every driver: of a shell, argparse, and kvtierd's own launchers."""
+    return (
+        end.code in {126, 127}
+        or (end.code == 2 and _BAD_OPTION.search(cause) is not None)
+        or (end.code == 77 and spec.namespace is not None)
+        or (end.code == 78 and container_of(spec.argv) is not None)
+    )
+
+
+def _prepared(output: Sequence[str]) -> list[str]:
+    """Without colours; a validation error of pydantic gets the field and the message from the lines below it."""
+    lines = [_COLOUR.sub("", line) for line in output]
+    for index, line in enumerate(lines):
+        if re.search(r"validation errors? for \w+$", line):
+            below = (
+                _LOG_PREFIX.sub("", one).partition(" [type=")[0].strip()
+                for one in lines[index + 1 : index + 3]
+            )
+            lines[index] = ": ".join((line, *(one for one in below if not one.startswith("For further"))))
+    return lines
+
+
+def _newest(pattern: re.Pattern[str], lines: Sequence[str]) -> str:
+    for line in reversed(lines):
+        found = pattern.search(line)
+        if found and not _REFERS_BACK.search(line):
+            return _excerpt(line, found[0])
+    return ""
+
+
+def _excerpt(line: str, match: str) -> str:
+    """The line without its logger's prefix; of a long one the part around ``match``."""
+    text = _LOG_PREFIX.sub("", line).strip()
+    start = max(0, text.find(match) - MAX_CAUSE_CHARS // 3) if len(text) > MAX_CAUSE_CHARS else 0
+    return readable(text[start : start + MAX_CAUSE_CHARS])

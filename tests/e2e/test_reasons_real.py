@@ -1,0 +1,108 @@
+"""Starts that cannot succeed, and units that run with older settings, under a real daemon."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+
+import pytest
+from lab import SCRIPTS, wait_until
+
+from kvtierd.plan.units import FATAL_EXITS
+from kvtierd.workload.demo import DemoNode, free_ports
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+ME = f"(pid {os.getpid()})"
+
+
+@pytest.fixture(scope="module")
+def node():
+    with DemoNode(lambda _: None, pool="64MiB", orderly=False) as made:
+        yield made
+
+
+def engine(node):
+    return next(unit for unit in node.status().units if unit.name == "ref")
+
+
+def kvtierctl(node, *words):
+    program = f"{sys.prefix}/bin/kvtierctl"
+    done = subprocess.run(
+        [program, *words, "--settings", node.settings],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+    )
+    print(done.stdout, done.stderr)
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+def test_a_held_port_is_the_reason_and_the_unit_starts_when_it_is_free(node):
+    restarts = node.client.control_unit("ref", "stop", 30).restarts
+    with socket.create_server(("127.0.0.1", node.engine_port)):
+        code, text = kvtierctl(node, "start", "ref")
+        assert code != 0
+        assert ME in text
+        for verb in (["status"], ["why", "ref"], ["events"]):
+            assert ME in kvtierctl(node, *verb)[1]
+        assert (engine(node).state, engine(node).restarts) == ("planned", restarts)
+    node.wait_ready()
+    assert engine(node).restarts == restarts + 1
+
+
+def test_an_engine_is_asked_at_the_port_that_it_has_also_by_the_next_daemon(node):
+    pid, port = engine(node).pid, free_ports(1)[0]
+    node.settings.write_text(
+        node.settings.read_text().replace(f"port = {node.engine_port}", f"port = {port}")
+    )
+    node.engine_port = port
+    node.client.reload(restart_changed=False)
+    node.stop_daemon(signal.SIGKILL)
+    killed_at = time.time()
+    node.start_daemon()
+    node.wait_ready()
+    assert (engine(node).pid, engine(node).stale) == (pid, True)
+    assert all(unit.since < killed_at for unit in node.status().units)
+    wait_until(
+        lambda: any(tier.name == "L1" and tier.HasField("age_seconds") for tier in node.status().tiers),
+        30,
+        "its metrics are read",
+    )
+    assert kvtierctl(node, "drain", "ref")[0] == 0
+    assert [event.severity for event in node.client.events() if event.kind == "engine.drained"] == ["info"]
+    node.restart_engine()
+    assert not engine(node).stale
+
+
+def test_a_program_that_is_gone_is_tried_once_and_the_advice_works(node):
+    program = node.directory / "python"
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    program.chmod(0o755)
+    node.settings.write_text(f'{node.settings.read_text()}python = "{program}"\n')
+    node.client.reload(restart_changed=False)
+    moved, restarts = program.rename(node.directory / "moved"), engine(node).restarts
+    assert f"cannot run '{program}': No such file" in kvtierctl(node, "restart", "ref")[1]
+    failed = engine(node)
+    assert (failed.state, failed.restarts) == ("failed", restarts + 1)
+    assert str(program) in failed.reason
+    moved.rename(program)
+    assert kvtierctl(node, *failed.reason.rpartition("kvtierctl ")[2].split())[0] == 0
+
+
+@pytest.mark.root
+def test_a_lock_that_is_a_directory_is_named_and_fatal(real_tier):
+    lock = "/tmp/mmc_meta_service.lock"
+    spoil = f'mount -t tmpfs none /tmp && mkdir {lock} && printf %s "$CONF" >/tmp/conf && exec "$@"'
+    unit = real_tier.spawn(
+        "meta",
+        ["unshare", "--mount", "sh", "-c", spoil, "sh", sys.executable, str(SCRIPTS / "run_meta.py")],
+        {"CONF": real_tier.write_meta_conf({}).read_text(), "MMC_META_CONFIG_PATH": "/tmp/conf"},
+    )
+    assert unit.wait(60) in FATAL_EXITS, unit.output()
+    assert "already running" in unit.output()
+    assert f"{lock} (owner: uid 0): Is a directory" in unit.output()
