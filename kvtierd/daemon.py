@@ -351,13 +351,14 @@ class Daemon:
             return
         self._next_observation = time.monotonic() + self.node.settings.observe.interval
         targets = {}
-        for unit in plan.units:
+        units = [self.node.supervisor.running_spec(unit) for unit in plan.units]
+        for unit in units:
             view = self.node.view(unit.id)
             driver = self.node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.state in {"ready", "degraded"}:
                 targets[unit.id] = Target(unit.id, unit.metrics_url, driver)
         self._observing = asyncio.create_task(self.node.observer.look(targets))
-        watch_output(self.node.lines, self.node.supervisor, plan.units, self._driver)
+        watch_output(self.node.lines, self.node.supervisor, units, self._driver)
 
     # -- what the supervisor asks
 

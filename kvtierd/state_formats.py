@@ -92,6 +92,11 @@ STOPPED = StateFormat(
     when_lost="nothing counts as stopped by hand",
     numbered=False,
 )
+STARTED_SPEC = StateFormat(
+    "started-*.json",
+    holds="the specification that a unit was started with",
+    when_lost="the unit is probed and stopped as the plan in force says",
+)
 SHIM_RECORD = StateFormat(
     "units/*/record.json",
     holds="a unit without systemd: its process, and how it ended",

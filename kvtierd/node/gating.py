@@ -79,6 +79,8 @@ class Gates:
         plan = self._node.plan
         if plan is None or plan.meta is None or process.instance == self._meta_verified:
             return None  # verified once: its sockets do not move; that it answers, the probe sees
+        if (planned := plan.unit(spec.id)) is not None and planned.ports != spec.ports:
+            return None  # it runs with older settings; its probe asks the port that it has
         expected = {(p.address, p.port) for p in plan.ports if p.unit == spec.id}
         problem = await check_meta_service(
             plan.meta.metrics_url, expected, process.pid, container=container_of(spec.argv), tls=plan.tls

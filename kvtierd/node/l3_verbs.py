@@ -35,6 +35,7 @@ class L3Verbs:
         spec = node.plan.unit(unit_id) if node.plan else None
         if spec is None:
             raise UnitError(f"{unit_id} is not in the plan", code="unit.unknown")
+        spec = node.supervisor.running_spec(spec)
         calls = calls_of(spec, on=on)
         lock = self._locks.setdefault(unit_id, asyncio.Lock())
         if lock.locked():

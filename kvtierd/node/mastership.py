@@ -141,6 +141,8 @@ class Mastership:
             return "it has no plan with a MetaService"
         if meta is not None and meta.state == "failed":
             return f"its MetaService has failed: {meta.reason}"
+        if meta is not None and meta.state == "planned" and meta.port_held:
+            return f"its MetaService cannot start: {meta.reason}"
         return ""
 
     async def prepare(self, sender: str, epoch: int, seconds: float) -> None:

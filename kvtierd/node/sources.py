@@ -108,7 +108,7 @@ class NodeSources:
         # While the pool cannot be reached from here, a missing link is no fault of the engine's.
         linked = {c.unit: c.linked for c in self._clients} if self._reaches_pool() else {}
         looks = []
-        for unit in node.plan.units if node.plan is not None else ():
+        for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
             view = node.view(unit.id)
             if unit.kind != "engine" or view is None:
                 continue

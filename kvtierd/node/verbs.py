@@ -102,7 +102,8 @@ class NodeVerbs:
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
-            if (view.state in wanted and _is_news(action, before, view)) or time.monotonic() >= deadline:
+            settled = view.state in wanted and _is_news(action, before, view)
+            if settled or (view.port_held and action != "stop") or time.monotonic() >= deadline:
                 return unit_message(view, node.remark(view))
             await asyncio.sleep(POLL_SECONDS)
 

@@ -181,7 +181,8 @@ def test_a_taken_port_is_named_and_never_looks_ready(lab: Lab, engine: Engine, h
         deadline_seconds = 400  # not what ends it
         name = f"late-{port}"
         args = f'ready-deadline = "{deadline_seconds}s"\ndrain = "5s"'
-        late = lab.start(engine_spec(lab.base, PYTHON, name=name, port=port, args=args))
+        spec = engine_spec(lab.base, PYTHON, name=name, port=port, args=args)
+        late = lab.start(spec.model_copy(update={"ports": ()}))  # or the supervisor would not start it at all
         view = late.wait_for("failed", "backoff", "ready", "degraded", seconds=deadline_seconds + 30)
     print(f"{holder}: {view.state}: {view.reason}")
     lines = late.log_lines()

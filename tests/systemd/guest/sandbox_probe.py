@@ -67,6 +67,20 @@ def hugepages_of_each_numa_node_can_be_written() -> None:
 
 
 @probe
+def the_listener_of_another_user_is_told_from_a_stranger() -> None:
+    from kvtierd.plan.model import UnitSpec
+    from kvtierd.units.port_owner import PortOwnerCheck
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        ports = (listener.getsockname()[1],)
+        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[listener.fileno()], user="nobody")
+    spec = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("cat",), ports=ports)
+    with child:
+        assert PortOwnerCheck().conflict(spec, child.pid) is None
+        assert f"cat (pid {child.pid})" in (PortOwnerCheck().conflict(spec, None) or "")
+
+
+@probe
 def its_own_directories_can_be_written() -> None:
     for path in ("/run/kvtierd", "/var/lib/kvtierd", "/var/cache/kvtierd"):
         (Path(path) / "probe").write_text("x")

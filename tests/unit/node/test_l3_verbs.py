@@ -45,6 +45,7 @@ class FakeNode:
         self.events = EventLog(state)
         self.detached = DetachedEngines(state / "l3.json")
         self.observer = types.SimpleNamespace(observe_now=None)
+        self.supervisor = types.SimpleNamespace(running_spec=lambda spec: spec)
 
     def view(self, unit_id):
         return self.seen

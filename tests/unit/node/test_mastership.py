@@ -212,6 +212,10 @@ async def test_an_endpoint_of_before_epochs_is_left_alone(tmp_path: Path) -> Non
             {"view": lambda _: SimpleNamespace(state="failed", reason="no wheel", pid=None)},
             "has failed: no wheel",
         ),
+        (
+            {"view": lambda _: SimpleNamespace(state="planned", port_held=True, reason="held", pid=None)},
+            "cannot start: held",
+        ),
     ],
 )
 def test_who_cannot_be_the_master_says_so(tmp_path: Path, change: dict[str, Any], why: str) -> None:

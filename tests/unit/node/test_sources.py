@@ -70,6 +70,7 @@ class World:
         self.node: Any = SimpleNamespace(
             plan=self.plan, settings=Settings(pool={"dram": 8 * GIB, "host_free": 4 * GIB}), adjusted=NOTHING,
             keeper=SimpleNamespace(pool="the pool"), endpoint_status=OPEN, view=self.views.get,
+            supervisor=SimpleNamespace(running_spec=lambda spec: spec),
             observer=SimpleNamespace(samples={}, problems={ENGINE: "no answer"}),
             lines=SimpleNamespace(readings={}), detached=SimpleNamespace(is_off=lambda unit, run: run == "off"),
             state=Path("/nowhere"),
