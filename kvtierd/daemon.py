@@ -34,7 +34,8 @@ from kvtierd.node.gating import Gates, make_start_checks
 from kvtierd.node.hands import NodeHands
 from kvtierd.node.mastership import Mastership
 from kvtierd.node.pilot import Pilot
-from kvtierd.node.rollout import Rollout
+from kvtierd.node.recovery import ClientWatcher
+from kvtierd.node.restarts import Restarter
 from kvtierd.node.showing import Showing
 from kvtierd.node.sources import NodeSources
 from kvtierd.node.state import Node
@@ -100,8 +101,8 @@ class Daemon:
             adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
             witness=witness,
         )
-        self._verbs = NodeVerbs(self.node, self._reload, self._preview)
-        self._takeover = Takeover(self.node, self._verbs.act)
+        self._takeover = Takeover(self.node)
+        self._verbs = NodeVerbs(self.node, self._reload, self._takeover.preview)
         self._stopping = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._observing: asyncio.Task[None] | None = None
@@ -109,7 +110,8 @@ class Daemon:
         self._gates = Gates(self.node)
         self._gates.start_checks = make_start_checks(self.node)
         self._tier = TierLook(self.node)
-        self._rollout = Rollout(self.node, self._verbs)
+        self._restarter = Restarter(self.node, self._verbs)
+        self._clients = ClientWatcher(self.node)
         self._sources = NodeSources(self.node)
         self.node.observer.adjust = self._sources.hangs.without_probes
         self._hands = NodeHands(self.node, self._takeover, self._verbs)
@@ -236,9 +238,6 @@ class Daemon:
             reply.notes.append(self._mastership.outdated)
         return reply
 
-    async def _preview(self) -> pb.ReloadReply:
-        return await self._takeover.preview()
-
     async def _reload_by_signal(self, service: ServiceManager) -> None:
         service.reloading(time.monotonic())
         try:
@@ -254,7 +253,7 @@ class Daemon:
             with contextlib.suppress(KvtierError):
                 await self._verbs.stop_all(STOP_ALL_SECONDS, remember=False)
             going_round.cancel()
-        self._rollout.cancel()
+        self._restarter.cancel()
         for task in (*self._tasks, self._observing):
             if task is not None:
                 task.cancel()
@@ -306,17 +305,17 @@ class Daemon:
             if self.node.witness and self._mastership is not None:
                 self._mastership.show()
             await self.node.supervisor.step(None)
+            self._restarter.round(None)
             return
         if self._mastership is not None:
             await self._mastership.round()
-            self._rollout.restart_stranded()
-            self._mastership.look_at_clients(self._rollout.roll_client)
         await self.node.supervisor.step(plan.units)
         await self._tier.round(at_rest=self._at_rest())
         self._sources.hangs.round(plan)
         self._observe(plan)
-        self._rollout.round(plan)
+        self._clients.round(plan, self._mastership)
         self._steer()
+        self._restarter.round(self._pilot)
 
     def _steer(self) -> None:
         """What the policy makes of what is seen, and showing it; from the first plan of this start on."""

@@ -15,7 +15,7 @@ from typing import Literal, Protocol
 
 import structlog
 
-from kvtierd.act.hands import HalfDoneError, Hands, UndoneError, UnitNow, told
+from kvtierd.act.hands import HalfDoneError, Hands, UndoneError, told
 from kvtierd.act.holders import Holders
 from kvtierd.decide.proposals import (
     AddHolder,
@@ -28,6 +28,7 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     SetThresholds,
 )
+from kvtierd.engines.restart_queue import RESTART_SECONDS
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.observe.picture import Picture, PoolPicture
 from kvtierd.plan.adjustments import Adjustments
@@ -39,7 +40,6 @@ State = Literal["done", "failed", "undone", "half done"]
 
 LIVE_SECONDS = 20.0  # MemCache reads its thresholds every 5 s, and a look at it is some seconds old
 CAPACITY_SECONDS = 60.0  # until the MetaService tells of a segment that has come or gone
-RESTART_SECONDS = 1800.0  # an engine loads for many minutes
 POLL_SECONDS = 0.25
 NEARLY = 0.9  # of a holder's memory, by which the capacity must have changed
 ANSWER_LOST = frozenset({"cluster.unreachable", "cluster.malformed"})
@@ -130,7 +130,7 @@ class Executor:
             case Rebalance():
                 return await self._rebalance(action, proposal)
             case RestartUnit():
-                return await self._restart(action, proposal.reason)
+                return await self._hands.restart_unit(proposal)
             case DetachL3():
                 return await self._hands.switch_l3(action.engine, on=False)
             case AttachL3():
@@ -247,35 +247,6 @@ class Executor:
                 action.node, f"remove-{proposal.id}-{action.unit}", proposal.reason, remove_unit=action.unit
             )
 
-    # -- units
-
-    async def _restart(self, action: RestartUnit, reason: str) -> str:
-        before = self._hands.unit(action.unit)
-        if before is None:
-            raise ActionError(f"there is no unit {action.unit}", code="act.no-unit")
-        try:
-            if action.drained or action.rolling:
-                await self._hands.roll_engine(action.unit, reason)
-            else:
-                await self._hands.restart_unit(action.unit, reason)
-            return await self._come_back(action, before)
-        except BaseException:
-            # It must not be restarted later, when nobody knows why any more.
-            self._hands.call_off_roll(action.unit)
-            raise
-
-    async def _come_back(self, action: RestartUnit, before: UnitNow) -> str:
-        began = time.monotonic()
-        had_failed = before.state == "failed"  # then that says nothing of this restart
-        while True:
-            now = self._hands.unit(action.unit)
-            had_failed = had_failed and now is not None and now.state == "failed"
-            if now is not None and now.instance not in {None, before.instance} and now.state == "ready":
-                return f"{action.unit} is ready again after {time.monotonic() - began:.0f} s"
-            if now is None or (now.state == "failed" and not had_failed):
-                raise HalfDoneError(f"{action.unit} does not come back: {_reason(now)}")
-            await asyncio.sleep(POLL_SECONDS)
-
     async def _purge(self) -> str:
         before = self._pool()
         seconds = await self._hands.purge()
@@ -356,7 +327,3 @@ def _use_percent(pool: PoolPicture | None) -> float | None:
 def _refusals(pool: PoolPicture | None) -> int:
     """How many values of its configuration the MetaService has refused, by its log."""
     return pool.log_errors.get("config", 0) if pool is not None else 0
-
-
-def _reason(now: UnitNow | None) -> str:
-    return f"it is {now.state}: {now.reason}" if now is not None else "it is not there any more"

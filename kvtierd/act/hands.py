@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Protocol
 
+from kvtierd.decide.proposals import Proposal
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.observe.picture import Picture
 from kvtierd.plan.adjustments import Adjustments
@@ -75,16 +76,8 @@ class Hands(Protocol):
         """Stops it and waits until it has ended."""
         ...
 
-    async def restart_unit(self, unit: str, reason: str) -> None:
-        """Has it restarted in place. Returns at once."""
-        ...
-
-    async def roll_engine(self, unit: str, reason: str) -> None:
-        """Puts an engine among those that are drained and restarted one by one. Returns at once."""
-        ...
-
-    def call_off_roll(self, unit: str) -> None:
-        """Takes it from among those, if its turn has not come yet."""
+    async def restart_unit(self, proposal: Proposal) -> str:
+        """Queues the restart that a rule proposes and waits until the unit serves again; how it went."""
         ...
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:

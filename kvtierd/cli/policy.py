@@ -52,7 +52,7 @@ def why(
     """Why a unit is as it is, and why kvtierd does or does not act: what each rule sees, and what was done lately.
 
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
-    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events.
+    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts.
     """
     with connect(settings, socket) as client:
         reply = client.why(unit, last=last)
@@ -71,6 +71,8 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
             "  nothing happened to it lately"
         ]
         lines.append("")
+    if reply.restarts:
+        lines += ["restarts:", *(f"  {line}" for line in reply.restarts), ""]
     shown = [r for r in reply.rules if all_rules or r.state in {"holds", "between"}]
     lines.append("what the rules see now:")
     for rule in shown:

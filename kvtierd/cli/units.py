@@ -58,13 +58,16 @@ def restart(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     wait: WaitOption = 60.0,
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not wait for the other engines of its group.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Stop a unit and start it again.
+    """Stop a unit and start it again. An engine waits until its group can do without it.
 
     JSON: as start.
     """
-    _control("restart", unit, settings, socket, wait, as_json)
+    _control("restart", unit, settings, socket, wait, as_json, force=force)
 
 
 def stop(
@@ -128,9 +131,11 @@ def _show_all(units: list[Any], as_json: bool, *, wanted: set[str]) -> None:
         raise typer.Exit(1)
 
 
-def _control(action: str, unit: str, settings: Any, socket: Any, wait: float, as_json: bool) -> None:
+def _control(
+    action: str, unit: str, settings: Any, socket: Any, wait: float, as_json: bool, *, force: bool = False
+) -> None:
     with connect(settings, socket) as client:
-        answer = client.control_unit(unit, action, wait)
+        answer = client.control_unit(unit, action, wait, force=force)
     if as_json:
         print_json(message_dict(answer))
     else:

@@ -52,7 +52,9 @@ class NodeApi(Protocol):
         """Last, then new output lines of a unit."""
         ...
 
-    async def control_unit(self, unit: str, action: str, wait_seconds: float) -> pb.Unit:
+    async def control_unit(
+        self, unit: str, action: str, wait_seconds: float, *, force: bool = False
+    ) -> pb.Unit:
         """start, stop or restart."""
         ...
 

@@ -80,10 +80,10 @@ class ControlClient:
         for line in self._stream(self._stub.Logs, request, follow=follow):
             yield line.text
 
-    def control_unit(self, unit: str, action: str, wait_seconds: float) -> pb.Unit:
+    def control_unit(self, unit: str, action: str, wait_seconds: float, *, force: bool = False) -> pb.Unit:
         """start, stop or restart; waits up to ``wait_seconds`` until the unit has settled."""
         request = pb.ControlUnitRequest(
-            unit=unit, action=f"ACTION_{action.upper()}", wait_seconds=wait_seconds
+            unit=unit, action=f"ACTION_{action.upper()}", wait_seconds=wait_seconds, force=force
         )
         reply = self._call(
             self._stub.ControlUnit, request, pb.ControlUnitReply, seconds=wait_seconds + STOP_EXTRA_SECONDS

@@ -114,7 +114,9 @@ class _Servicer(control_pb2_grpc.ControlServicer):
             wait = min(max(request.wait_seconds, 0.0), MAX_WAIT_SECONDS)
             if action == "drain":
                 return await self._node.drain(request.unit, wait)
-            return pb.ControlUnitReply(unit=await self._node.control_unit(request.unit, action, wait))
+            return pb.ControlUnitReply(
+                unit=await self._node.control_unit(request.unit, action, wait, force=request.force)
+            )
 
         return await _guarded(context, answer)
 

@@ -23,7 +23,6 @@ from kvtierd.decide.proposals import (
     Proposal,
     Rebalance,
     RemoveHolder,
-    RestartUnit,
     SetThresholds,
     proposal_from_json,
     proposal_to_json,
@@ -284,7 +283,7 @@ class Decider:
         now = picture.now_seconds
         if proposal.is_advice:
             return self.limits.why_no_advice(finding.name, now)
-        return self.limits.why_not(proposal, now, around, picture.master) or _leaves_nobody(proposal, picture)
+        return self.limits.why_not(proposal, now, around, picture.master)
 
     @staticmethod
     def _told(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
@@ -365,17 +364,3 @@ class Decider:
 
 def _later(due: float, until: float | None) -> float | None:
     return None if until is None else max(due, until)
-
-
-def _leaves_nobody(proposal: Proposal, picture: Picture) -> Blocked | None:
-    """The restart of an engine waits until another one of its group is there to take its load."""
-    if not isinstance(proposal.action, RestartUnit):
-        return None
-    unit = proposal.action.unit
-    if any(e.unit == unit and e.hung for e in picture.engines):
-        return None  # it serves nobody as it is
-    group = next((e.group for e in picture.engines if e.unit == unit), "")
-    others = [e for e in picture.engines if group and e.group == group and e.unit != unit]
-    if others and not any(e.ready and e.instance is not None for e in others):
-        return Blocked(f"no other engine of group {group} is ready")
-    return None

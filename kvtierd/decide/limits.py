@@ -7,7 +7,7 @@ that was remembered then counts as done just now: rather too late than too often
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from typing import Any
 
 from kvtierd.decide.policy import Policy
@@ -28,6 +28,7 @@ from kvtierd.state_file import from_stored
 
 HOUR_SECONDS = 3600.0
 MOST_DOUBLINGS = 3
+ENGINE_HUNG = "engine-hung"
 HASTE = {"host-short": 0.2}
 """Rules that may come again sooner, as a share of the cool-down: a host that is short of memory cannot wait."""
 
@@ -41,12 +42,14 @@ class Circumstances:
         no_master: The cluster has none, whatever the picture believes.
         busy_groups: Groups in which another node does something disruptive.
         under_way: Numbers of the proposals that are being carried out for certain, however long they take.
+        restart_waits: Why the queue of restarts would not begin this one now; "" when it would.
     """
 
     paused: bool = False
     no_master: bool = False
     busy_groups: Set[str] = frozenset()
     under_way: Set[int] = frozenset()
+    restart_waits: Callable[[Proposal], str] = lambda _: ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -98,9 +101,13 @@ class Limits:
 
     # -- what happened
 
+    def charge(self, proposal: Proposal, now: float) -> None:
+        """Counts it for budgets and cool-downs."""
+        self.done.append(Done(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction))
+
     def begun(self, proposal: Proposal, now: float) -> None:
         """It is on its way now; in a dry run it has ended too."""
-        self.done.append(Done(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction))
+        self.charge(proposal, now)
         if not proposal.dry_run:
             self.flights[proposal.id] = Flight(now, proposal)
 
@@ -155,24 +162,26 @@ class Limits:
             return Blocked("paused by the operator")
         if now < self.quiet_until_seconds:
             return Blocked("what was done before is not known", self.quiet_until_seconds)
-        # To take L3 away from an engine of this node needs nobody's pool.
-        if (around.no_master or not master) and not isinstance(proposal.action, DetachL3):
+        # Neither taking L3 away from an engine nor ending one that hangs needs anybody's pool.
+        local = isinstance(proposal.action, DetachL3) or proposal.rule == ENGINE_HUNG
+        if (around.no_master or not master) and not local:
             return Blocked("the cluster has no master")
+        if isinstance(proposal.action, RestartUnit) and (why := around.restart_waits(proposal)):
+            return Blocked(why)
         return (
-            self._beside(proposal, around)
-            or self._too_soon(proposal, now)
-            or self._over_budget(proposal, now)
+            self._beside(proposal, around) or self._too_soon(proposal, now) or self.over_budget(proposal, now)
         )
 
     def _beside(self, proposal: Proposal, around: Circumstances) -> Blocked | None:
+        disturbs = proposal.disruptive and proposal.rule != ENGINE_HUNG  # a hung engine serves nobody
         for flight in self.flights.values():
             other = flight.proposal
             until = flight.at_seconds + self._policy.deadline_seconds
             if other.target == proposal.target:
                 return Blocked(f"{other.action.text} is not done yet", until)
-            if other.disruptive and proposal.disruptive and _meet(other.group, proposal.group):
+            if other.disruptive and disturbs and _meet(other.group, proposal.group):
                 return Blocked(f"{other.action.text} is not done yet, and both disturb", until)
-        if proposal.disruptive:
+        if disturbs:
             for group in sorted(around.busy_groups):
                 if _meet(group, proposal.group):
                     return Blocked(f"another node does something disruptive in {group}")
@@ -204,7 +213,8 @@ class Limits:
         until, why = max(waits, default=(now, ""))
         return Blocked(f"{why}: {format_duration(until - now)} more", until) if until > now else None
 
-    def _over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
+    def over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
+        """Which budget of the hour has no room for it; ``None`` when all have."""
         policy = self._policy
         hour = [d for d in self.done if now - d.at_seconds < HOUR_SECONDS]
         budgets = [(hour, policy.actions_per_hour, "actions")]

@@ -1,37 +1,27 @@
-"""Clients without endpoints in a cluster: leading this node's to the master, and looking whether they came.
+"""Clients without endpoints in a cluster: leading this node's to the master.
 
-The decisions are in ``plan.direct`` (how each client follows), ``cluster.duty`` (when) and ``cluster.comeback`` (who is
-started anew). Here files are rewritten, the host name is led, and processes are looked at.
+The decisions are in ``plan.direct`` (how each client follows) and ``cluster.duty`` (when). Here files are rewritten and the
+host name is led.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from kvtierd.cluster.comeback import ClientSeen, Member, Roll
 from kvtierd.cluster.duty import ClientsSeen
 from kvtierd.cluster.standing import PoolRank
 from kvtierd.errors import HostError
-from kvtierd.host.containers import container_hosts_file, container_pid
+from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
-from kvtierd.host.links import links_to
-from kvtierd.memcache.answers import PROVIDER
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.returning import ALIVE, Returning
 from kvtierd.node.state import Node
 from kvtierd.plan.direct import repointed
 from kvtierd.plan.docker import container_of
-from kvtierd.plan.model import DirectClient, DirectPlan
+from kvtierd.plan.model import DirectPlan
 from kvtierd.provision.carry_out import save_plan, sync_files
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import DIRECT
-from kvtierd.units.views import UnitView
-
-TAIL_LINES = 500
-_RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
 
 
 class DirectClients:
@@ -46,11 +36,9 @@ class DirectClients:
         self._node = node
         self._hosts_file = hosts_file
         self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
-        self._returning = Returning(node, self.see)
         self._epoch, self._master = self._file.load(
             lambda kept: (int(kept["epoch"]), str(kept["master"])), (0, "")
         )
-        self._ranks: dict[str, tuple[str, int | None]] = {}  # unit -> (run, rank)
 
     @property
     def plan(self) -> DirectPlan | None:
@@ -72,7 +60,7 @@ class DirectClients:
     @property
     def missing(self) -> int:
         """Clients that are expected to come back by themselves and have not."""
-        return self._returning.missing if self.plan is not None else 0
+        return len(self._node.recovery.awaited) if self.plan is not None else 0
 
     def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
         """Why no client may start now: it would dial another MetaService, or take a survivor's rank."""
@@ -84,8 +72,6 @@ class DirectClients:
         if not up:
             return f"waits for the MetaService of {seen.master}"
         return None if is_open else "waits until those that knew the MetaService are back"
-
-    # -- leading
 
     async def point(self, epoch: int, master: str) -> None:
         """Leads this node's clients to a master: files first, then the host name.
@@ -107,7 +93,6 @@ class DirectClients:
         await asyncio.to_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
         self._epoch, self._master = epoch, master
-        self._returning.hurry()
         by_name = f", {plan.direct.alias} leads there" if plan.direct.alias else ""
         node.events.add(
             "info",
@@ -130,73 +115,6 @@ class DirectClients:
         plan, view = self._node.plan, self._node.view(unit_id)
         unit = plan.unit(unit_id) if plan is not None else None
         return container_of(unit.argv) if unit is not None and view is not None and view.pid else None
-
-    # -- looking
-
-    def round(
-        self,
-        roll: Callable[[Roll], None],
-        *,
-        epoch: int,
-        up: bool,
-        is_open: bool,
-        ranks: Mapping[int, PoolRank] | None,
-    ) -> None:
-        """Looks at the clients when it is time, and has those rolled that must be; see ``Returning.round``."""
-        seen = self.seen
-        if seen is not None and seen.master and seen.epoch == epoch:
-            self._returning.round(roll, epoch=epoch, up=up, is_open=is_open, ranks=ranks)
-
-    async def see(self) -> tuple[ClientSeen, ...]:
-        """All clients of this node."""
-        plan = self._node.plan
-        if plan is None or plan.direct is None:
-            return ()
-        return tuple(
-            [
-                await self._client(client, view, plan.direct)
-                for client in plan.direct.clients
-                if (view := self._node.view(client.unit)) is not None
-                and not self._node.detached.is_off(view.id, view.instance)
-            ]
-        )
-
-    async def _client(self, client: DirectClient, view: UnitView, direct: DirectPlan) -> ClientSeen:
-        plan, pool = self._node.plan, view.kind == "pool"
-        address = direct.addresses[direct.master]
-        ports = (direct.port, direct.config_store_port) if pool else (direct.port,)
-        targets = [(address, port) for port in ports]
-        alive = view.pid is not None and view.state in ALIVE
-        linked: bool | None = None
-        if alive and view.pid is not None:
-            pid: int | None = view.pid
-            container = self._container(client.unit)
-            if container is not None:
-                pid = await asyncio.to_thread(container_pid, *container)
-            found = await asyncio.to_thread(links_to, pid, targets) if pid is not None else None
-            linked = None if found is None else len(found) == len(targets)
-        rank = await self._rank(view) if pool and alive else None
-        brings_bytes = plan.pool.dram_bytes_per_provider if pool and plan is not None else 0
-        return ClientSeen(
-            unit=client.unit,
-            kind="pool" if pool else "engine",
-            # One that is still starting is not a survivor: its own deadline is over it.
-            instance=view.instance if alive else None,
-            ready=view.state == "ready",
-            over=view.state in {"stopped", "failed"},
-            follows=client.means != "restart",
-            linked=linked,
-            members=() if rank is None else (Member(rank, PROVIDER, brings_bytes),),
-        )
-
-    async def _rank(self, view: UnitView) -> int | None:
-        """As the pool holder said when it joined; a client keeps its rank when it comes back."""
-        run = view.instance or ""
-        if self._ranks.get(view.id, ("", None))[0] != run:
-            lines = await self._node.backend.tail(view.id, TAIL_LINES)
-            found = [int(match[1]) for line in lines if (match := _RANK.search(line))]
-            self._ranks[view.id] = (run, found[-1] if found else None)
-        return self._ranks[view.id][1]
 
 
 def pool_ranks(pool: PoolState | None) -> tuple[PoolRank, ...]:

@@ -7,9 +7,10 @@ import secrets
 import time
 from collections.abc import Callable
 
-from kvtierd.act.hands import UnitNow
+from kvtierd.act.hands import HalfDoneError, UnitNow
+from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.l3_switch import POLICY
-from kvtierd.engines.rolling import ask_for
+from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.mastership import Mastership
 from kvtierd.node.state import Node
@@ -22,6 +23,12 @@ STOP_SECONDS = 60.0
 L3_WAIT_SECONDS = 120.0  # for a moment without requests
 ELSEWHERE_SECONDS = 420.0  # a holder of hundreds of GiB has to be registered there
 POLL_SECONDS = 0.1
+
+
+def restart_of(proposal: Proposal) -> Restart:
+    """The request for a rule's restart; its cause is the rule."""
+    assert isinstance(proposal.action, RestartUnit)
+    return Restart(proposal.action.unit, "policy", proposal.reason, proposal.rule, proposal.action.drained)
 
 
 class NodeHands:
@@ -91,21 +98,19 @@ class NodeHands:
                 raise UnitError(f"{unit} did not stop within {STOP_SECONDS:.0f} s", code="unit.stop-late")
             await asyncio.sleep(POLL_SECONDS)
 
-    async def restart_unit(self, unit: str, reason: str) -> None:
-        """In place; a MetaService is quiesced before."""
-        await self._verbs.act(unit, "restart", reason)
-
-    async def roll_engine(self, unit: str, reason: str) -> None:
-        """Waits for its turn, is drained and started anew."""
-        node = self._node
-        node.events.add("warning", "policy.roll", f"it is drained and started anew: {reason}", unit=unit)
-        ask_for(node.due_engines, unit)
-        node.supervisor.poke()
-
-    def call_off_roll(self, unit: str) -> None:
-        """Its turn does not come any more; one that is being drained goes on."""
-        if unit in self._node.due_engines:
-            self._node.due_engines.remove(unit)
+    async def restart_unit(self, proposal: Proposal) -> str:
+        """Queues the restart that a rule proposes and waits until the unit serves again; how it went."""
+        restart = self._node.ask_restart(restart_of(proposal))
+        try:
+            while restart.pending:  # noqa: ASYNC110 - the queue is pure and has no event
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            self._node.restarts.withdraw(restart.unit, "policy", "its turn did not come in time")
+        if restart.state == "failed":
+            raise HalfDoneError(f"{restart.unit} does not come back: {restart.detail}")
+        if restart.state == "dropped":
+            raise ActionError(f"{restart.unit} was not restarted: {restart.detail}", code="act.no-unit")
+        return f"{restart.unit}: {restart.detail}"
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
         """As kvtierctl l3 does."""

@@ -43,7 +43,7 @@ class HangWatch:
     def round(self, plan: NodePlan) -> None:
         """Begins to watch engines that have become ready, and drops runs that are over."""
         before, self._runs = self._runs, {}
-        for spec in plan.units:
+        for spec in map(self._node.supervisor.running_spec, plan.units):
             view = self._node.view(spec.id) if spec.kind == "engine" else None
             if view is not None and view.pid is not None and view.state in {"ready", "degraded"}:
                 key = (spec.id, view.instance)
@@ -151,7 +151,9 @@ class _Run:
 
     async def _report(self, reason: str) -> None:
         node, unit_id = self._node, self._spec.id
-        node.supervisor.set_problem(unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None)
+        node.supervisor.set_problem(
+            unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True
+        )
         self._dumped &= self._detector.stalled
         if reason and not self._dumped:
             self._dumped = True

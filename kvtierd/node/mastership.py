@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from kvtierd.cluster.comeback import Roll
+from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.duty import (
     ArmGuard,
     Duty,
@@ -30,19 +30,18 @@ from kvtierd.cluster.duty import (
 )
 from kvtierd.cluster.hello import NodeFacts
 from kvtierd.cluster.standing import FOREVER, ClusterView, Standing
-from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.files import write_atomic
 from kvtierd.node.coordination import LEASE_EPOCH_FILE, Coordination, facts_of
 from kvtierd.node.direct import DirectClients, pool_ranks
 from kvtierd.node.elsewhere import Elsewhere, missing_survivors
-from kvtierd.node.returning import RelayedClients, Returning
 from kvtierd.node.state import Node
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.tier.machine import TierView
 from kvtierd.units.guard_file import now_seconds, write_deadline
 
 PREPARE_POLL_SECONDS = 0.1
+FRESH_VIEW_SECONDS = 10.0  # an older view may not know of ranks that have joined since
 PERMIT_REST_SECONDS = 10.0  # of a permit: left for the switchover itself when the MetaService answers
 
 
@@ -55,7 +54,6 @@ class Mastership:
 
     Attributes:
         clients: This node's clients, where they have no endpoint.
-        behind_endpoint: Which of them are back, where they have one.
         elsewhere: What the other nodes have to do with a recovery.
         handing_over: Mastership is being given away: nothing starts here.
         clean_epoch: The last epoch that this node ended as the master with nothing in flight.
@@ -69,7 +67,6 @@ class Mastership:
         self.board = part.network.board
         self._joined_with = node.settings.cluster
         self.clients = DirectClients(node)
-        self.behind_endpoint = Returning(node, RelayedClients(node).see)
         self.elsewhere = Elsewhere(node, part, self.clients)
         self.handing_over = False
         self.clean_epoch = 0
@@ -197,31 +194,19 @@ class Mastership:
 
     # -- this node's clients
 
-    def look_at_clients(self, roll: Callable[[Roll], None]) -> None:
-        """Are this node's clients back with the present master? ``roll`` starts one anew."""
-        view = self.board.newest
-        if self.is_master:
-            keeper = self._node.keeper
-            ranks = pool_ranks(keeper.pool) if keeper is not None else ()
-        else:
-            ranks = view.pool_ranks if view is not None else ()
-        known = {r.rank: r for r in ranks} if ranks else None
+    def meta_service(self) -> MetaServiceState:
+        """The master's MetaService, as the master says."""
         epoch, up, is_open = self._reached()
-        if self.clients.plan is not None:
-            self.clients.round(roll, epoch=epoch, up=up, is_open=is_open, ranks=known)
-        elif (status := self._node.endpoint_status) is not None and "epoch" in status and epoch:
-            backend = status["backend"]
-            here = int(status["epoch"]) == epoch
-            up = here and bool(backend["reachable"])
-            is_open = up and lets_everybody_in(status)
-            self.behind_endpoint.round(
-                roll,
-                epoch=epoch,
-                up=up,
-                is_open=is_open,
-                ranks=known if is_open else {},  # before that nothing is known of the pool for certain
-                life=str(backend["life"] or ""),
-            )
+        view, keeper, led = self.board.newest, self._node.keeper, self.clients.seen
+        if not up or (led is not None and not (led.master and led.epoch == epoch)):
+            return MetaServiceState(epoch)
+        ranks = None
+        if self.is_master:
+            ranks = pool_ranks(keeper.pool) if keeper is not None and keeper.pool is not None else None
+        elif view is not None and self.board.age_seconds() < FRESH_VIEW_SECONDS:
+            # A master whose MetaService does not answer it yet publishes no ranks.
+            ranks = view.pool_ranks or None
+        return MetaServiceState(epoch, up, is_open, None if ranks is None else {r.rank: r for r in ranks})
 
     def client_gate(self) -> str | None:
         """Why a client without an endpoint may not start now."""
@@ -229,12 +214,6 @@ class Mastership:
             return None
         epoch, up, is_open = self._reached()
         return self.clients.gate(epoch, up=up, is_open=is_open)
-
-    @property
-    def pool_is_open(self) -> bool:
-        """The master's MetaService answers and newcomers may join it, as far as this node knows."""
-        _, up, is_open = self._reached()
-        return up and is_open
 
     def _reached(self) -> tuple[int, bool, bool]:
         """The master's epoch, whether its MetaService answers, whether newcomers may join."""

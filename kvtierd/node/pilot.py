@@ -24,10 +24,11 @@ from kvtierd.cluster.peer_server import HolderChange
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Circumstances
 from kvtierd.decide.policy import policy_from
-from kvtierd.decide.proposals import Proposal
+from kvtierd.decide.proposals import Proposal, RestartUnit
+from kvtierd.engines.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.events import Severity
-from kvtierd.node.hands import NodeHands
+from kvtierd.node.hands import NodeHands, restart_of
 from kvtierd.node.mastership import Mastership
 from kvtierd.node.sources import NodeSources
 from kvtierd.node.state import Node
@@ -42,7 +43,6 @@ from kvtierd.units.procfs import boot_id
 log = structlog.get_logger(__name__)
 
 STEP_SECONDS = 2.0  # rules go by minutes; a picture of 8 engines and 256 segments costs some 15 ms
-CLIENTS_SECONDS = 5.0  # between two looks whose links are whose
 KEEP_SECONDS = 10.0  # at most so often the decider's memory is written when nothing was decided
 PICTURE_SECONDS = 15.0
 HEARD_SECONDS = 30.0  # what a node said longer ago of what it does says nothing any more
@@ -85,7 +85,6 @@ class Pilot:
         self._stepping: asyncio.Task[None] | None = None
         self._next_seconds = 0.0
         self._next_keeping = 0.0
-        self._next_clients = 0.0
         self.pictures: collections.deque[Picture] = collections.deque(maxlen=KEPT_PICTURES)
         self._recall()
         for entry in self.journal.cut_off:
@@ -110,7 +109,13 @@ class Pilot:
 
     def _tell(self, facts: NodeFacts) -> NodeFacts:
         flights = self.decider.limits.flights.values()
-        busy = {f.proposal.group for f in flights if f.proposal.disruptive}
+        # A restart of an engine counts once it has begun: two nodes whose requests wait would wait for each other.
+        busy = self._node.restarts.busy_groups() | {
+            f.proposal.group
+            for f in flights
+            if f.proposal.disruptive
+            and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
+        }
         told = self._sources.tell(facts, self.observer.picture)
         return dataclasses.replace(told, busy_groups=tuple(sorted(busy)))
 
@@ -124,6 +129,25 @@ class Pilot:
             if link.facts is not None and now - (link.facts_at_seconds or 0.0) < HEARD_SECONDS
             for group in link.facts.busy_groups
         )
+
+    # -- for the queue of restarts
+
+    def restart_constraints(self) -> Constraints:
+        """The pause, the other nodes and the budgets, which are the same as for rules."""
+
+        def over_budget(unit: str) -> str:
+            blocked = self.decider.limits.over_budget(_recovery(unit), boottime_seconds())
+            return f"{blocked.why}; kvtierctl restart {unit} needs none" if blocked is not None else ""
+
+        return Constraints(self._node.paused is not None, self._busy_elsewhere(), over_budget)
+
+    def restart_began(self, restart: Restart) -> None:
+        """Charges it to the budgets, and tells the other nodes."""
+        if restart.budgeted:
+            self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
+            self._next_keeping = 0.0
+        if self._mastership is not None and self._node.restarts.busy_groups():
+            self._mastership.elsewhere.hear_from_all()
 
     # -- the loop's part
 
@@ -154,9 +178,6 @@ class Pilot:
         policy = policy_from(node.settings.policy)
         if policy != self.decider.policy:
             self._take_policy()
-        if time.monotonic() >= self._next_clients:
-            self._next_clients = time.monotonic() + CLIENTS_SECONDS
-            await self._sources.look_at_clients()
         picture = await self.observer.step()
         self._hands.newest = picture
         if not self.pictures or picture.now_seconds - self.pictures[-1].now_seconds >= PICTURE_SECONDS:
@@ -167,6 +188,7 @@ class Pilot:
             no_master=clustered and not node.master,
             busy_groups=self._busy_elsewhere(),
             under_way=frozenset(self._acting),
+            restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
         )
         proposals = self.decider.step(picture, around)
         for proposal in proposals:
@@ -311,6 +333,11 @@ class Pilot:
         await self.observer.close()
         self._write(self._remembered())
         self.journal.close()
+
+
+def _recovery(unit: str) -> Proposal:
+    """A restart by client recovery, as the budgets count it."""
+    return Proposal(DISCONNECTED, unit, RestartUnit(unit, drained=True, rolling=True), "")
 
 
 def node_has(node: Node, target: str) -> bool:

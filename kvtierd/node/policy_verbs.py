@@ -87,6 +87,7 @@ class PolicyVerbs:
                 )
                 for e in events
             )  # fmt: skip
+        reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
         now = boottime_seconds()
         about = _targets(reply.unit)
         told = [e for e in pilot.decider.explain() if not unit or _is_about(e, about)]

@@ -1,25 +1,16 @@
-"""What the observer and the other nodes are told of this node: engines, pool, memory, whose ranks are whose.
-
-Everything here is known already to somebody; only whose ranks and links are whose has to be looked for, beside the loop.
-"""
+"""What the observer and the other nodes are told of this node: engines, pool, memory, whose ranks are whose."""
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-import structlog
-
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.comeback import ClientSeen
 from kvtierd.cluster.hello import EngineFacts, HostMemory, NodeFacts, OwnRank
-from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.node.coordination import HASH_SEED
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.mastership import Mastership
-from kvtierd.node.returning import RelayedClients
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineLook
 from kvtierd.observe.observer import PoolSource, Sources, engine_look
@@ -28,10 +19,6 @@ from kvtierd.plan.adjustments import ADDED, room_for_holder
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.tier.meta_check import tls_files
-
-log = structlog.get_logger(__name__)
-
-CLIENTS_SECONDS = 5.0  # for the look whose ranks and links are whose
 
 
 class NodeSources:
@@ -45,27 +32,7 @@ class NodeSources:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.mastership: Mastership | None = None
-        self.hangs = HangWatch(node, self.pool_is_away)
-        self._relayed = RelayedClients(node)
-        self._clients: tuple[ClientSeen, ...] = ()
-        self._unseen = False
-
-    async def look_at_clients(self) -> None:
-        """Looks whose ranks and links are whose; some milliseconds in threads."""
-        try:
-            async with asyncio.timeout(CLIENTS_SECONDS):
-                self._clients = await self._see_clients()
-        except Exception as error:  # noqa: BLE001 - whose they are is unknown then, and nothing else
-            if not self._unseen:
-                log.warning("sources.clients-unseen", error=f"{type(error).__name__}: {error}")
-            self._clients, self._unseen = (), True
-        else:
-            self._unseen = False
-
-    async def _see_clients(self) -> tuple[ClientSeen, ...]:
-        if self.mastership is not None and self.mastership.clients.plan is not None:
-            return await self.mastership.clients.see()
-        return await self._relayed.see() if self._node.endpoint_status is not None else ()
+        self.hangs = HangWatch(node, lambda: node.tier.state == "down" or not node.recovery.meta.open)
 
     def sources(self) -> Sources:
         """For the observer."""
@@ -97,13 +64,6 @@ class NodeSources:
         ranks = tuple(OwnRank(rank, unit) for rank, (_, unit) in sorted(self._own_ranks().items()))
         return dataclasses.replace(facts, memory=memory, ranks=ranks, engines=engines)
 
-    def pool_is_away(self) -> bool:
-        """Whether an engine's calls into the pool may block now, through no fault of the engine."""
-        node = self._node
-        if node.tier.state == "down" or node.tier.phase == "recovering":
-            return True
-        return (node.endpoint is not None or self.mastership is not None) and not self._reaches_pool()
-
     # -- parts
 
     def _cluster(self) -> tuple[str, bool]:
@@ -115,8 +75,6 @@ class NodeSources:
 
     def _engines(self) -> list[EngineLook]:
         node = self._node
-        # While the pool cannot be reached from here, a missing link is no fault of the engine's.
-        linked = {c.unit: c.linked for c in self._clients} if self._reaches_pool() else {}
         looks = []
         for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
             view = node.view(unit.id)
@@ -133,7 +91,7 @@ class NodeSources:
                     look,
                     group=unit.group or "",
                     uses_pool=unit.uses_pool,
-                    registered=linked.get(unit.id) if unit.uses_pool else None,
+                    registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
                     can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
                     l3_detached=node.detached.is_off(view.id, view.instance),
                     hash_seed=unit.env.get(HASH_SEED),
@@ -142,14 +100,6 @@ class NodeSources:
                 )
             )
         return looks
-
-    def _reaches_pool(self) -> bool:
-        """The MetaService answers here, and anybody may join it."""
-        node, mastership = self._node, self.mastership
-        if mastership is not None and mastership.clients.plan is not None:
-            return mastership.pool_is_open
-        status = node.endpoint_status
-        return status is not None and lets_everybody_in(status) and bool(status["backend"]["reachable"])
 
     def _pool(self) -> PoolSource | None:
         node, plan = self._node, self._node.plan
@@ -175,7 +125,7 @@ class NodeSources:
 
     def _own_ranks(self) -> dict[int, tuple[str, str]]:
         name = self._node.plan.node if self._node.plan is not None else ""
-        return {m.rank: (name, c.unit) for c in self._clients for m in c.members}
+        return {rank: (name, c.unit) for c in self._node.recovery.clients.values() for rank in c.ranks}
 
     def _owners(self, name: str) -> Mapping[int, tuple[str, str]]:
         owners: dict[int, tuple[str, str]] = {}

@@ -8,8 +8,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from kvtierd.cluster.client_recovery import ClientRecovery
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.l3_switch import DetachedEngines
+from kvtierd.engines.restart_queue import Restart, RestartQueue, UnitSnapshot
 from kvtierd.events import EventLog
 from kvtierd.node.report import ClusterState, NodeState, unit_problems
 from kvtierd.observe.engines import EngineObserver
@@ -43,7 +45,8 @@ class Node:
         detached: The engines that an operator or the policy took L3 off.
         keeper, endpoint, endpoint_status: The tier's, on the node that runs the MetaService.
         exporter_problem: Why metrics and status page are not there.
-        due_engines: Engines that wait for their turn in a rolling restart.
+        restarts: Every restart that was asked for.
+        recovery: Which of the pool's clients here are connected.
         clean_stop_instance: The MetaService's run that was quiesced before its stop.
         master, role, master_why, epoch, view_age_seconds: Of the cluster, as this node sees it; "" and 0 without one.
         master_tier: What the master says of the tier, on a node that is not the master.
@@ -80,9 +83,35 @@ class Node:
     cluster_problems: list[str] = dataclasses.field(default_factory=list)
     paused: str | None = None
     exporter_problem: str = ""
-    due_engines: list[str] = dataclasses.field(default_factory=list)
+    restarts: RestartQueue = dataclasses.field(init=False)
+    recovery: ClientRecovery = dataclasses.field(default_factory=ClientRecovery)
     start_problems: Callable[[], list[str]] = list
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
+
+    def __post_init__(self) -> None:
+        self.restarts = RestartQueue(self.unit_snapshots)
+
+    def unit_snapshots(self) -> dict[str, UnitSnapshot]:
+        """The units, for the queue of restarts."""
+        groups = {u.id: u.group for u in self.plan.units} if self.plan is not None else {}
+        return {
+            v.id: UnitSnapshot(
+                kind=v.kind,
+                group=groups.get(v.id),
+                state=v.state,
+                instance=v.instance if v.pid is not None else None,
+                since=v.since_unix_seconds,
+                reason=v.reason,
+                serving=v.serving,
+                connected=self.recovery.connected(v.id, v.instance),
+            )
+            for v in self.supervisor.views()
+        }
+
+    def ask_restart(self, restart: Restart) -> Restart:
+        """Queues it and wakes the loop."""
+        self.supervisor.poke()
+        return self.restarts.ask(restart)
 
     @property
     def runtime(self) -> Path:
@@ -118,6 +147,8 @@ class Node:
         if self.plan is not None:
             found += self.plan.left_out.values()
         found += unit_problems(views)
+        waiting = [r for r in self.restarts.requests if r.state == "waiting" and r.detail]
+        found += [f"the restart of {r.unit} waits: {r.detail}" for r in waiting]
         found += self.start_problems()
         if self.hugepages.problem:
             found.append(self.hugepages.problem.splitlines()[0])
@@ -128,10 +159,28 @@ class Node:
             found.append(f"paused by an operator{': ' if self.paused else ''}{self.paused}; kvtierctl resume")
         if (self.keeper is not None or self.master_tier is not None) and self.tier.state != "joinable":
             found.append(f"the tier is {self.tier.state.replace('_', ' ')}: {'; '.join(self.tier.reasons)}")
+            found += self._pool_remedies(views)
         found += [f"{unit}: {text}" for unit, text in sorted(self.observer.problems.items())]
         found += [f"{unit}: {text}" for unit, text in sorted(self.lines.problems.items())]
         if self.events.unwritten:
             found.append(f"{self.events.unwritten} events could not be written to {self.state}")
+        return found
+
+    def _pool_remedies(self, views: tuple[UnitView, ...]) -> list[str]:
+        """What only an operator can do for a pool that lacks memory while its MetaService is up."""
+        if self.tier.state != "meta_up" or self.plan is None:
+            return []
+        holds = "pool" if self.plan.pool.placement == "standalone" else "engine"
+        found = [
+            f"{v.id} is stopped and brings no memory to the pool; kvtierctl start {v.id}"
+            for v in views
+            if v.kind == holds and v.state == "stopped"
+        ]
+        if self.endpoint_status is not None and not (backend := self.endpoint_status["backend"])["reachable"]:
+            found.append(
+                f"the endpoint does not reach the MetaService ({backend['last_error'] or 'no answer'});"
+                " if that lasts, kvtierctl doctor checks the way there"
+            )
         return found
 
     @property

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 from kvtierd.accounts import given_to
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.engines.rolling import ask_for
+from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import KvtierError, PlanError
 from kvtierd.events import Severity
 from kvtierd.host.hosts_file import check_writable
@@ -44,15 +44,13 @@ from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import TierMachine
 
 STOP_ORDER = ("engine", "pool", "meta", "endpoint")
-Act = Callable[[str, str, str], Awaitable[None]]
 
 
 class Takeover:
     """Brings a node under new settings. One at a time."""
 
-    def __init__(self, node: Node, act: Act) -> None:
+    def __init__(self, node: Node) -> None:
         self.node = node
-        self._act = act
         self._reload_lock = asyncio.Lock()
         self._keeper_basis: object = None
         self._adjustments = adjustments_file(
@@ -253,8 +251,7 @@ class Takeover:
         node.settings, node.plan, node.adjusted = settings, plan, adjusted
         await self.connect_tier(settings, plan)
         self._tell_of_faults(plan, await asyncio.to_thread(open_programs, plan))
-        stale = list(reply.stale_units)
-        changed = len(stale) + len(reply.changed_down_units)
+        changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:
             node.events.add(
                 "info",
@@ -262,14 +259,18 @@ class Takeover:
                 f"new plan: {len(written)} files written, {len(plan.units)} units, {changed} changed",
             )
         if restart_changed:
-            # The MetaService is quiesced through the endpoint, so that goes last.
-            kinds = {u.id: u.kind for u in plan.units}
-            for unit in sorted(stale, key=lambda u: STOP_ORDER.index(kinds[u])):
-                if kinds[unit] == "engine":
-                    ask_for(node.due_engines, unit)  # one by one, drained, in the loop's rounds
-                    continue
-                await self._act(unit, "restart", "its specification changed")
+            self._restart_changed(plan)
         return reply
+
+    def _restart_changed(self, plan: NodePlan) -> None:
+        running = self.node.supervisor.running_digests()
+        cause = " ".join(u.digest for u in plan.units)
+        # The MetaService is quiesced through the endpoint, so that goes last.
+        for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
+            if running.get(unit.id, unit.digest) != unit.digest:
+                self.node.ask_restart(Restart(unit.id, "settings", "its specification changed", cause))
+            else:
+                self.node.restarts.withdraw(unit.id, "settings", "the change was taken back")
 
     async def connect_tier(self, settings: Settings, plan: NodePlan) -> None:
         """Makes the keeper that the plan needs; one whose basis has not changed stays, with what it knows."""
@@ -302,16 +303,10 @@ class Takeover:
             purge_argv=_purge_command(settings, meta),
             purge_user=meta.user,
             purge_env={**meta.env, "MMC_LOCAL_CONFIG_PATH": admin_conf},
-            restart_providers=self._restart_providers,
             events=node.events,
             purge_ended=node.supervisor.poke,
         )
         node.keeper.recall()
-
-    def _restart_providers(self, reason: str) -> None:
-        for view in self.node.supervisor.views():
-            if view.kind == "pool" and view.state in {"ready", "degraded"}:
-                self.node.supervisor.request_restart(view.id, reason)
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from kvtierd.cluster.comeback import DEADLINE_SECONDS
+from kvtierd.cluster.client_recovery import DEADLINE_SECONDS
 from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.errors import KvtierError
 from kvtierd.node.elsewhere import missing_survivors

@@ -13,6 +13,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.launch import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
 from kvtierd.engines.l3_switch import OPERATOR
+from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import PlanError, UnitError
 from kvtierd.events import Event
 from kvtierd.node.cluster_verbs import ClusterVerbs
@@ -94,12 +95,26 @@ class NodeVerbs:
         """Last, then new output lines of a unit."""
         return self._node.backend.follow(self._node.resolve(unit), lines)
 
-    async def control_unit(self, unit: str, action: str, wait_seconds: float) -> pb.Unit:
-        """start, stop or restart a unit, and wait until it has settled."""
+    async def control_unit(
+        self, unit: str, action: str, wait_seconds: float, *, force: bool = False
+    ) -> pb.Unit:
+        """start, stop or restart a unit, and wait until it has settled.
+
+        Raises:
+            UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.
+        """
         node = self._node
         unit_id = node.resolve(unit)
         before = node.view(unit_id)
-        await self.act(unit_id, action, "asked for by kvtierctl")
+        restart = None
+        if action == "start":
+            node.supervisor.request_start(unit_id)
+        elif action == "stop":
+            await self._stop(unit_id)
+        else:
+            restart = node.ask_restart(
+                Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
+            )
         deadline = time.monotonic() + wait_seconds
         # An operator may stop what somebody else has just restarted.
         wanted = {"stopped"} if action == "stop" else {"ready", "failed", "stopped"}
@@ -108,7 +123,15 @@ class NodeVerbs:
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             settled = view.state in wanted and _is_news(action, before, view)
-            if settled or (view.port_held and action != "stop") or time.monotonic() >= deadline:
+            held = view.port_held and action != "stop" and (restart is None or restart.state != "waiting")
+            if settled or held or time.monotonic() >= deadline:
+                if restart is not None and restart.state == "waiting" and restart.detail:
+                    raise UnitError(
+                        f"{unit_id} has not been restarted yet",
+                        why=restart.detail,
+                        hint=f"the restart stays queued; kvtierctl restart --force {unit_id} does it now",
+                        code="unit.restart-waits",
+                    )
                 return unit_message(view, node.remark(view))
             await asyncio.sleep(POLL_SECONDS)
 
@@ -141,20 +164,22 @@ class NodeVerbs:
 
         return await drain(look, deadline_seconds=deadline_seconds)
 
-    async def act(self, unit_id: str, action: str, reason: str, *, remember: bool = True) -> None:
-        """Says what is wanted of a unit; a running MetaService is quiesced before it is stopped."""
-        node = self._node
-        view = node.view(unit_id)
-        stops_meta = action != "start" and view is not None and view.kind == "meta" and view.pid is not None
-        # A MetaService stopped with requests in flight leaves clients hanging and values in doubt.
-        if stops_meta and node.keeper is not None and await node.keeper.quiesce():
-            node.clean_stop_instance = view.instance if view else None
-        if action == "start":
-            node.supervisor.request_start(unit_id)
-        elif action == "stop":
-            node.supervisor.request_stop(unit_id, remember=remember)
-        else:
-            node.supervisor.request_restart(unit_id, reason)
+    async def quiesce(self, unit_id: str) -> None:
+        """Before a stop. A MetaService stopped with requests in flight leaves clients hanging and values in doubt."""
+        node, view = self._node, self._node.view(unit_id)
+        if (
+            view
+            and view.kind == "meta"
+            and view.pid
+            and node.keeper is not None
+            and await node.keeper.quiesce()
+        ):
+            node.clean_stop_instance = view.instance
+
+    async def _stop(self, unit_id: str, *, remember: bool = True) -> None:
+        self._node.restarts.drop(unit_id, "it was stopped")
+        await self.quiesce(unit_id)
+        self._node.supervisor.request_stop(unit_id, remember=remember)
 
     async def stop_all(self, wait_seconds: float, *, remember: bool = True) -> list[pb.Unit]:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left.
@@ -166,7 +191,7 @@ class NodeVerbs:
         for kind in STOP_ORDER:
             ids = [v.id for v in node.supervisor.views() if v.kind == kind]
             for unit_id in ids:
-                await self.act(unit_id, "stop", "stop --all", remember=remember)
+                await self._stop(unit_id, remember=remember)
             while time.monotonic() < deadline and self._any_runs(ids):  # noqa: ASYNC110 - views have no event
                 await asyncio.sleep(POLL_SECONDS)
         views = node.supervisor.views()

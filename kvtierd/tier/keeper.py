@@ -62,7 +62,6 @@ class TierKeeper:
         purge_argv: tuple[str, ...],
         purge_user: str | None = None,
         purge_env: dict[str, str],
-        restart_providers: Callable[[str], None],
         events: EventLog,
         purge_ended: Callable[[], None] = lambda: None,
     ) -> None:
@@ -79,7 +78,6 @@ class TierKeeper:
         self._purge_argv = purge_argv
         self._purge_user = purge_user
         self._purge_env = purge_env
-        self._restart_providers = restart_providers
         self._events = events
         self._purge_ended = purge_ended
         self._purge_task: asyncio.Task[None] | None = None
@@ -162,8 +160,6 @@ class TierKeeper:
         try:
             if action == "purge":
                 self._purge_task = asyncio.create_task(self._purge_and_report())
-            elif action == "restart-providers":
-                self._restart_providers("its rank did not come back after the MetaService's restart")
             elif self._endpoint is not None:
                 await self._tell_endpoint(self._endpoint, action)
         except KvtierError as error:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Literal, Self
 
-from kvtierd.memcache.answers import PROVIDER
 from kvtierd.memcache.health import ExpectedPool, PoolState, joinable, pool_ready, unknown_roles
 
 SURVIVORS_SECONDS = 10.0  # survivors need 2.1 to 2.5 s; after this they count as gone
@@ -24,7 +23,7 @@ CUT_PAUSE_SECONDS = 5.0
 MOST_CUTS = 5
 PURGE_PAUSE_SECONDS = 2.0
 
-Action = Literal["recover", "serve", "admit-all", "cut", "purge", "restart-providers"]
+Action = Literal["recover", "serve", "admit-all", "cut", "purge"]
 State = Literal["down", "meta_up", "pool_ready", "joinable"]
 Phase = Literal["fresh", "recovering", "serving"]
 
@@ -191,8 +190,6 @@ class TierMachine:
             return tuple(actions)
         if not back:
             self._given_up = tuple(sorted(set(self._members) - {r.rank for r in pool.cluster.ranks}))
-            if any(self._members.get(rank) == PROVIDER for rank in self._given_up):
-                actions.append("restart-providers")
             self._members = {r: role for r, role in self._members.items() if r not in self._given_up}
         if self._purge_due:
             if self._purging is None and seen.now_seconds >= self._next_purge_seconds:

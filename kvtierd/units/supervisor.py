@@ -85,6 +85,7 @@ class Supervisor:
         self._started = StartedSpecs(state_dir, lambda text: self._tell("", Event("note", text, "warning")))
         self._units: dict[str, Managed] = {}
         self._problems: dict[str, dict[str, str]] = {}
+        self._outage_sources: set[str] = set()
         self._poke = asyncio.Event()
         self._prober = Prober(backend, extra_checks or {}, clock, self._poke.set)
         self._start_slots = asyncio.Semaphore(STARTS_AT_ONCE)
@@ -207,8 +208,10 @@ class Supervisor:
             managed.fatal_sign = sign
             self._poke.set()
 
-    def set_problem(self, unit_id: str, source: str, text: str | None) -> None:
-        """Something found wrong elsewhere degrades the unit until ``None`` takes it back."""
+    def set_problem(self, unit_id: str, source: str, text: str | None, *, outage: bool = False) -> None:
+        """Something found wrong elsewhere degrades the unit until ``None`` takes it back. ``outage``: it serves nobody."""
+        if outage:
+            self._outage_sources.add(source)
         problems = self._problems.setdefault(unit_id, {})
         if problems.get(source) == text:
             return
@@ -466,6 +469,10 @@ class Supervisor:
             stale=status.stale,
             instance=process.instance if process is not None else None,
             last_exit=status.last_exit,
+            serving=status.state in {UnitState.READY, UnitState.DEGRADED}
+            and status.failing_since is None
+            and managed.restart_requested is None
+            and self._outage_sources.isdisjoint(self._problems.get(managed.spec.id, ())),
             port_held=status.state is UnitState.PLANNED
             and managed.port_conflict is not None
             and managed.port_conflict in status.reason,

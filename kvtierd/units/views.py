@@ -16,6 +16,7 @@ class UnitView:
     """One unit as others see it. ``next_try_in_seconds`` is set in backoff only.
 
     ``port_held``: it is not started because another process has its port; ``reason`` names that process.
+    ``serving``: it is ready, or degraded by something that does not keep it from answering.
     """
 
     id: str
@@ -32,6 +33,7 @@ class UnitView:
     instance: str | None
     last_exit: ProcessExit | None
     port_held: bool = False
+    serving: bool = False
 
     @property
     def ready(self) -> bool:

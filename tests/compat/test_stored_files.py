@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.comeback import ClientSeen
+from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.cluster.duty import ClientsSeen
 from kvtierd.cluster.election_config import ElectorConfig
 from kvtierd.cluster.election_messages import EpochState, HeldLease
@@ -29,7 +28,7 @@ from kvtierd.host.ledger import Entry, Ledger
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node import coordination, pilot
 from kvtierd.node.direct import DirectClients
-from kvtierd.node.returning import Returning
+from kvtierd.node.recovery import ClientWatcher
 from kvtierd.observe.log_follow import Position, PositionStore
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.settings import load_settings
@@ -106,7 +105,7 @@ def test_what_is_known_of_the_pool(node: Path) -> None:
     assert plan is not None
     TierKeeper(
         plan, machine, state_file=node / "state" / "tier.json", endpoint=None, purge_argv=(), purge_env={},
-        restart_providers=lambda _: None, events=EventLog(node),
+        events=EventLog(node),
     ).recall()  # fmt: skip
     assert machine.remember() == {
         "instance": "56b39286ef9d2dd9", "purge_due": False, "members": {}, "recovering": True
@@ -181,21 +180,17 @@ def node_of(state: Path) -> Any:
     )
 
 
-async def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
-    away = ClientSeen(
-        unit="kvtier-engine-ref", kind="engine", instance="run", ready=True, over=False, linked=False
-    )
+def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
+    away = PoolClient("kvtier-engine-ref", "run", linked=False)
 
-    async def see() -> tuple[ClientSeen, ...]:
-        return (away,)
+    def missing(epoch: int) -> int:
+        node = node_of(cluster)
+        node.recovery = ClientRecovery()
+        ClientWatcher(node)
+        node.recovery.step(MetaServiceState(epoch, up=True, open=True), {away.unit: away}, 0.0)
+        return len(node.recovery.awaited)
 
-    async def missing(epoch: int) -> int:
-        returning = Returning(node_of(cluster), see)
-        returning.round(lambda _: None, epoch=epoch, up=True, is_open=True, ranks=None)
-        await asyncio.sleep(0.01)
-        return returning.missing
-
-    assert (await missing(1), await missing(2)) == (0, 1)
+    assert (missing(1), missing(2)) == (0, 1)
 
 
 def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:

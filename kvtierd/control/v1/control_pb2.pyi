@@ -64,20 +64,22 @@ class ActionEntry(_message.Message):
     def __init__(self, id: _Optional[int] = ..., at: _Optional[float] = ..., ended: _Optional[float] = ..., rule: _Optional[str] = ..., target: _Optional[str] = ..., what: _Optional[str] = ..., why: _Optional[str] = ..., precondition: _Optional[str] = ..., state: _Optional[str] = ..., outcome: _Optional[str] = ..., undo: _Optional[str] = ..., node: _Optional[str] = ..., step: _Optional[str] = ...) -> None: ...
 
 class WhyReply(_message.Message):
-    __slots__ = ("unit", "rules", "actions", "events", "state", "reason")
+    __slots__ = ("unit", "rules", "actions", "events", "state", "reason", "restarts")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     RULES_FIELD_NUMBER: _ClassVar[int]
     ACTIONS_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    RESTARTS_FIELD_NUMBER: _ClassVar[int]
     unit: str
     rules: _containers.RepeatedCompositeFieldContainer[Explanation]
     actions: _containers.RepeatedCompositeFieldContainer[ActionEntry]
     events: _containers.RepeatedCompositeFieldContainer[Event]
     state: str
     reason: str
-    def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    restarts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., restarts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PolicyRequest(_message.Message):
     __slots__ = ()
@@ -462,7 +464,7 @@ class LogLine(_message.Message):
     def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class ControlUnitRequest(_message.Message):
-    __slots__ = ("unit", "action", "wait_seconds")
+    __slots__ = ("unit", "action", "wait_seconds", "force")
     class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACTION_UNSPECIFIED: _ClassVar[ControlUnitRequest.Action]
@@ -478,10 +480,12 @@ class ControlUnitRequest(_message.Message):
     UNIT_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     unit: str
     action: ControlUnitRequest.Action
     wait_seconds: float
-    def __init__(self, unit: _Optional[str] = ..., action: _Optional[_Union[ControlUnitRequest.Action, str]] = ..., wait_seconds: _Optional[float] = ...) -> None: ...
+    force: bool
+    def __init__(self, unit: _Optional[str] = ..., action: _Optional[_Union[ControlUnitRequest.Action, str]] = ..., wait_seconds: _Optional[float] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class ControlUnitReply(_message.Message):
     __slots__ = ("unit", "note")

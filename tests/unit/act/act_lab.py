@@ -54,7 +54,6 @@ class FakeHands:
         self.starts_as = UnitNow("ready", "1")
         self.stops = True
         self.room = True
-        self.rolls: list[str] = []
         self.elsewhere: tuple[str, int] = ("kvtier-pool-added-0", 4 * GIB)
         self.pool: PoolPicture | None = PoolPicture(
             0.0, "1", capacity_bytes=64 * GIB, used_bytes=32 * GIB, stored_keys=1000, evict_high_percent=90,
@@ -114,16 +113,9 @@ class FakeHands:
         await self._called("stop", unit)
         self.units[unit] = UnitNow("stopped")
 
-    async def restart_unit(self, unit: str, reason: str) -> None:
-        await self._called("restart", unit, reason)
-
-    async def roll_engine(self, unit: str, reason: str) -> None:
-        await self._called("roll", unit, reason)
-        self.rolls.append(unit)
-
-    def call_off_roll(self, unit: str) -> None:
-        if unit in self.rolls:
-            self.rolls.remove(unit)
+    async def restart_unit(self, proposal: Proposal) -> str:
+        await self._called("restart", proposal.action.unit, proposal.reason)
+        return "ready again"
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
         await self._called("l3", unit, on)

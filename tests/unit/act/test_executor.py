@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvtierd.act.executor import Executor, Outcome
-from kvtierd.act.hands import UnitNow
+from kvtierd.act.hands import HalfDoneError, UnitNow
 from kvtierd.act.holders import Holders
 from kvtierd.decide.proposals import (
     Action,
@@ -292,50 +292,11 @@ async def test_a_rebalance_whose_old_holder_stays_is_half_done(world: World) -> 
 # -- units
 
 
-async def test_a_restart_in_place_is_done_when_another_run_is_ready(world: World) -> None:
-    world.hands.units[META] = UnitNow("ready", "1")
-
-    async def come_back() -> None:
-        await asyncio.sleep(0.03)
-        world.hands.units[META] = UnitNow("starting", "2")
-        await asyncio.sleep(0.03)
-        world.hands.units[META] = UnitNow("ready", "2")
-
-    back = asyncio.ensure_future(come_back())
-    outcome = await world.carry_out(RestartUnit(META))
-    assert outcome == Outcome("done", f"{META} is ready again after 0 s")
-    assert back.done()
+async def test_a_restart_ends_as_the_queue_says(world: World) -> None:
+    assert await world.carry_out(RestartUnit(META)) == Outcome("done", "ready again")
     assert world.hands.calls == [("restart", META, "why not")]
-
-
-async def test_a_restart_that_fails_is_half_done(world: World) -> None:
-    world.hands.units[META] = UnitNow("ready", "1")
-    world.hands.react = lambda _: world.hands.units.update({META: UnitNow("failed", reason="exit 1")})
-    outcome = await world.carry_out(RestartUnit(META))
-    assert outcome == Outcome("half done", f"{META} does not come back: it is failed: exit 1")
-    del world.hands.units[META]
-    assert await world.carry_out(RestartUnit(META)) == Outcome("failed", f"there is no unit {META}")
-
-
-async def test_a_failure_of_before_is_not_the_restart_s(world: World) -> None:
-    world.hands.units[META] = UnitNow("failed", reason="long ago")
-
-    async def come_back() -> None:
-        await asyncio.sleep(0.03)
-        world.hands.units[META] = UnitNow("ready", "2")
-
-    back = asyncio.ensure_future(come_back())
-    assert (await world.carry_out(RestartUnit(META))).ok
-    assert back.done()
-
-
-async def test_an_engine_waits_for_its_turn_and_is_not_restarted_when_that_never_came(world: World) -> None:
-    world.executor.deadline_seconds = 0.1
-    world.hands.units[ENGINE] = UnitNow("ready", "1")
-    outcome = await world.carry_out(ROLL)
-    assert (outcome.state, "did not end within" in outcome.text) == ("half done", True)
-    assert ("roll", ENGINE, "why not") in world.hands.calls
-    assert world.hands.rolls == [], "nobody would know why, later"
+    world.hands.fails["restart"] = HalfDoneError("it does not come back")
+    assert await world.carry_out(ROLL) == Outcome("half done", "it does not come back")
 
 
 # -- L3 and purge

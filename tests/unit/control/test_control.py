@@ -68,7 +68,7 @@ class FakeNode:
         for line in await self.tail(unit, lines):
             yield line
 
-    async def control_unit(self, unit, action, wait_seconds):
+    async def control_unit(self, unit, action, wait_seconds, *, force):
         self.calls.append((unit, action, wait_seconds))
         return pb.Unit(id=unit, state="ready")
 

@@ -218,11 +218,13 @@ def test_another_nodes_disturbance_of_the_group_is_waited_for():
     )
 
 
-def test_the_last_engine_of_a_group_that_is_ready_is_not_restarted():
+def test_a_restart_that_the_queue_would_hold_back_is_not_proposed_and_costs_no_budget():
     decider = Decider(policy())
     scene = picture(engines=(engine("one", registered=False), engine("two", ready=False)))
-    assert actions(play(decider, scene, 300)) == []
-    assert verdict(decider, "engine-unregistered").verdict == "no other engine of group chat is ready"
+    assert (
+        actions(play(decider, scene, 300, around=Circumstances(restart_waits=lambda _: "the last one"))) == []
+    )
+    assert (verdict(decider, "engine-unregistered").verdict, decider.limits.done) == ("the last one", [])
     alone = picture(engines=(engine("one", registered=False),))
     assert len(actions(play(Decider(policy()), alone, 100))) == 1
 
@@ -423,3 +425,9 @@ def test_an_unknown_action_is_refused(kept):
     with pytest.raises(StateError) as told:
         action_from_json(kept)
     assert told.value.stable_code == "state.action-unknown"
+
+
+def test_a_hung_engine_is_restarted_without_a_master_and_beside_other_restarts():
+    scene = picture(engines=(engine("one", ready=False, hung="nothing moves"),))
+    around = Circumstances(no_master=True, busy_groups={"chat"})
+    assert [p.rule for p in Decider(policy()).step(scene, around)] == ["engine-hung"]

@@ -223,7 +223,7 @@ def test_the_runs_are_not_empty():
 @pytest.mark.parametrize(
     ("owner", "name", "instead"),
     [
-        (Limits, "_over_budget", lambda *_: None),
+        (Limits, "over_budget", lambda *_: None),
         (Limits, "_beside", lambda *_: None),
         (Limits, "_too_soon", lambda *_: None),
         (finding, "age_problem", lambda *_: ""),

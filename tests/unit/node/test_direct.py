@@ -14,13 +14,14 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.comeback import Roll
+from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState
 from kvtierd.cluster.duty import ClientsSeen
 from kvtierd.cluster.standing import PoolRank
 from kvtierd.errors import HostError
 from kvtierd.host.hosts_file import address_of
 from kvtierd.memcache.answers import parse_cluster_status
 from kvtierd.memcache.health import PoolState
+from kvtierd.node.clients import find_clients
 from kvtierd.node.direct import DirectClients, pool_ranks
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, NodePlan, PoolPlan, UnitSpec
@@ -41,7 +42,6 @@ class World:
         self.conf = directory / "conf" / "mmc-local-pool.conf"
         self.views: dict[str, Any] = {}
         self.events: list[tuple[str, ...]] = []
-        self.problems: dict[str, str | None] = {}
         self.off: set[str] = set()
         self.lines = ["kvtierd-pool ready rank=3 device=0 seconds=0.1"]
         direct = DirectPlan(
@@ -70,7 +70,7 @@ class World:
             state=directory, plan=plan, view=self.views.get,
             settings=Settings(pool={"dram": 1 << 30}, paths={"state": str(directory)}),
             events=SimpleNamespace(add=lambda *a, **k: self.events.append(a), damaged=self.events.append),
-            supervisor=SimpleNamespace(set_problem=lambda u, _, text: self.problems.update({u: text})),
+            supervisor=SimpleNamespace(views=self.views.values), endpoint_status=None, recovery=ClientRecovery(),
             backend=SimpleNamespace(tail=self._tail),
             detached=SimpleNamespace(is_off=lambda unit, _: unit in self.off),
         )  # fmt: skip
@@ -182,7 +182,6 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
                 )
                 for name, dialled in ports.items()
             }
-            rolled: list[Roll] = []
             try:
                 for process in processes.values():
                     assert process.stdout is not None
@@ -190,23 +189,18 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
                 world.show("kvtier-pool-0", "pool", processes["pool"].pid)
                 world.show("kvtier-engine-e", "engine", processes["lost"].pid)
 
-                async def look(ranks: dict[int, PoolRank]) -> dict[str, str]:
-                    clients = world.clients
-                    returning = clients._returning
-                    returning.hurry()
-                    clients.round(rolled.append, epoch=4, up=True, is_open=True, ranks=ranks)
-                    assert returning._looking is not None
-                    await asyncio.wait([returning._looking])
-                    return dict(returning._comeback.missing)
+                async def look(ranks: dict[int, PoolRank]) -> set[str]:
+                    clients = await find_clients(world.node, world.node.plan)
+                    world.node.recovery.step(MetaServiceState(4, True, True, ranks), clients, 0.0)
+                    return set(world.node.recovery.awaited)
 
                 right = {3: PoolRank(3, "provider", True, 64)}
-                assert "role unknown" in (await look({3: PoolRank(3, "unknown", True, 64)}))["kvtier-pool-0"]
-                assert "rank 3" in (await look({}))["kvtier-pool-0"]
-                assert list(await look(right)) == ["kvtier-engine-e"]
+                assert "kvtier-pool-0" in await look({3: PoolRank(3, "unknown", True, 64)})
+                assert "kvtier-pool-0" in await look({})
+                assert await look(right) == {"kvtier-engine-e"}
                 assert world.clients.missing == 1
                 world.off.add("kvtier-engine-e")
-                assert await look(right) == {}, "an operator took its L3 off"
-                assert rolled == [], "the deadline is not over"
+                assert not await look(right), "an operator took its L3 off"
             finally:
                 for process in processes.values():
                     process.kill()

@@ -33,7 +33,7 @@ class World:
                 node="a", unit=lambda u: u if u in self.units else None,
                 pool=SimpleNamespace(dram_bytes_per_provider=8 * GIB),
             ),
-            adjusted=KEPT, hugepages=SimpleNamespace(problem=""), view=self.views.get, due_engines=[],
+            adjusted=KEPT, hugepages=SimpleNamespace(problem=""), view=self.views.get,
             events=SimpleNamespace(add=lambda *a, **k: self.calls.append(("event", *a))),
             supervisor=SimpleNamespace(
                 poke=lambda: self.calls.append(("poke",)),
@@ -45,15 +45,12 @@ class World:
         self.hands = NodeHands(
             self.node,
             SimpleNamespace(adjust=self._adjust),  # type: ignore[arg-type]
-            SimpleNamespace(act=self._act, switch_l3=self._l3, purge=self._purge),  # type: ignore[arg-type]
+            SimpleNamespace(switch_l3=self._l3, purge=self._purge),  # type: ignore[arg-type]
         )
 
     async def _adjust(self, change: Any) -> None:
         await self.go_on.wait()
         self.node.adjusted = change(self.node.adjusted)
-
-    async def _act(self, *call: Any) -> None:
-        self.calls.append(call)
 
     async def _l3(self, unit: str, *, on: bool, wait_seconds: float, by: str) -> Any:
         self.calls.append(("l3", unit, on, wait_seconds, by))
@@ -138,23 +135,6 @@ async def test_a_stop_that_does_not_end_is_given_up(world: World, monkeypatch: p
     with pytest.raises(UnitError, match="did not stop within") as raised:
         await world.hands.stop_unit(UNIT)
     assert raised.value.stable_code == "unit.stop-late"
-
-
-async def test_restarts_go_the_operators_ways(world: World) -> None:
-    await world.hands.restart_unit("kvtier-meta-main", "it hangs")
-    assert world.calls == [("kvtier-meta-main", "restart", "it hangs")]
-    for _ in range(2):
-        await world.hands.roll_engine("kvtier-engine-e", "its loads fail")
-    assert world.node.due_engines == ["kvtier-engine-e"]
-    assert (
-        "event",
-        "warning",
-        "policy.roll",
-        "it is drained and started anew: its loads fail",
-    ) in world.calls
-    for _ in range(2):
-        world.hands.call_off_roll("kvtier-engine-e")
-    assert world.node.due_engines == []
 
 
 async def test_l3_and_purge(world: World) -> None:

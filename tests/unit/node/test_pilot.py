@@ -18,6 +18,7 @@ from kvtierd.cluster.hello import HostMemory, NodeFacts
 from kvtierd.cluster.peer_server import HolderChange
 from kvtierd.decide.limits import Flight
 from kvtierd.decide.proposals import DetachL3, Proposal, RestartUnit
+from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.errors import ActionError
 from kvtierd.events import EventLog
 from kvtierd.node import pilot as pilot_module
@@ -65,12 +66,12 @@ class World:
         self.events = EventLog(directory)
         self.node: Any = SimpleNamespace(
             state=directory, settings=self.settings(**policy), events=self.events, paused=None, master="a",
-            supervisor=SimpleNamespace(poke=lambda: None),
+            supervisor=SimpleNamespace(poke=lambda: None), restarts=RestartQueue(dict),
             view=lambda unit: SimpleNamespace(id=unit) if unit.startswith("kvtier-engine") else None,
         )  # fmt: skip
         self.sources: Any = SimpleNamespace(
             sources=lambda: Sources(node=lambda: "a", cluster=lambda: ("a", True)), mastership=None,
-            look_at_clients=self._nothing, tell=self._tell,
+            tell=self._tell,
         )  # fmt: skip
         self.pilot = self.begin()
 
@@ -486,3 +487,13 @@ async def test_a_node_that_is_held_back_refuses(world: World, asked: Any) -> Non
     with pytest.raises(ActionError, match="of no size"):
         await asked.take(dataclasses.replace(ASKED, add_bytes=0))
     assert world.hands.calls == []
+
+
+async def test_restarts_by_recovery_and_rules_have_one_budget(world: World) -> None:
+    over_budget = world.pilot.restart_constraints().over_budget
+    for number in range(world.node.settings.policy.disruptive_per_hour):
+        assert not over_budget("kvtier-engine-e")
+        world.pilot.restart_began(Restart("kvtier-engine-e", "operator", "x"))
+        world.pilot.restart_began(Restart(f"kvtier-engine-{number}", "recovery", "x", budgeted=True))
+    assert over_budget("kvtier-engine-e")
+    assert world.pilot.decider.limits.over_budget(proposal(RestartUnit("kvtier-engine-e")), NOW)

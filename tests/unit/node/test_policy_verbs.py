@@ -55,6 +55,7 @@ class World:
         self.events = EventLog(directory)
         self.node: Any = SimpleNamespace(
             state=directory, events=self.events, settings=Settings(pool={"dram": GIB}), adjusted=NOTHING,
+            restarts=SimpleNamespace(requests=[]),
             view=self.views.get, resolve=lambda name: resolve_unit(name, list(self.views)),
         )  # fmt: skip
         self.pilot = Flown(directory)

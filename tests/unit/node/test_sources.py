@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.comeback import ClientSeen, Member
+from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.cluster.hello import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node import sources as node_sources
 from kvtierd.node.sources import NodeSources
@@ -25,10 +24,10 @@ GIB = 1024**3
 MIB = 1024**2
 NOW = 5000.0
 ENGINE, HOLDER = "kvtier-engine-e", "kvtier-pool-0"
-CLIENTS = (
-    ClientSeen(HOLDER, "pool", "1", members=(Member(0, "provider", GIB),), linked=True),
-    ClientSeen(ENGINE, "engine", "1", members=(Member(4), Member(5)), linked=False),
-)
+CLIENTS = {
+    HOLDER: PoolClient(HOLDER, "1", holder=True, ranks={0: True}, linked=True),
+    ENGINE: PoolClient(ENGINE, "1", ranks={4: False, 5: False}, linked=False),
+}
 
 
 def unit(unit_id: str, kind: str, **more: Any) -> Any:
@@ -55,7 +54,7 @@ class World:
     def __init__(self) -> None:
         pool = SimpleNamespace(
             protocol="host_shm", placement="standalone", providers=1, dram_bytes_per_provider=8 * GIB,
-            alignment_bytes=2 * MIB,
+            alignment_bytes=2 * MIB, extra_holders=(),
         )  # fmt: skip
         talk = SimpleNamespace(l3_detach=("POST /detach",))
         engine = unit(ENGINE, "engine", group="chat", talk=talk, env={"PYTHONHASHSEED": "0"}, l2_bytes=GIB)
@@ -73,27 +72,22 @@ class World:
             supervisor=SimpleNamespace(running_spec=lambda spec: spec),
             observer=SimpleNamespace(samples={}, problems={ENGINE: "no answer"}),
             lines=SimpleNamespace(readings={}), detached=SimpleNamespace(is_off=lambda unit, run: run == "off"),
-            state=Path("/nowhere"),
+            state=Path("/nowhere"), recovery=ClientRecovery(),
         )  # fmt: skip
         self.links: dict[str, Any] = {}
         self.own = NodeSources(self.node)
         self.asked = self.own.sources()
-        self.clients: Any = CLIENTS
 
-    async def see_clients(self) -> Any:
-        if isinstance(self.clients, Exception):
-            raise self.clients
-        return self.clients
+    def sample_clients(self, *, is_open: bool = True) -> None:
+        self.node.recovery.step(MetaServiceState(1, True, is_open), CLIENTS, NOW)
 
-    def join(self, *, is_master: bool = True, direct: bool = True) -> None:
+    def join(self, *, is_master: bool = True) -> None:
         self.node.settings = Settings(
             pool={"dram": 8 * GIB, "host_free": 4 * GIB},
             cluster={"mode": "lease", "peers": [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", 1)]},
         )  # fmt: skip
         mastership: Any = SimpleNamespace(
             master="a" if is_master else "b", is_master=is_master,
-            clients=SimpleNamespace(plan=object() if direct else None, see=self.see_clients),
-            pool_is_open=True,
             part=SimpleNamespace(network=SimpleNamespace(links=self.links)),
         )  # fmt: skip
         self.own.mastership = mastership
@@ -124,7 +118,7 @@ async def test_alone_this_node_is_the_master(world: World) -> None:
 async def test_ranks_have_owners_here_and_there(world: World) -> None:
     world.join()
     world.peer("b", ranks=(OwnRank(1, HOLDER), OwnRank(5, "kvtier-engine-x")))
-    await world.own.look_at_clients()
+    world.sample_clients()
     source = world.asked.pool()
     assert source is not None
     assert source.owners == {0: ("a", HOLDER), 1: ("b", HOLDER), 4: ("a", ENGINE), 5: ("a", ENGINE)}, (
@@ -145,7 +139,7 @@ async def test_links_tell_who_is_registered(world: World) -> None:
     world.join()
     (before,) = world.asked.engines()
     assert before.registered is None, "not looked at yet"
-    await world.own.look_at_clients()
+    world.sample_clients()
     (look,) = world.asked.engines()
     assert (look.registered, look.can_switch_l3, look.l3_detached) == (False, True, False)
     assert (look.group, look.hash_seed, look.l2_capacity_bytes, look.problem) == (
@@ -157,39 +151,6 @@ async def test_links_tell_who_is_registered(world: World) -> None:
     world.views[ENGINE].instance = "off"
     assert world.asked.engines()[0].l3_detached
     world.plan.units[2].uses_pool = False
-    assert world.asked.engines()[0].registered is None
-
-
-@pytest.mark.parametrize("fault", [OSError("no such process"), ZeroDivisionError("by zero")])
-async def test_a_fault_in_looking_at_clients_leaves_them_unknown_and_nothing_else(
-    world: World, fault: Exception
-) -> None:
-    world.join()
-    await world.own.look_at_clients()
-    world.clients = fault
-    await world.own.look_at_clients()
-    assert world.asked.engines()[0].registered is None, "what was seen before is not now"
-    world.clients = CLIENTS
-    await world.own.look_at_clients()
-    assert world.asked.engines()[0].registered is False
-
-
-async def test_a_look_at_clients_that_hangs_is_given_up(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(node_sources, "CLIENTS_SECONDS", 0.02)
-    world.join()
-
-    async def hang() -> None:
-        await asyncio.Event().wait()
-
-    world.own.mastership.clients.see = hang  # type: ignore[union-attr,assignment]
-    await asyncio.wait_for(world.own.look_at_clients(), 1.0)
-
-
-async def test_without_an_endpoint_there_is_nobody_to_see(world: World) -> None:
-    world.node.endpoint_status = None
-    await world.own.look_at_clients()
     assert world.asked.engines()[0].registered is None
 
 
@@ -280,7 +241,7 @@ async def test_the_master_knows_the_others_memory_and_its_age(world: World) -> N
 
 async def test_others_are_told_of_memory_ranks_and_engines(world: World) -> None:
     world.join()
-    await world.own.look_at_clients()
+    world.sample_clients()
     seen = picture(
         host=host(
             total_bytes=64 * GIB, headroom_bytes=4 * GIB, room_bytes=GIB, holders=("kvtier-pool-added-0",)
@@ -317,40 +278,10 @@ async def test_before_the_first_plan_there_is_nothing(world: World) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    "status",
-    [
-        None,
-        OPEN | {"backend": {"reachable": False}},
-        OPEN | {"mode": "recover"},
-        OPEN | {"admission": "survivors"},
-    ],
-    ids=["no word", "not reached", "recovering", "survivors first"],
-)
-async def test_a_pool_out_of_reach_is_no_fault_of_the_engines(world: World, status: Any) -> None:
-    """Else a cut network would have engines started anew."""
-    world.join(direct=True)
-    await world.own.look_at_clients()
-    assert world.asked.engines()[0].registered is False
-    world.own.mastership.pool_is_open = False  # type: ignore[union-attr]
-    assert world.asked.engines()[0].registered is None
-    world.own.mastership.clients.plan = None  # type: ignore[union-attr]
-    assert world.asked.engines()[0].registered is False
-    world.node.endpoint_status = status
-    assert world.asked.engines()[0].registered is None
-
-
-@pytest.mark.parametrize(
-    ("state", "phase", "endpoint", "away"),
-    [
-        ("joinable", "serving", OPEN, False),
-        ("joinable", "serving", None, False),
-        ("joinable", "serving", OPEN | {"mode": "quiesce"}, True),
-        ("meta_up", "recovering", None, True),
-        ("down", "serving", OPEN, True),
-    ],
-)
-def test_when_calls_into_the_pool_may_block(world: World, state, phase, endpoint, away) -> None:
-    world.node.tier = SimpleNamespace(state=state, phase=phase)
-    world.node.endpoint = world.node.endpoint_status = endpoint
-    assert world.own.pool_is_away() is away
+@pytest.mark.parametrize(("state", "is_open"), [("joinable", True), ("meta_up", False), ("down", True)])
+def test_a_pool_out_of_reach_is_no_fault_of_the_engines(world: World, state: str, is_open: bool) -> None:
+    """Else a cut network would have engines restarted, as unregistered or as hung."""
+    world.node.tier = SimpleNamespace(state=state)
+    world.sample_clients(is_open=is_open)
+    assert world.asked.engines()[0].registered is (False if is_open else None)
+    assert world.own.hangs._pool_away() is (state != "joinable")

@@ -43,10 +43,7 @@ class World:
         self.node = Node(
             self.file, settings, load_plugins(), EventLog(directory / "state"), backend, supervisor, None, None, None  # type: ignore[arg-type]
         )  # fmt: skip
-        self.takeover = Takeover(self.node, self._act)
-
-    async def _act(self, unit: str, action: str, reason: str) -> None:
-        raise AssertionError(f"{action} of {unit}: {reason}")
+        self.takeover = Takeover(self.node)
 
     def say(self, *, high: int, more: str = "") -> None:
         paths = "".join(f'{n} = "{self.directory}/{n}"\n' for n in ("state", "runtime", "logs"))

@@ -323,7 +323,7 @@ async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> Non
         NodePlan(node="n", series="A3", meta=MetaAddress(**urls)),
         TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
         state_file=place / "tier.json", endpoint=None, purge_argv=(str(python), "purge"), purge_env={"PATH": "/bin"},
-        restart_providers=lambda _: None, events=EventLog(place),
+        events=EventLog(place),
     )  # fmt: skip
     with pytest.raises(MemcacheError, match="could not be purged"):
         await keeper.purge()

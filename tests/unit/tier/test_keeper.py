@@ -28,7 +28,6 @@ def keeper(tmp_path, *argv):
         endpoint=None,
         purge_argv=argv,
         purge_env={"PATH": "/usr/bin:/bin"},
-        restart_providers=lambda _reason: None,
         events=EventLog(tmp_path),
     )
 

@@ -119,11 +119,11 @@ def test_clients_without_a_rank_are_waited_for_too():
     assert story.look(survivors_missing=0) == ("purge",)
 
 
-def test_survivors_that_never_come_are_given_up_and_the_holder_is_restarted():
+def test_survivors_that_never_come_are_given_up():
     story = Story()
     story.killed_and_back()
     assert story.look(after=m.SURVIVORS_SECONDS - 1) == ()
-    assert story.look(after=2) == ("restart-providers", "purge")
+    assert story.look(after=2) == ("purge",)
     story.machine.purge_ended(ok=True, now_seconds=story.now)
     story.look(pool=pool({5: "provider"}))
     assert story.state == "joinable"

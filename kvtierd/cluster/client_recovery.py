@@ -1,0 +1,153 @@
+"""PURE: whether this node's clients are connected to the present MetaService, and which are overdue.
+
+Clients reconnect by themselves within seconds, or not at all: a link that does not break, a file that was not read, a lost
+role report, memory that the others have let go of. A pool holder is expected at all times. An engine is expected after each
+change of MetaService until it was back once; one that is lost later is left to the rule ``engine-unregistered``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+
+from kvtierd.cluster.standing import PoolRank
+from kvtierd.memcache.answers import PROVIDER
+
+# From when the MetaService answers. Clients take 2 s through an endpoint, 7.2 to 11 s without one.
+DEADLINE_SECONDS = 30.0
+HOLDER_DEADLINE_SECONDS = 10.0
+DIRECT_HOLDER_DEADLINE_SECONDS = 20.0
+FENCED = (
+    "the other nodes have let go of its memory while this one was out of reach, and take only a new process"
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PoolClient:
+    """A unit that has finished starting and uses the pool, with one process or several.
+
+    Attributes:
+        instance: Its run.
+        holder: It is a pool holder, not an engine.
+        follows: It can be led to another master; if not, it is not waited for.
+        linked: It has its links with the MetaService; ``None``: that cannot be seen.
+        fenced: The endpoint keeps it out for good.
+        ranks: Its ranks as far as they are known, each with whether it brings memory.
+    """
+
+    unit: str
+    instance: str | None
+    holder: bool = False
+    follows: bool = True
+    linked: bool | None = None
+    fenced: bool = False
+    ranks: Mapping[int, bool] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MetaServiceState:
+    """The MetaService as seen from this node.
+
+    Attributes:
+        epoch: Of its master; 0 without a cluster.
+        up: It answers here.
+        open: New clients may join.
+        ranks: The pool's members; ``None``: not known.
+        instance: Its process as the endpoint names it; "" without an endpoint.
+    """
+
+    epoch: int = 0
+    up: bool = False
+    open: bool = False
+    ranks: Mapping[int, PoolRank] | None = None
+    instance: str = ""
+
+
+def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
+    """What is missing of a client's registration; "" when it is connected, as far as can be seen."""
+    if client.fenced:
+        return FENCED
+    if client.linked is False:
+        leads = "" if client.follows else "nothing leads it to another master: "
+        return f"{leads}it has no link with the MetaService"
+    if ranks is None:
+        return ""
+    for number, provider in client.ranks.items():
+        rank = ranks.get(number)
+        if rank is None:
+            return f"the MetaService knows nothing of its rank {number}"
+        if provider and rank.role != PROVIDER:
+            return f"its rank {number} has the role {rank.role}, not {PROVIDER}"
+        if not rank.active:
+            return f"its rank {number} is not active"
+        if client.holder and not rank.memory_bytes:
+            return f"its rank {number} brings no memory"
+    return ""
+
+
+@dataclasses.dataclass(slots=True)
+class ClientRecovery:
+    """The clients as of the last ``step``.
+
+    Attributes:
+        settled_epoch: The last epoch in which all were back; kept over restarts of the daemon.
+        generation: Counts the times that a MetaService came within reach.
+        awaited: Units that are expected and not connected, while their deadline is not over.
+        overdue: Unit -> why it is not connected, after its deadline.
+    """
+
+    settled_epoch: int = 0
+    generation: int = 0
+    meta: MetaServiceState = dataclasses.field(default_factory=MetaServiceState)
+    clients: Mapping[str, PoolClient] = dataclasses.field(default_factory=dict)
+    awaited: frozenset[str] = frozenset()
+    overdue: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    _missing_since: dict[tuple[str, str | None], float] = dataclasses.field(default_factory=dict)
+    _left: frozenset[tuple[str, str | None]] = (
+        frozenset()
+    )  # engines' runs that lost their link with no change
+
+    def connected(self, unit: str, instance: str | None) -> bool | None:
+        """Whether this run is registered; ``None`` when that cannot be seen, or the pool cannot be joined."""
+        client = self.clients.get(unit)
+        if client is None or client.instance != instance or not self.meta.open:
+            return None
+        if why_disconnected(client, self.meta.ranks):
+            return False
+        return client.linked or (True if client.ranks and self.meta.ranks is not None else None)
+
+    def step(self, meta: MetaServiceState, clients: Mapping[str, PoolClient], now_seconds: float) -> None:
+        """Takes a new sample into account."""
+        before, self.meta, self.clients = self.meta, meta, clients
+        changed = not (meta.up and before.up) or (meta.epoch, meta.instance) != (
+            before.epoch,
+            before.instance,
+        )
+        # A new daemon in an epoch in which all were back: an engine that is away has left by itself since.
+        expect_engines = changed and meta.epoch and (self.generation or meta.epoch != self.settled_epoch)
+        self.generation += changed and meta.up
+        holder_seconds = (
+            DIRECT_HOLDER_DEADLINE_SECONDS if meta.epoch and not meta.instance else HOLDER_DEADLINE_SECONDS
+        )
+        missing, overdue = {}, {}
+        for unit, client in clients.items():
+            run = (unit, client.instance)
+            expected = (
+                client.holder or run in self._missing_since or (expect_engines and run not in self._left)
+            )
+            # Behind an endpoint the ranks say nothing before the pool opens, which a holder's deadline may not last.
+            blind = client.holder and meta.instance and not meta.open
+            why = why_disconnected(client, None if blind else meta.ranks)
+            if not expected or (meta.up and not why):
+                continue
+            missing[run] = now_seconds if changed else self._missing_since.get(run, now_seconds)
+            deadline_seconds = holder_seconds if client.holder else DEADLINE_SECONDS
+            late = not client.follows or now_seconds - missing[run] >= deadline_seconds
+            if (meta.up and late) or (client.fenced and client.holder):
+                overdue[unit] = why
+        self._missing_since, self.overdue = missing, overdue
+        self.awaited = frozenset(unit for unit, _ in missing if unit not in overdue)
+        if meta.up and not self.awaited:
+            self._left = frozenset((c.unit, c.instance) for c in clients.values() if c.linked is False)
+        if meta.up and not missing:
+            self.settled_epoch = meta.epoch

@@ -1,0 +1,276 @@
+"""PURE: the queue of restarts. Operators, changed settings, client recovery and the policy ask; this decides when.
+
+A request is about one run of a unit, and any new run fulfils it. Units that end or fail their probes are started again
+by the supervisor, which takes nothing away that still serves.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Set
+from typing import Literal
+
+Requester = Literal["operator", "settings", "recovery", "policy"]
+
+RESTART_SECONDS = 1800.0  # until a restarted unit serves: large models load for many minutes
+DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class UnitSnapshot:
+    """A unit as the queue needs it.
+
+    Attributes:
+        instance: Its run; ``None`` without a process.
+        since: When it entered its state; only compared.
+        serving: It answers requests, perhaps without the pool.
+        connected: Whether this run is registered with the MetaService; ``None``: not known.
+    """
+
+    kind: str
+    group: str | None
+    state: str
+    instance: str | None
+    since: float = 0.0
+    reason: str = ""
+    serving: bool = False
+    connected: bool | None = None
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class Restart:
+    """One request, and what became of it.
+
+    Attributes:
+        cause: Names the fault or change. While a restart for it has not helped, no other is made for it.
+        drain: An engine's requests are waited for first.
+        force: It waits for nothing.
+        budgeted: It counts against the budgets of ``[policy]`` when it begins. A rule has paid when it asks.
+        detail: Why it waits, or how it ended.
+        before: The unit when this was asked for.
+    """
+
+    unit: str
+    requester: Requester
+    reason: str
+    cause: str = ""
+    drain: bool = True
+    force: bool = False
+    budgeted: bool = False
+    state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
+    detail: str = ""
+    before: UnitSnapshot | None = None
+    began_seconds: float = 0.0
+
+    @property
+    def pending(self) -> bool:
+        """It has not ended."""
+        return self.state in {"waiting", "running"}
+
+    def describe(self) -> str:
+        """One line: who asked, why, how, and how far it is."""
+        drained = "drained" if self.drain else "not drained"
+        detail = f": {self.detail}" if self.detail else ""
+        return f"{self.unit}: asked by {self.requester} ({self.reason}), {drained}; {self.state}{detail}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Constraints:
+    """What holds restarts back besides the units.
+
+    Attributes:
+        paused: Nothing automatic begins.
+        busy_groups: Groups in which another node restarts an engine.
+        over_budget: Why the budgets allow no restart of a unit; "" when they do.
+    """
+
+    paused: bool = False
+    busy_groups: Set[str] = frozenset()
+    over_budget: Callable[[str], str] = lambda _: ""
+
+
+class RestartQueue:
+    """Requests in the order in which they came, and of each unit the last ones that ended.
+
+    Args:
+        units: The node's units as they are now, by id.
+    """
+
+    def __init__(self, units: Callable[[], Mapping[str, UnitSnapshot]]) -> None:
+        self._units = units
+        self.requests: list[Restart] = []
+        self.constraints = Constraints()
+        self._unproven: list[Restart] = []  # begun, and not yet seen to have helped
+
+    def ask(self, restart: Restart) -> Restart:
+        """Queues it, in place of a request of the same requester that still waits."""
+        restart.before = self._units().get(restart.unit)
+        restart.drain &= restart.before is not None and restart.before.kind == "engine"
+        self.withdraw(restart.unit, restart.requester, "it was asked for again")
+        self.requests = [*(r for r in self.requests if r.pending or r.unit != restart.unit), restart]
+        return restart
+
+    def withdraw(self, unit: str, requester: Requester, why: str) -> None:
+        """Drops a request that still waits; one that has begun goes on."""
+        for restart in self.requests:
+            if (restart.unit, restart.requester, restart.state) == (unit, requester, "waiting"):
+                restart.state, restart.detail = "dropped", why
+
+    def drop(self, unit: str, why: str) -> None:
+        """Drops all requests for a unit, also those that have begun."""
+        for restart in self.requests:
+            if restart.unit == unit and restart.pending:
+                restart.state, restart.detail = "dropped", why
+        self._unproven = [r for r in self._unproven if r.unit != unit]
+
+    def forget(self, cause: str) -> None:
+        """The fault is a new one: restarts that did not help before say nothing of it."""
+        self._unproven = [r for r in self._unproven if r.cause != cause]
+
+    def busy_groups(self) -> set[str]:
+        """Groups in which a restart is under way."""
+        return {r.before.group for r in self.requests if r.state == "running" and r.before and r.before.group}
+
+    def step(self, now_seconds: float) -> Iterator[Restart]:
+        """The restarts to carry out now. Charge each to the budget before taking the next."""
+        if not self._unproven and not any(r.pending for r in self.requests):
+            return
+        units = self._units()
+        self._unproven = [r for r in self._unproven if not _resolved(r, units.get(r.unit))]
+        for restart in self.requests:
+            if restart.pending:
+                _finish_if_over(restart, units.get(restart.unit), now_seconds)
+        for restart in [r for r in self.requests if r.state == "waiting"]:
+            unit = units[restart.unit]
+            # A unit that is stopping needs no further stop, and one that an operator stops must not be started by this.
+            joins = not restart.force and (
+                (unit.state == "stopping" and restart.requester != "operator")
+                or any(
+                    r.state == "running" and r.unit == restart.unit and _same_run(r, unit)
+                    for r in self.requests
+                )
+            )
+            restart.detail = "" if joins else self.why_wait(restart)
+            if restart.detail:
+                continue
+            restart.state, restart.began_seconds = "running", now_seconds
+            if restart.cause:
+                self._unproven.append(restart)
+            if not joins:
+                yield restart
+
+    def why_wait(self, restart: Restart) -> str:
+        """Why it may not begin now; "" when it may."""
+        units, constraints = self._units(), self.constraints
+        unit = units.get(restart.unit)
+        if unit is None or restart.force:
+            return ""
+        if constraints.paused and restart.requester in {"recovery", "policy"}:
+            return "the node is paused; kvtierctl resume"
+        why = self._not_helped(restart, units) if unit.serving else ""
+        # One that was just adopted, or missed a probe, may serve all the same.
+        if unit.serving or (unit.instance is not None and restart.drain):
+            why = why or self._group_is_busy(restart, units)
+        if unit.serving:
+            why = why or _last_of_group(restart, units)
+        if why:
+            return why
+        return constraints.over_budget(restart.unit) if restart.budgeted else ""
+
+    def may_stop(self, restart: Restart) -> bool:
+        """After the drain: whether the unit is stopped now. It waits again when its group has come to need it."""
+        units = self._units()
+        unit = units.get(restart.unit)
+        if (
+            unit is None
+            or restart.state != "running"
+            or unit.state == "stopping"
+            or not _same_run(restart, unit)
+        ):
+            return False
+        why = _last_of_group(restart, units) if unit.serving else ""
+        for other in self.requests:
+            if why and other.unit == restart.unit and other.state == "running":
+                other.state, other.detail, other.budgeted = "waiting", why, False
+        self._unproven = [r for r in self._unproven if r.state != "waiting"]
+        return not why
+
+    def _not_helped(self, restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
+        """Engines go one after the other for one cause, each only when the one before is well."""
+        for earlier in self._unproven:
+            engines = all(u in units and units[u].kind == "engine" for u in (earlier.unit, restart.unit))
+            if earlier.cause == restart.cause and (engines or earlier.unit == restart.unit):
+                if earlier.pending:
+                    return f"{earlier.unit} is being restarted"
+                return f"restarting {earlier.unit} has not helped; kvtierctl logs {earlier.unit} may say why"
+        return ""
+
+    def _group_is_busy(self, restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
+        group = units[restart.unit].group
+        others = others_in_group(restart.unit, units)
+        if any(r.state == "running" and r.unit in others for r in self.requests):
+            return f"another engine of group {group} is being restarted"
+        if group in self.constraints.busy_groups:
+            return f"another node restarts an engine of group {group}"
+        return ""
+
+
+# Engines in these states are not waited for. Nothing automatic leaves a group without an engine.
+_NOT_AWAITED: Mapping[Requester, Set[str]] = {"operator": {"stopped", "failed"}, "settings": {"stopped"}}
+
+
+def others_in_group(unit: str, units: Mapping[str, UnitSnapshot]) -> dict[str, UnitSnapshot]:
+    """The engines that can take a unit's requests."""
+    group = units[unit].group
+    return {name: u for name, u in units.items() if group and u.group == group and name != unit}
+
+
+def _last_of_group(restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
+    others = others_in_group(restart.unit, units)
+    awaited = [
+        f"{n} is {u.state}"
+        for n, u in others.items()
+        if u.state not in _NOT_AWAITED.get(restart.requester, ())
+    ]
+    if not awaited or any(u.serving for u in others.values()):
+        return ""
+    return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"
+
+
+def _same_run(restart: Restart, unit: UnitSnapshot) -> bool:
+    return (
+        unit.instance is not None and restart.before is not None and unit.instance == restart.before.instance
+    )
+
+
+def _resolved(restart: Restart, unit: UnitSnapshot | None) -> bool:
+    """The restart has helped, or its unit does not count any more."""
+    if unit is None or unit.state == "stopped":
+        return True
+    return (
+        unit.serving
+        and not _same_run(restart, unit)
+        and (restart.cause != DISCONNECTED or bool(unit.connected))
+    )
+
+
+def _finish_if_over(restart: Restart, unit: UnitSnapshot | None, now_seconds: float) -> None:
+    if unit is None or restart.before is None:
+        restart.state, restart.detail = "dropped", "there is no such unit"
+        return
+    changed = unit.since != restart.before.since
+    new_run = unit.instance is not None and not _same_run(restart, unit)
+    if unit.state == "stopped" and (changed or restart.requester != "operator"):
+        restart.state, restart.detail = "dropped", "it is stopped"
+    elif restart.state == "waiting":
+        if new_run:
+            restart.state, restart.detail = "done", "it was restarted meanwhile"
+        elif restart.cause == DISCONNECTED and unit.connected:
+            restart.state, restart.detail = "dropped", "it has reconnected"
+    elif new_run and unit.serving:
+        restart.state, restart.detail = (
+            "done",
+            f"ready again after {now_seconds - restart.began_seconds:.0f} s",
+        )
+    elif (unit.state == "failed" and changed) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
+        restart.state, restart.detail = "failed", f"it is {unit.state}: {unit.reason}"

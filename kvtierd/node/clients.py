@@ -1,0 +1,78 @@
+"""Finds this node's pool clients: by what the endpoint says of their processes, or without one by their own sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from kvtierd.cluster.client_recovery import PoolClient
+from kvtierd.host.containers import container_pid
+from kvtierd.host.links import links_to
+from kvtierd.node.state import Node
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import DirectPlan, NodePlan
+from kvtierd.units.procfs import descendants, process_table
+
+TAIL_LINES = 500
+_RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
+
+
+async def find_clients(node: Node, plan: NodePlan) -> dict[str, PoolClient]:
+    """By unit. Not those that are still starting, which have a deadline of their own, nor those whose L3 is detached."""
+    rows = node.endpoint_status["clients"] if node.endpoint_status is not None else None
+    views = [
+        v
+        for v in node.supervisor.views()
+        if v.kind in {"pool", "engine"} and v.state in {"ready", "degraded"}
+    ]
+    table = await asyncio.to_thread(process_table) if rows is not None else {}
+    found = {}
+    for view in views:
+        spec = plan.unit(view.id)
+        if spec is None or node.detached.is_off(view.id, view.instance):
+            continue
+        container = container_of(spec.argv)
+        pid = view.pid if container is None else await asyncio.to_thread(container_pid, *container)
+        client = PoolClient(view.id, view.instance, holder=view.kind == "pool")
+        if pid is not None and rows is not None:
+            client = _by_endpoint(client, {pid, *(child.pid for child in descendants((pid,), table))}, rows)
+        elif pid is not None and plan.direct is not None:
+            client = await _by_sockets(client, pid, plan.direct)
+        if client.holder and not client.ranks:
+            client = dataclasses.replace(client, ranks=await _logged_rank(node, client))
+        found[view.id] = client
+    return found
+
+
+def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[Mapping[str, Any]]) -> PoolClient:
+    own = [row for row in rows if row["pid"] in pids and row["joined"]]
+    return dataclasses.replace(
+        client,
+        linked=all(row["back"] for row in own) if own else None,
+        fenced=any(row["stranded"] for row in own),
+        ranks={int(row["rank"]): bool(row["provider"]) for row in own if row["rank"] is not None},
+    )
+
+
+async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolClient:
+    means = next((c.means for c in direct.clients if c.unit == client.unit), None)
+    if means is None:
+        return client
+    ports = (direct.port, direct.config_store_port) if client.holder else (direct.port,)
+    links = await asyncio.to_thread(
+        links_to, pid, [(direct.addresses[direct.master], port) for port in ports]
+    )
+    linked = None if links is None else len(links) == len(ports)
+    return dataclasses.replace(client, follows=means != "restart", linked=linked)
+
+
+async def _logged_rank(node: Node, holder: PoolClient) -> Mapping[int, bool]:
+    """As the pool holder printed it when it joined; a client keeps its rank when it reconnects."""
+    known = node.recovery.clients.get(holder.unit)
+    if known is not None and known.instance == holder.instance:
+        return known.ranks
+    lines = await node.backend.tail(holder.unit, TAIL_LINES)
+    return dict.fromkeys([int(match[1]) for line in lines if (match := _RANK.search(line))][-1:], True)

@@ -1,0 +1,116 @@
+"""Samples this node's pool clients beside the daemon's loop, and asks for the restart of those that are overdue."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+
+from kvtierd.cluster.client_recovery import FENCED, MetaServiceState, PoolClient
+from kvtierd.endpoint.status import lets_everybody_in
+from kvtierd.engines.restart_queue import DISCONNECTED, Restart
+from kvtierd.errors import KvtierError
+from kvtierd.node.clients import find_clients
+from kvtierd.node.direct import pool_ranks
+from kvtierd.node.mastership import Mastership
+from kvtierd.node.state import Node
+from kvtierd.plan.model import NodePlan
+from kvtierd.state_file import StateFile
+from kvtierd.state_formats import RETURNED
+
+SAMPLE_SECONDS = 1.0  # while a client is missing
+IDLE_SAMPLE_SECONDS = 5.0  # any change of the MetaService or its ranks is sampled at once
+FIND_SECONDS = 5.0
+
+
+def meta_service_state(node: Node, mastership: Mastership | None) -> MetaServiceState:
+    """What the master says of its MetaService, and where there is an endpoint, whether that reaches it."""
+    keeper, status = node.keeper, node.endpoint_status
+    meta = MetaServiceState()
+    if mastership is not None:
+        meta = mastership.meta_service()
+    elif keeper is not None and keeper.pool is not None and keeper.view.state != "down":
+        meta = MetaServiceState(
+            0, True, keeper.view.phase == "serving", {r.rank: r for r in pool_ranks(keeper.pool)}
+        )
+    if node.endpoint is None:
+        return meta
+    if status is None or status["epoch"] != meta.epoch or not status["backend"]["reachable"]:
+        return MetaServiceState(meta.epoch)
+    is_open = lets_everybody_in(status)
+    # Until it is open, the ranks may be those of the MetaService before: nobody counts as back by them.
+    return MetaServiceState(
+        meta.epoch, True, is_open, meta.ranks if is_open else {}, status["backend"]["life"] or ""
+    )
+
+
+class ClientWatcher:
+    """Keeps ``node.recovery`` up to date. One instance a daemon."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._file = StateFile(node.state / RETURNED.name, RETURNED, node.events.damaged)
+        self._saved_epoch = node.recovery.settled_epoch = self._file.load(lambda kept: int(kept["epoch"]), 0)
+        self._sampled_seconds = -IDLE_SAMPLE_SECONDS
+        self._sampling: asyncio.Task[None] | None = None
+        self._asked: dict[str, Restart] = {}
+        self._error = ""
+
+    def round(self, plan: NodePlan, mastership: Mastership | None) -> None:
+        """Begins a sample when it is time; returns at once."""
+        if self._sampling is not None and not self._sampling.done():
+            return
+        recovery, meta, now = (
+            self._node.recovery,
+            meta_service_state(self._node, mastership),
+            time.monotonic(),
+        )
+        pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
+        if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:
+            self._sampled_seconds = now
+            self._sampling = asyncio.create_task(self.sample(plan, meta, now))
+
+    async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:
+        """One sample, and what follows from it."""
+        node, recovery = self._node, self._node.recovery
+        try:
+            async with asyncio.timeout(FIND_SECONDS):
+                clients, self._error = await find_clients(node, plan), ""
+        except Exception as error:  # noqa: BLE001 - who is connected is unknown then, and nothing else
+            if (text := str(error) or type(error).__name__) != self._error:
+                node.events.add("warning", "cluster.clients-unseen", text)
+            recovery.clients, self._error = {}, text
+            return
+        generation = recovery.generation
+        recovery.step(meta, clients, now_seconds)
+        if recovery.generation != generation:
+            node.restarts.forget(DISCONNECTED)
+        for view in node.supervisor.views():
+            client = clients.get(view.id)
+            why = recovery.overdue.get(view.id)
+            if client is not None and client.instance != view.instance:
+                client = why = None  # it was restarted while it was sampled
+            self._ask(view.id, client, why)
+            if why is None and client is not None and client.fenced:
+                why = f"{FENCED}; kvtierctl restart {view.id}"
+            node.supervisor.set_problem(view.id, "recovery", why)
+        if recovery.settled_epoch != self._saved_epoch:
+            with contextlib.suppress(KvtierError):  # a full disk: tried again with the next sample
+                self._file.write({"epoch": recovery.settled_epoch})
+                self._saved_epoch = recovery.settled_epoch
+
+    def _ask(self, unit: str, client: PoolClient | None, why: str | None) -> None:
+        node, asked = self._node, self._asked.get(unit)
+        if client is None or why is None or not (node.recovery.meta.open or client.holder):
+            node.restarts.withdraw(unit, "recovery", "it is not overdue any more")
+        elif asked is None or not asked.pending:
+            # No budget holds back a holder without memory, which serves nobody, nor a client that follows by restart.
+            budgeted = client.follows and not client.holder
+            cause = "" if client.fenced and client.holder else DISCONNECTED
+            self._asked[unit] = node.ask_restart(Restart(unit, "recovery", why, cause, budgeted=budgeted))
+        if asked is not None and asked.state == "done" and client is not None and why is None:
+            if client.linked is False and not client.holder:
+                text = "it was restarted and is not connected either: no other engine is restarted for this"
+                node.events.add("error", "cluster.roll-no-help", text, unit=unit)
+            if client.linked is not None:
+                del self._asked[unit]

@@ -1,0 +1,81 @@
+"""Carries out the restarts whose turn has come in the queue (``engines.restart_queue``)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from kvtierd.engines.restart_queue import Constraints, Restart, others_in_group
+from kvtierd.errors import KvtierError
+from kvtierd.node.pilot import Pilot
+from kvtierd.node.state import Node
+from kvtierd.node.verbs import NodeVerbs
+
+DRAIN_SECONDS = 30.0
+NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
+EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
+
+
+class Restarter:
+    """The only caller of the supervisor's ``request_restart``."""
+
+    def __init__(self, node: Node, verbs: NodeVerbs) -> None:
+        self._node = node
+        self._verbs = verbs
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._in_order = (
+            asyncio.Lock()
+        )  # the endpoint must not go while the MetaService is quiesced through it
+
+    def cancel(self) -> None:
+        """Engines that are being drained go on running."""
+        for task in self._tasks:
+            task.cancel()
+
+    def round(self, pilot: Pilot | None) -> None:
+        """Begins what is due and returns at once. ``pilot`` has the budgets; there is none before the first plan."""
+        node = self._node
+        node.restarts.constraints = pilot.restart_constraints() if pilot is not None else NO_BUDGET
+        pending = [r for r in node.restarts.requests if r.pending]
+        for restart in node.restarts.step(time.monotonic()):
+            if pilot is not None:
+                pilot.restart_began(restart)
+            if kind := EVENT_KINDS.get(restart.requester):
+                node.events.add("warning", kind, f"it is restarted: {restart.reason}", unit=restart.unit)
+            task = asyncio.create_task(self._restart(restart))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        for restart in pending:
+            if restart.state == "failed":
+                node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
+
+    async def _restart(self, restart: Restart) -> None:
+        node, unit = self._node, restart.unit
+        try:
+            view = node.view(unit)
+            if restart.drain and view is not None and view.state in {"ready", "degraded"}:
+                outcome = await self._verbs.drain_only(unit, DRAIN_SECONDS)
+                node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
+                if not node.restarts.may_stop(restart):
+                    return
+            self._warn_if_last(unit)
+            async with self._in_order:
+                await self._verbs.quiesce(unit)
+                if restart.state == "running":
+                    node.supervisor.request_restart(unit, restart.reason)
+        except KvtierError as error:
+            restart.state, restart.detail = "failed", error.message
+            node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
+
+    def _warn_if_last(self, unit: str) -> None:
+        units = self._node.unit_snapshots()
+        others = others_in_group(unit, units) if unit in units and units[unit].serving else {}
+        if others and not any(u.serving for u in others.values()):
+            self._node.events.add(
+                "warning",
+                "engine.last-of-group",
+                f"restart of the last ready engine of group {units[unit].group}"
+                f" ({', '.join(f'{name} is {u.state}' for name, u in others.items())}):"
+                " nobody serves for the group until it is ready again",
+                unit=unit,
+            )
