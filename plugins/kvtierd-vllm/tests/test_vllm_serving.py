@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from kvtierd_vllm.ascend import VllmAscendDriver
+from kvtierd_vllm.cpu import VllmCpuDriver
 from kvtierd_vllm.serving import quiet_access_log
 from vllm_contexts import context
 
@@ -31,3 +33,30 @@ def test_kvtierds_looks_stay_out_of_the_access_log_where_the_engine_can(
     changes: dict[str, Any], passed: bool
 ) -> None:
     assert quiet_access_log(context(**changes)) == ((f"--{OPTION}", "/health,/metrics") if passed else ())
+
+
+@pytest.mark.parametrize(
+    ("driver", "version", "args", "passed", "kill_seconds"),
+    [
+        (VllmCpuDriver(), "0.32.0", {}, ["25"], 30),
+        (VllmCpuDriver(), "0.32.0", {"shutdown-timeout": 0}, ["0"], 5),
+        (VllmAscendDriver(), "0.13.0", {}, [], 60),
+        (VllmAscendDriver(), "0.17.0", {}, [], 60),
+        (VllmAscendDriver(), "0.23.0.post1", {}, ["55"], 60),
+        (VllmAscendDriver(), "0.35.0rc1", {"shutdown_timeout": "300"}, ["300"], 305),
+    ],
+)
+def test_requests_may_finish_where_the_version_can_and_sigkill_comes_later(
+    driver: Any, version: str, args: dict[str, Any], passed: list[str], kill_seconds: int
+) -> None:
+    launch = driver.launch(context(version=version, args=args, profile=driver.profile(version).recorded))
+    assert [
+        launch.argv[n + 1] for n, word in enumerate(launch.argv) if word.startswith("--shutdown")
+    ] == passed
+    assert (launch.stop.signal, launch.stop.timeout_seconds) == ("SIGTERM", kill_seconds)
+
+
+@pytest.mark.parametrize("value", [-1, 1.5, "2m", True])
+def test_a_shutdown_timeout_that_is_no_number_of_seconds_is_refused(value: object) -> None:
+    launch = VllmCpuDriver().launch(context(args={"shutdown-timeout": value}))
+    assert [refusal.code for refusal in launch.refusals] == ["engine.bad-argument"]

@@ -42,13 +42,17 @@ def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
     return {canonical(key): value for key, value in args.items()}
 
 
-def count_of(named: Mapping[str, Any], name: str, findings: Remarks, default: int = 1) -> int:
-    """A number of processes (at least 1) from the arguments; a wrong one is refused and counts as the default."""
+def count_of(
+    named: Mapping[str, Any], name: str, findings: Remarks, default: int = 1, *, minimum: int = 1
+) -> int:
+    """A whole number from the arguments; a wrong one is refused and counts as the default."""
     value = named.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
-    if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-        findings.refuse("engine.bad-argument", f"args.{name} is {value!r}, not a whole number from 1 up")
+    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
+        findings.refuse(
+            "engine.bad-argument", f"args.{name} is {value!r}, not a whole number from {minimum} up"
+        )
         return default
     return value
 

@@ -16,7 +16,7 @@ from kvtierd.plan.engine import (
     Remarks,
     Tier,
 )
-from kvtierd.plan.model import LogProbe, Readiness, StopPolicy
+from kvtierd.plan.model import LogProbe, Readiness
 from kvtierd_vllm.arguments import by_name, command_line, count_of
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
@@ -31,6 +31,7 @@ from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
     flush_calls,
+    graceful_stop,
     program_beside,
     quiet_access_log,
     restart_policy,
@@ -48,7 +49,7 @@ from kvtierd_vllm.transfer import (
 )
 
 READY_SECONDS: Final = 1800.0  # hundreds of GB of weights, then graph capture
-_STOP_SECONDS: Final = 60.0
+_STOP_SECONDS: Final = 60
 # vLLM 0.11 and later write it once the ranks of this node have their weights and their cache.
 _FOLLOWER_READY: Final = "init engine (profile, create kv cache, warmup model) took"
 _ADDITIONAL_CONFIG: Final = "additional-config"
@@ -99,6 +100,7 @@ class VllmAscendDriver(VllmServer):
         args = _args_for(context.args, form, context.profile, findings)
         if uses_pool_itself and _wants_hybrid_cache(context, named, form):
             args[_HYBRID_CACHE] = False
+        stop_argv, stop = graceful_stop(context, findings, default_seconds=_STOP_SECONDS)
         argv = (
             *_program(context, form, placement),
             "--host",
@@ -107,6 +109,7 @@ class VllmAscendDriver(VllmServer):
             str(context.port),
             *placement.argv,
             *quiet_access_log(context),
+            *stop_argv,
             *command_line(args, findings, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
             *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
         )
@@ -121,7 +124,7 @@ class VllmAscendDriver(VllmServer):
             clients=workers if uses_pool_itself else 0,
             readiness=_follower_readiness() if placement.headless else self.readiness(context),
             restart=restart_policy(first_seconds=5.0, longest_seconds=300.0),
-            stop=StopPolicy(timeout_seconds=_STOP_SECONDS),
+            stop=stop,
             notes=tuple(findings.notes),
             refusals=tuple(findings.refusals),
         )

@@ -13,7 +13,7 @@ from packaging.specifiers import SpecifierSet
 
 from kvtierd.drivers import recorded_profile
 from kvtierd.plan.engine import EngineContext, EngineLaunch, HttpCall, ProfileSource, Remarks, Tier
-from kvtierd.plan.model import FileSpec, Readiness, StopPolicy
+from kvtierd.plan.model import FileSpec, Readiness
 from kvtierd_vllm.arguments import by_name, command_line
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
@@ -21,6 +21,7 @@ from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
     flush_calls,
+    graceful_stop,
     program_beside,
     quiet_access_log,
     restart_policy,
@@ -29,7 +30,7 @@ from kvtierd_vllm.transfer import L3_KEY, OPTIONS_KEY, KvTransferConfig, wants_l
 
 CONNECTOR: Final = "KvtierConnector"
 CONNECTOR_MODULE: Final = "kvtierd_vllm.connector"
-_STOP_SECONDS: Final = 30.0
+_STOP_SECONDS: Final = 30
 _DOWNLOAD_SECONDS: Final = 1800.0
 _DETAILS_OPTION: Final = "enable-prompt-tokens-details"
 _PACKAGE_DIRECTORY: Final = Path(__file__).parent
@@ -74,6 +75,7 @@ class VllmCpuDriver(VllmServer):
             findings.refuse("engine.no-model", "vLLM needs a model", 'write model = "/path/of/the/model"')
         if context.devices:
             findings.note("engine.devices-unused", "vLLM on a CPU leaves its devices alone")
+        stop_argv, stop = graceful_stop(context, findings, default_seconds=_STOP_SECONDS)
         return EngineLaunch(
             argv=(
                 program_beside(context.python, "vllm"),
@@ -85,6 +87,7 @@ class VllmCpuDriver(VllmServer):
                 str(context.port),
                 *command_line(context.args, findings, handled={OPTIONS_KEY, L3_KEY}),
                 *quiet_access_log(context),
+                *stop_argv,
                 *(() if _DETAILS_OPTION in named else (f"--{_DETAILS_OPTION}",)),
                 *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
             ),
@@ -93,7 +96,7 @@ class VllmCpuDriver(VllmServer):
             clients=1 if uses_pool else 0,
             readiness=self.readiness(context),
             restart=restart_policy(first_seconds=2.0, longest_seconds=60.0),
-            stop=StopPolicy(timeout_seconds=_STOP_SECONDS),
+            stop=stop,
             notes=tuple(findings.notes),
             refusals=tuple(findings.refusals),
         )

@@ -11,16 +11,19 @@ from kvtierd.plan.engine import (
     EngineContext,
     EngineObservation,
     HttpCall,
+    Remarks,
     Tier,
     TierTokens,
 )
-from kvtierd.plan.model import HttpProbe, Readiness, RestartPolicy
+from kvtierd.plan.model import HttpProbe, Readiness, RestartPolicy, StopPolicy
 from kvtierd_vllm import lines
-from kvtierd_vllm.arguments import by_name
+from kvtierd_vllm.arguments import by_name, count_of
 from kvtierd_vllm.metrics import read_metrics
 
 DEV_MODE: Final = "VLLM_SERVER_DEV_MODE"
 _QUIET_OPTION: Final = "disable-access-log-for-endpoints"
+_SHUTDOWN_OPTION: Final = "shutdown-timeout"
+_EXIT_SECONDS: Final = 5  # for the API server, after the EngineCore has ended
 
 # Texts in the last lines of an engine that ended, after which a new start ends the same way. Not among them: a port
 # in use, too little memory on the card, a head that does not answer. Those pass.
@@ -196,19 +199,41 @@ def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCa
 
 
 def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
-    """The option that keeps kvtierd's own looks out of the access log, for an engine that has it.
-
-    A profile that the plugin brings counts only for its own version: an engine stops at an option that it does not know.
-    """
-    profile, named = context.profile, by_name(context.args)
-    known = not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
-    if (
-        not known
-        or not profile.has(_QUIET_OPTION)
-        or {_QUIET_OPTION, "disable-uvicorn-access-log"} & named.keys()
-    ):
+    """The option that keeps kvtierd's own looks out of the access log, for an engine that has it."""
+    given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & by_name(context.args).keys()
+    if given or not _has_option(context, _QUIET_OPTION):
         return ()
     return (f"--{_QUIET_OPTION}", "/health,/metrics")
+
+
+def graceful_stop(
+    context: EngineContext, findings: Remarks, *, default_seconds: int
+) -> tuple[tuple[str, ...], StopPolicy]:
+    """The option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
+
+    The signal is for the API server alone: it passes it on to the EngineCore, and kills that after --shutdown-timeout.
+    The API server itself may then wait for ever for the requests that were cut off, so SIGKILL follows soon.
+
+    Args:
+        context: the engine.
+        findings: where a refusal goes.
+        default_seconds: from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout.
+    """
+    named = by_name(context.args)
+    if _SHUTDOWN_OPTION in named:
+        seconds = count_of(named, _SHUTDOWN_OPTION, findings, minimum=0)
+        return (), StopPolicy(timeout_seconds=seconds + _EXIT_SECONDS)
+    option = (f"--{_SHUTDOWN_OPTION}", str(default_seconds - _EXIT_SECONDS))
+    return option if _has_option(context, _SHUTDOWN_OPTION) else (), StopPolicy(
+        timeout_seconds=default_seconds
+    )
+
+
+def _has_option(context: EngineContext, name: str) -> bool:
+    """A recorded profile counts only for its own version: an engine stops at an option that it does not know."""
+    profile = context.profile
+    known = not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
+    return known and bool(profile.has(name))
 
 
 def served_name(context: EngineContext) -> str:
