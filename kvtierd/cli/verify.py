@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import random
 import sys
@@ -57,7 +58,11 @@ def verify(
         ),
     ] = 5.0,
     restart: Annotated[
-        bool, typer.Option("--restart", help="Empty L1 and L2 by restarting the engine.")
+        bool,
+        typer.Option(
+            "--restart",
+            help="Empty L1 and L2 by restarting the engine; pool memory in the engine (A2) is lost too.",
+        ),
     ] = False,
     yes: Annotated[
         bool, typer.Option("--yes", help="Others may lose what L1 and L2 have cached for them.")
@@ -68,8 +73,8 @@ def verify(
 ) -> None:
     """Prove the tiers: ask, ask again (L1), empty L1 and L2, ask (L3), ask again (L1); the same text each time.
 
-    L3 is never emptied. Exit 1 when a step fails; the reason is exact. JSON: engine, seed, ok, reason {code, message,
-    hint}, steps [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks.
+    Without L3 only L1 is proved. Exit 1 when a step fails; the reason is exact. JSON: engine, seed, ok, l1_only, reason
+    {code, message, hint}, steps [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks.
     """
     from kvtierd.workload.verify.proof import ProofOptions, prove
 
@@ -94,6 +99,12 @@ def verify(
             print_text(f"  {text} ...", error=True)
 
     proof = asyncio.run(prove(subject, options, say))
+    if proof.l1_only and subject.detached:
+        raise WorkloadError(
+            f"{proof.engine}: {_l1_result(proof)}, but it has no L3 now",
+            why=subject.detached,
+            code="verify.no-l3",
+        )
     if as_json:
         print_json(_as_dict(proof))
     else:
@@ -122,15 +133,13 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
     subject = managed(plan, name, load_plugins(), restart)
     unit = next((u for u in status.units if u.id == subject.spec.id), None)
     state = "not there" if unit is None else unit.state
-    if unit is not None and unit.remark:
-        raise WorkloadError(f"{subject.spec.name} has no L3 now", why=unit.remark, code="verify.no-l3")
     if state not in {"ready", "degraded"}:
         raise WorkloadError(
             f"{subject.spec.name} is {state}",
             hint=f"kvtierctl why {subject.spec.name}",
             code="verify.not-ready",
         )
-    return subject
+    return dataclasses.replace(subject, detached=unit.remark if unit else "")
 
 
 def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> Subject:
@@ -150,12 +159,11 @@ def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> 
 
 
 def _as_dict(proof: Proof) -> dict[str, object]:
-    import dataclasses
-
     return {
         "engine": proof.engine,
         "seed": proof.seed,
         "ok": proof.fault is None,
+        "l1_only": proof.l1_only,
         "reason": None if proof.fault is None else dataclasses.asdict(proof.fault),
         "steps": [
             {"name": s.name, **s.tokens.model_dump(), "seconds": round(s.seconds, 4), "text": s.text}
@@ -163,6 +171,10 @@ def _as_dict(proof: Proof) -> dict[str, object]:
         ],
         "remarks": list(proof.remarks),
     }
+
+
+def _l1_result(proof: Proof) -> str:
+    return f"L1 works (it served {proof.steps[-1].tokens.l1:,} tokens of the repeated prompt)"
 
 
 def _show(proof: Proof) -> None:
@@ -181,9 +193,12 @@ def _show(proof: Proof) -> None:
     for remark in proof.remarks:
         print_text(f"note: {remark}")
     if proof.fault is None:
-        print_text(
-            f"{proof.engine}: L3 gave back what was put into it, and the text is the same (seed {proof.seed})"
+        result = (
+            f"{_l1_result(proof)}; the engine has no L3"
+            if proof.l1_only
+            else "L3 gave back what was put into it, and the text is the same"
         )
+        print_text(f"{proof.engine}: {result} (seed {proof.seed})")
         return
     print_text(f"{proof.engine}: NOT PROVED ({proof.fault.code}): {proof.fault.message} (seed {proof.seed})")
     if proof.fault.hint:

@@ -66,4 +66,20 @@ def test_a_detached_l3_is_found_out(node):
     code, document = verify(node, "ref", "--yes")
     assert code == 1
     assert document["error"]["code"] == "verify.no-l3"
+    assert "L1 works" in document["error"]["message"]
     assert "l3 attach ref" in document["error"]["why"]
+
+
+def test_without_l3_l1_is_proved_also_on_an_engine_in_use():
+    with DemoNode(
+        quiet, pool="64MiB", orderly=False, engine=REFERENCE_ENGINE + 'args = { l3 = "off" }\n'
+    ) as node:
+        code, document = verify(
+            node, "--url", f"http://127.0.0.1:{node.engine_port}", "--engine", "refengine"
+        )
+        assert (code, document["l1_only"], document["reason"]["code"]) == (1, True, "no-l3")
+        code, document = verify(node, "ref")
+    assert (code, document["ok"], document["l1_only"]) == (0, True, True)
+    cold, warm = document["steps"]
+    assert cold["l1"] == 0
+    assert warm["l1"] > 600

@@ -1,6 +1,7 @@
 """Asks an engine the same prompt four times and finds out which tier answered.
 
 Cold; from L1; then L1 and L2 are emptied and it must come from L3; then from L1 again. L3 itself is never emptied.
+An engine without L3 is asked twice, which proves L1.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from kvtierd.workload.verify.verdict import (
     judge_restored,
     judge_texts,
     judge_warm,
+    shows_l3,
 )
 
 TEXT = "alice_in_wonderland.txt"
@@ -65,13 +67,14 @@ class ProofOptions:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Proof:
-    """What came out. ``fault`` ``None``: every step held."""
+    """What came out. ``fault`` ``None``: every step held. ``l1_only``: L1 is proved, and there is no L3."""
 
     engine: str
     seed: int
     steps: tuple[Step, ...]
     fault: Fault | None
     remarks: tuple[str, ...]
+    l1_only: bool = False
 
 
 async def prove(subject: Subject, options: ProofOptions, say: Say) -> Proof:
@@ -90,7 +93,9 @@ async def prove(subject: Subject, options: ProofOptions, say: Say) -> Proof:
             f"not done within {options.deadline_seconds:g} s; the last step was {run.doing}",
             "raise --deadline; kvtierctl status shows whether the engine is ready and how many requests wait",
         )
-    return Proof(subject.spec.name, options.seed, tuple(run.steps), run.fault, tuple(run.remarks))
+    return Proof(
+        subject.spec.name, options.seed, tuple(run.steps), run.fault, tuple(run.remarks), run.l1_only
+    )
 
 
 class _Run:
@@ -103,11 +108,16 @@ class _Run:
         self.remarks: list[str] = []
         self.fault: Fault | None = None
         self.doing = "none"
+        self.l1_only = False
+        self._loses_pool = options.restart and subject.holds_pool
 
     async def everything(self) -> None:
         self._model = self._model or await self._served_model()
         first = await self._look()
-        self._check_leave(first)
+        subject = self._subject
+        has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
+        if has_l3:
+            self._check_leave(first)
         self._written_before = None if first is None else first.l3_written_tokens
         cold = await self._step("cold")
         if self._stop(judge_cold(cold)):
@@ -115,6 +125,12 @@ class _Run:
         warm = await self._step("warm")
         if self._stop(judge_warm(warm)):
             return
+        if not has_l3:  # it may have one that is not the pool
+            look = await self._look()
+            if subject.detached or not shows_l3(warm, look.l3_query_tokens if look else None):
+                self._end_without_l3(cold, warm)
+                return
+            self._check_leave(first)
         restored = await self._restore(warm)
         if restored is None:
             return
@@ -124,6 +140,18 @@ class _Run:
             self.remarks.append(remark)
         if not self._stop(fault):
             self._stop(judge_again(again))
+
+    def _end_without_l3(self, cold: Step, warm: Step) -> None:
+        """A missing L3 is a fault unless the settings want none."""
+        self.l1_only = True
+        if cold.text != warm.text:
+            self.remarks.append("the engine gives another text from L1 than when it computes the prompt")
+        if not self._subject.l3_optional:
+            self.fault = Fault(
+                "no-l3",
+                "L1 works, but the engine has no L3",
+                self._subject.detached or "start it with a KV connector (vLLM) or a storage backend (SGLang)",
+            )
 
     async def _restore(self, warm: Step) -> Step | None:
         """Empties L1 and L2 and asks; some times, since L3 is written behind the request."""
@@ -137,7 +165,7 @@ class _Run:
                 if attempt:
                     self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
                 break
-            if restored.tokens.l1 or restored.tokens.l1 is None or attempt == TRIES - 1:
+            if restored.tokens.l1 or restored.tokens.l1 is None or self._loses_pool or attempt == TRIES - 1:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted} tokens: once more")
             await asyncio.sleep(2.0 * 2**attempt)
@@ -148,6 +176,7 @@ class _Run:
             l2_capacity_tokens=None if look is None else look.l2_capacity_tokens,
             after_restart=self._options.restart,
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
+            pool_lost=self._loses_pool,
         )
         return None if self._stop(judge_restored(warm, restored, stored)) else restored
 
@@ -160,9 +189,10 @@ class _Run:
             return
         how = "is not known to be unused" if asked is None else f"has served {asked:,} prompt tokens already"
         what = "restarted" if self._options.restart else "emptied"
+        l3 = "the part of the pool in its processes is lost too" if self._loses_pool else "L3 is not touched"
         raise WorkloadError(
             f"{self._subject.spec.name} {how}: its L1 and L2 have to be {what} for the proof",
-            why="whoever uses it then waits for what was cached there; L3 is not touched",
+            why=f"whoever uses it then waits for what was cached there; {l3}",
             hint="add --yes when that may be",
             code="verify.in-use",
         )
@@ -185,8 +215,10 @@ class _Run:
                 Fault(
                     "no-flush",
                     f"L1 and L2 cannot be emptied without L3: {subject.no_flush}",
-                    "or use --restart, which empties them by restarting the engine (--env NAME=VALUE tells what a server"
-                    " given by --url was started with)",
+                    "--restart is no substitute here: the pool's memory is in the engine's processes"
+                    if subject.holds_pool
+                    else "or use --restart, which empties them by restarting the engine (--env NAME=VALUE tells what"
+                    " a server given by --url was started with)",
                 )
             )
             return False

@@ -21,7 +21,8 @@ NEAR = ("L1+L2", "L1")
 class Subject:
     """An engine and how to speak with it. ``flush`` empties L1 and L2; ``None``: it cannot, ``no_flush`` says why.
 
-    ``restart`` starts it anew and returns when it is ready; ``None``: nobody here may.
+    ``restart`` starts it anew and returns when it is ready; ``None``: nobody here may. ``holds_pool``: memory of the
+    pool is in its processes. ``l3_optional``: its settings ask for no pool. ``detached``: who took L3 off it, if anybody.
     """
 
     spec: UnitSpec
@@ -30,6 +31,9 @@ class Subject:
     no_flush: str = ""
     restart: Callable[[], None] | None = None
     bearer_file: str | None = None
+    holds_pool: bool = False
+    l3_optional: bool = False
+    detached: str = ""
 
     async def ask(self, call: HttpCall, *, timeout_seconds: float) -> bytes:
         """One request, with its key. Raises ``UnitError``."""
@@ -65,6 +69,8 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
         flush=flush,
         no_flush="" if flush is not None else talk.no_flush.get("L1", "its driver does not say why"),
         restart=lambda: restart(spec.id),
+        holds_pool=spec.uses_pool and plan.pool.placement == "engine",
+        l3_optional=not spec.uses_pool,
     )
 
 

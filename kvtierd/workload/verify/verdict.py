@@ -29,7 +29,7 @@ class Stored:
 
     ``written_tokens`` is how many tokens L3 took since before the first request, ``None`` when the engine does not say.
     ``l2_capacity_tokens`` is the room of the engine's own second tier, through which SGLang brings back what L3 has.
-    ``after_restart``: L1 and L2 were emptied by a restart, not by a flush.
+    ``after_restart``: L1 and L2 were emptied by a restart, not by a flush. ``pool_lost``: memory of the pool went with it.
     """
 
     written_tokens: int | None = None
@@ -37,6 +37,7 @@ class Stored:
     l2_capacity_tokens: int | None = None
     after_restart: bool = False
     hash_seed: str | None = None  # PYTHONHASHSEED of the engine; None: it is not set, or not known
+    pool_lost: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,6 +83,14 @@ def judge_warm(warm: Step) -> Fault | None:
             "others use the engine now, or L1 is too small: try when it is quiet, or lower --length",
         )
     return None
+
+
+def shows_l3(warm: Step, l3_query_tokens: int | None) -> bool:
+    """Whether the engine has an L3, after it has computed a new prompt.
+
+    vLLM exports its counter of lookups without an L3 too, at 0. SGLang may export none yet, but names L3 in its answer.
+    """
+    return warm.tokens.l3 is not None if l3_query_tokens is None else l3_query_tokens > 0
 
 
 def enough_restored(warm: Step, restored: Step) -> bool:
@@ -172,6 +181,12 @@ def _not_restored(tokens: TierTokens, wanted: int, stored: Stored) -> Fault:
             "no-l3",
             f"{seen}: the engine has no L3",
             "l3 is off in its settings, or detached: kvtierctl status",
+        )
+    if stored.pool_lost:
+        return Fault(
+            "pool-in-engine",
+            f"{seen}: the pool's memory is in the engine's processes, and the blocks there were lost with the restart",
+            'verify without --restart (vllm-ascend needs VLLM_SERVER_DEV_MODE = "1" under [engine.env] for that)',
         )
     written = stored.written_tokens
     if written is not None and written < ENOUGH * wanted:

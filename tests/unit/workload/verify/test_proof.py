@@ -115,7 +115,7 @@ def quick(monkeypatch):
     monkeypatch.setattr(proof_module.asyncio, "sleep", lambda seconds: real(min(seconds, 0.02)))
 
 
-async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, **options):
+async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, traits=None, **options):
     server = await asyncio.start_server(engine.serve, "127.0.0.1", 0)
     base = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     spec = UnitSpec(
@@ -126,7 +126,9 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, **opt
         metrics_url=f"{base}/metrics",
         talk=EngineTalk(base_url=base),
     )
-    subject = Subject(spec=spec, driver=Driver(), flush=flush, no_flush="it cannot", restart=restarter)
+    subject = Subject(
+        spec=spec, driver=Driver(), flush=flush, no_flush="it cannot", restart=restarter, **traits or {}
+    )
     defaults = {"seed": 7, "length": 1050, "deadline_seconds": 5.0, "settle_seconds": 0.01}
     try:
         return await prove(subject, ProofOptions(**{**defaults, **options}), lambda _: None)
@@ -214,3 +216,14 @@ def test_prompts_repeat_by_seed_and_share_no_beginning():
     assert prompt_of(1, 500) == prompt_of(1, 500)
     assert len(prompt_of(1, 500)) == 500
     assert len({prompt_of(seed, 300)[:10] for seed in range(50)}) == 50
+
+
+async def test_an_engine_that_holds_the_pool_is_restarted_once_and_its_hash_seed_is_not_blamed():
+    engine = Engine("purged")
+    proof = await run(engine, restarter=engine.flush, traits={"holds_pool": True}, restart=True)
+    assert (proof.fault.code, engine.flushes) == ("pool-in-engine", 1)
+
+
+async def test_an_l3_that_is_not_the_pool_is_proved_too():
+    proof = await run(Engine(), traits={"l3_optional": True})
+    assert (proof.fault, proof.l1_only, len(proof.steps)) == (None, False, 4)

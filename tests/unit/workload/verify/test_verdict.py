@@ -10,6 +10,7 @@ from kvtierd.workload.verify.verdict import (
     judge_restored,
     judge_texts,
     judge_warm,
+    shows_l3,
 )
 
 
@@ -107,3 +108,10 @@ def test_texts(texts, expected, remark):
 def test_again():
     assert judge_again(step(l1=900)) is None
     assert code(judge_again(step(l1=0))) == "not-in-l1-again"
+
+
+@pytest.mark.parametrize(
+    ("answered", "counted", "expected"), [(0, 0, False), (0, 900, True), (0, None, True), (None, None, False)]
+)
+def test_l3_shows_in_the_counter_or_else_in_the_answer(answered, counted, expected):
+    assert shows_l3(step(l1=960, l3=answered), counted) is expected
