@@ -43,6 +43,7 @@ def docker_argv(
     mounts: Iterable[str] = (),
     shm_size: str | None = None,
     stop_seconds: float = 20.0,
+    stop_signal: str = "SIGTERM",
     resources: Resources = NO_RESOURCES,
 ) -> tuple[str, ...]:
     """The whole command line.
@@ -59,6 +60,7 @@ def docker_argv(
         mounts: the operator's, ``source:target[:ro]``.
         shm_size: of the container's /dev/shm; ``None``: docker's default.
         stop_seconds: what ``docker stop`` gives it.
+        stop_signal: what ``docker stop`` sends.
         resources: its CPUs and its memory; docker has no priority to give.
     """
     program = ("--docker", toolchain.docker) if toolchain.docker else ()
@@ -66,6 +68,8 @@ def docker_argv(
         toolchain.python, "-m", _WRAPPER, "--name", name, *program, "--stop-seconds", f"{stop_seconds:g}", "--",
         "run", "--rm", "--name", name, *([f"--shm-size={shm_size}"] if shm_size else []), "--net=host",
     ]  # fmt: skip
+    if stop_signal != "SIGTERM":
+        argv.append(f"--stop-signal={stop_signal}")
     cards = [f"/dev/davinci{number}" for number in devices]
     for device in (*cards, *(MANAGER_DEVICES if cards else ())):
         argv += ["--device", device]

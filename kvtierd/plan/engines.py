@@ -13,7 +13,16 @@ from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, misfits
 from kvtierd.plan.environment import merge_env
-from kvtierd.plan.model import NO_RESOURCES, EngineTalk, FileSpec, HttpCall, Resources, Tier, UnitSpec
+from kvtierd.plan.model import (
+    NO_RESOURCES,
+    EngineTalk,
+    FileSpec,
+    HttpCall,
+    Resources,
+    StopPolicy,
+    Tier,
+    UnitSpec,
+)
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.plan.units import engine_id
@@ -37,10 +46,12 @@ def _command(
         mounts=engine.mounts,
         shm_size=engine.shm_size,
         stop_seconds=launch.stop.timeout_seconds,
+        stop_signal=launch.stop.signal,
         resources=resources,
     )
 
 
+CONTAINER_REMOVAL_SECONDS = 10.0
 PLUGIN_FAILED = "engine.plugin-failed"
 ARGUMENTS = "engine.arguments"
 PLUGIN_MISSING = "engine.plugin-missing"
@@ -208,7 +219,10 @@ def engine_unit(
             update={} if engine.ready_within is None else {"deadline_seconds": engine.ready_within}
         ),
         restart=launch.restart,
-        stop=launch.stop,
+        # docker stops a container by the driver's policy; the wrapper must live until it has removed it.
+        stop=launch.stop
+        if engine.runner == "host"
+        else StopPolicy(timeout_seconds=launch.stop.timeout_seconds + CONTAINER_REMOVAL_SECONDS),
         plugin=engine.plugin,
         metrics_url=planned.metrics_url,
         talk=planned.talk,

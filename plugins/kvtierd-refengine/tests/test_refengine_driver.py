@@ -254,3 +254,8 @@ def test_l3_can_be_switched_where_the_settings_say_so() -> None:
         DRIVER.l3_switch(engine_context(l3_switch=True, args={"l3": "off"}), on=True)
     refusal = DRIVER.launch(engine_context(args={"l3-switch": "on"})).refusals[0]
     assert (refusal.code, "l3_switch" in refusal.hint) == ("engine.arg-ours", True)
+
+
+@pytest.mark.parametrize(("args", "seconds"), [({}, 20), ({"drain": "2m"}, 130), ({"drain": "soon"}, 20)])
+def test_the_engine_is_not_killed_while_it_drains(args: dict[str, str], seconds: int) -> None:
+    assert DRIVER.launch(context(args=args)).stop.timeout_seconds == seconds

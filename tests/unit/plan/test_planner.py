@@ -11,7 +11,7 @@ from plan_lab import GIB, MIB, FakeDriver, configured, engine, host, plan
 
 from kvtierd.plan.engine import EngineLaunch, HttpCall
 from kvtierd.plan.inventory import NpuProcess, PortOwner
-from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal
+from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
 from kvtierd.settings import load_settings
 
 
@@ -435,6 +435,19 @@ def test_an_engine_in_a_container_is_wrapped_and_its_conf_directory_mounted():
     assert "/var/lib/kvtierd/conf:/var/lib/kvtierd/conf" in argv
     assert "/w:/root/.cache:ro" in argv
     assert "/dev/davinci1" in argv
+
+
+def test_docker_stops_an_engine_by_its_drivers_policy_before_the_wrapper_is_killed():
+    class Interrupted(FakeDriver):
+        def launch(self, context):
+            stop = StopPolicy(signal="SIGINT", timeout_seconds=40)
+            return super().launch(context).model_copy(update={"stop": stop})
+
+    settings = configured(engine=[engine(runner="docker", image="img:1")])
+    unit = plan(settings, host("a2-2cards"), {"fake": Interrupted()}).unit("kvtier-engine-e")
+    assert unit.argv[unit.argv.index("--stop-seconds") + 1] == "40"
+    assert unit.argv.index("run") < unit.argv.index("--stop-signal=SIGINT") < unit.argv.index("img:1")
+    assert unit.stop == StopPolicy(signal="SIGTERM", timeout_seconds=50)
 
 
 BOXED = {"runner": "docker", "image": "img:1", "version": "1.3.0", "mounts": ["/ca:/ca:ro"]}

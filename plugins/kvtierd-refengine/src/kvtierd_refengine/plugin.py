@@ -30,12 +30,12 @@ from kvtierd.plan.engine import (
 )
 from kvtierd.plan.model import HttpProbe, Note, Readiness, Refusal, RestartPolicy, StopPolicy
 from kvtierd_refengine import NOTICE
-from kvtierd_refengine.options import FATAL_PREFIX, arguments_from
+from kvtierd_refengine.options import FATAL_PREFIX, OPTIONS, arguments_from
 
 # L3 may take its whole init deadline (10 s by default) before the engine serves without it.
 _READY_DEADLINE_SECONDS: Final = 60.0
-# Drain (10 s by default), the MemCache client's goodbye (5 s at most), and some air.
-_STOP_TIMEOUT_SECONDS: Final = 20.0
+# After the drain: aborting what still runs, and closing the MemCache client (5 s at most).
+_EXIT_SECONDS: Final = 10.0
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
 _FAILED_LOADS: Final = "refengine:l3_failed_loads_total"
 _SAVED: Final = "refengine:l3_saved_blocks_total"
@@ -93,7 +93,7 @@ class RefengineDriver:
                 deadline_seconds=_READY_DEADLINE_SECONDS,
             ),
             restart=RestartPolicy(fatal_patterns=(FATAL_PREFIX,)),
-            stop=StopPolicy(timeout_seconds=_STOP_TIMEOUT_SECONDS),
+            stop=StopPolicy(timeout_seconds=max(_drain_seconds(argv), _drain_seconds(())) + _EXIT_SECONDS),
             notes=tuple(notes),
             refusals=tuple(Refusal(code=p.code, message=p.message, hint=p.hint) for p in problems),
         )
@@ -198,6 +198,11 @@ def _with_l3(context: EngineContext) -> dict[str, Any]:
     if "l3" not in args and context.local_conf_path:
         args["l3"] = "on"
     return args
+
+
+def _drain_seconds(argv: Sequence[str]) -> float:
+    option = next(option for option in OPTIONS if option.name == "drain")
+    return float(option.parse(argv[argv.index("--drain") + 1] if "--drain" in argv else option.default))
 
 
 def _uses_l3(argv: Sequence[str]) -> bool:
