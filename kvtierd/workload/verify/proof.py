@@ -130,7 +130,7 @@ class _Run:
             if subject.detached or not shows_l3(warm, look.l3_query_tokens if look else None):
                 self._end_without_l3(cold, warm)
                 return
-            self._check_leave(first)
+            await self._check_leave(first)
         restored = await self._restore(warm)
         if restored is None:
             return
