@@ -45,7 +45,7 @@ def plan(settings_path: Path, host: str) -> NodePlan:
 def summary(made: NodePlan) -> dict[str, Any]:
     """What of a plan is this plugin's."""
     return {
-        "pool": made.pool.model_dump(),
+        "pool": made.pool.model_dump(mode="json"),
         "engines": [
             unit.model_dump(
                 mode="json",
