@@ -139,9 +139,11 @@ groups:
           runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdengineunregistered
       - alert: KvtierdLoadsFail
         # The second half is for the first failure of all: the counter of some engines is born with it.
+        # It looks back a day, so that a counter that returns after missed scrapes is not taken for a new one.
         expr: >-
           increase(kvtierd_engine_failed_loads_total[10m]) > 0
-          or (kvtierd_engine_failed_loads_total > 0 unless kvtierd_engine_failed_loads_total offset 10m)
+          or (kvtierd_engine_failed_loads_total > 0
+          unless kvtierd_engine_failed_loads_total == last_over_time(kvtierd_engine_failed_loads_total[1d] offset 10m))
         labels: { severity: critical }
         annotations:
           summary: loads of KV from the pool fail in {{ $labels.engine }} on {{ $labels.instance }}

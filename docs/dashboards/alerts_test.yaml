@@ -262,6 +262,30 @@ tests:
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
               runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+  - name: 'KvtierdLoadsFail, not after one missed scrape'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_engine_failed_loads_total{instance="a:9476",engine="kvtier-engine-e"}', values: '2x79 stale 2x80' }
+    alert_rule_test:
+      - { eval_time: 30m, alertname: KvtierdLoadsFail, exp_alerts: [] }
+  - name: 'KvtierdLoadsFail, not after an hour without scrapes'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_engine_failed_loads_total{instance="a:9476",engine="kvtier-engine-e"}', values: '2x79 stale _x240 2x80' }
+    alert_rule_test:
+      - { eval_time: 85m, alertname: KvtierdLoadsFail, exp_alerts: [] }
+  - name: 'KvtierdLoadsFail, the first after a restart of the engine'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_engine_failed_loads_total{instance="a:9476",engine="kvtier-engine-e"}', values: '2x10 stale _x68 1x10' }
+    alert_rule_test:
+      - eval_time: 21m
+        alertname: KvtierdLoadsFail
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
+            exp_annotations:
+              summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
   - name: 'KvtierdNoHits'
     interval: 15s
     input_series:
