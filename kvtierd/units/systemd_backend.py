@@ -30,6 +30,7 @@ from kvtierd.units.systemd_properties import (
     exit_of,
     has_ended,
     instance_of,
+    is_leftover,
     is_loaded,
     marker_of,
     process_of,
@@ -263,7 +264,7 @@ class SystemdBackend:
                 left = await self._watch.kill_left_behind(unit_id)
             ended = await self._write_end(unit_id, properties, marker, left)
         if properties.get("SubState") == "exited":
-            await self._watch.unload(unit_id)  # systemctl would call it active
+            await self._watch.unload(unit_id, keep_pinned=True)  # systemctl would call it active
         return ended
 
     async def _write_off(self, unit_id: str, before: Properties) -> UnitProcess | None:
@@ -339,7 +340,9 @@ class SystemdBackend:
                 if error.name != "UnitExists":
                     raise refused(unit_id, error) from error
                 there = await self._watch.read(unit_id, load=True)
-                if is_loaded(there) and marker_of(there, self._owner) is None:
+                if is_leftover(there):
+                    await self._watch.remove_definition(unit_id)
+                elif is_loaded(there) and marker_of(there, self._owner) is None:
                     raise foreign(service, there) from error
             else:
                 return str(job)

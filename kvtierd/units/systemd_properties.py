@@ -122,6 +122,7 @@ def transient_properties(
         ("Slice", Variant("s", SLICE)),
         ("Type", Variant("s", "exec")),
         ("Restart", Variant("s", "no")),  # the supervisor decides
+        ("StartLimitIntervalUSec", Variant("t", 0)),  # else the starts of a pinned unit may add up
         ("ExecStart", Variant("a(sasb)", [command])),
         ("WorkingDirectory", Variant("s", spec.cwd)),
         ("Environment", Variant("as", [f"{name}={value}" for name, value in spec.env.items()])),
@@ -189,7 +190,13 @@ def marker_of(properties: Mapping[str, Any], owner: str) -> Marker | None:
 
 def is_loaded(properties: Mapping[str, Any]) -> bool:
     """Whether systemd has anything under this name: a unit, or a file that would define one."""
-    return str(properties.get("LoadState", "not-found")) != "not-found"
+    return str(properties.get("LoadState", "not-found")) != "not-found" and not is_leftover(properties)
+
+
+def is_leftover(properties: Mapping[str, Any]) -> bool:
+    """Whether this is a pinned transient unit without its file, which systemd has tried to load again."""
+    broken = properties.get("LoadState") == "bad-setting" and properties.get("ActiveState") == "inactive"
+    return broken and bool(properties.get("Transient")) and not properties.get("FragmentPath")
 
 
 def has_ended(properties: Mapping[str, Any]) -> bool:

@@ -14,10 +14,12 @@ from typing import Any
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd_bus import MANAGER, SystemdBus, SystemdRefusedError
 from kvtierd.units.systemd_errors import stuck
+from kvtierd.units.systemd_files import TRANSIENT
 from kvtierd.units.systemd_properties import SUFFIX, has_ended, marker_of, object_path, service_name
 
 START_LIMIT_SECONDS = 25.0
 UNLOAD_LIMIT_SECONDS = 5.0
+PINNED_SECONDS = 0.25  # an inactive unit that nothing refers to is dropped at once
 KILL_LIMIT_SECONDS = 15.0  # after SIGKILL
 POLL_SECONDS = 0.5  # only in case a signal of systemd's was missed
 CGROUPS_AGENT = Path("/run/systemd/cgroups-agent")
@@ -157,13 +159,27 @@ class ServiceWatch:
                     f"systemd has not started {unit_id} after {START_LIMIT_SECONDS:.0f} s", code="unit.start"
                 )
 
-    async def unload(self, unit_id: str) -> None:
-        """Makes systemd drop an ended unit, so that its name is free again."""
+    async def unload(self, unit_id: str, *, keep_pinned: bool = False) -> None:
+        """Makes systemd drop an ended unit, so that its name is free again.
+
+        A unit that another one names (After=, Wants=) is pinned: dropping it takes a reload of systemd. With
+        ``keep_pinned`` it is left inactive.
+        """
+        inactive_since: float | None = None
         service = service_name(unit_id)
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
             now = await self.read(unit_id)
             if marker_of(now, self._owner) is None or not await self.is_over(unit_id, now):
+                return
+            if now.get("ActiveState") != "inactive" or now.get("Job", [0])[0]:
+                inactive_since = None
+            elif keep_pinned:
+                return
+            elif inactive_since is None:
+                inactive_since = time.monotonic()
+            elif time.monotonic() - inactive_since >= PINNED_SECONDS:
+                await self.remove_definition(unit_id)
                 return
             with contextlib.suppress(SystemdRefusedError):
                 if now.get("ActiveState") == "failed":
@@ -173,6 +189,21 @@ class ServiceWatch:
             if time.monotonic() > deadline:
                 raise UnitError(f"systemd does not let go of {service}", code="unit.start")
             await asyncio.sleep(0.005 if has_ended(now) else 0.1)
+
+    async def remove_definition(self, unit_id: str) -> None:
+        """Frees the name of a pinned unit: systemd has no call for that, but reuses a name whose file is gone."""
+        file = TRANSIENT / service_name(unit_id)
+        try:
+            file.unlink(missing_ok=True)
+            await self.bus.manager("Reload")
+        except (OSError, SystemdRefusedError) as error:
+            raise UnitError(
+                f"systemd keeps {file.name} loaded because another unit names it, and it cannot be removed",
+                why=str(error),
+                hint=f"rm -f {file}; systemctl daemon-reload. kvtierd.service needs ReadWritePaths={TRANSIENT}",
+                code="unit.start",
+            ) from error
+        await self.read(unit_id)
 
     async def manager_variables(self) -> builtins.list[str]:
         """Names in systemd's own environment, which it hands to every service."""

@@ -112,6 +112,32 @@ async def test_two_daemons_do_not_touch_each_other_s_units(make_backend: Factory
         await other.close()
 
 
+@pytest.mark.parametrize("dependency", ["After", "Wants"])
+async def test_a_unit_pinned_by_another_service_starts_anew(backend: SystemdBackend, dependency: str) -> None:
+    file = Path("/run/systemd/system/router.service")
+    file.write_text(f"[Unit]\n{dependency}={ID}.service\n[Service]\nExecStart=/bin/sleep 300\n")
+    systemctl("daemon-reload")
+    systemctl("start", file.name)
+    router = shown(file.name, "MainPID")
+    try:
+        for code in (0, 3, 0):
+            started = await backend.start(unit(f"raise SystemExit({code})"))
+            ended = await wait_ended(backend, ID)
+            assert (ended.instance, ended.exit.code) == (started.instance, code)
+            assert await backend.find(ID) == ended
+        for _ in range(2):
+            assert (await backend.start(unit(SLEEPER))).running
+            assert (await backend.stop(ID)).exit.requested
+            await backend.forget(ID)
+            assert await backend.list() == []
+            os.utime(file.parent)  # systemd now tries again to load the units that it did not find
+        assert shown(file.name, "MainPID") == router
+    finally:
+        systemctl("stop", file.name)
+        file.unlink()
+        systemctl("daemon-reload")
+
+
 # --- what systemd is told ---
 
 
