@@ -13,6 +13,7 @@ from kvtierd.node.verbs import NodeVerbs
 
 DRAIN_SECONDS = 30.0
 NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
+AUTOMATIC = frozenset({"recovery", "policy"})
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
 
 
@@ -62,7 +63,9 @@ class Restarter:
             async with self._in_order:
                 await self._verbs.quiesce(unit)
                 if restart.state == "running":
-                    node.supervisor.request_restart(unit, restart.reason)
+                    node.supervisor.request_restart(
+                        unit, restart.reason, automatic=restart.requester in AUTOMATIC
+                    )
         except KvtierError as error:
             restart.state, restart.detail = "failed", error.message
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)

@@ -148,7 +148,7 @@ def _units(units: Sequence[UnitView]) -> Iterator[_Sample]:
         labels = (unit.id, unit.kind)
         for state in UnitState:
             yield _Sample("kvtierd_unit_state", float(unit.state == state), (*labels, state.value))
-        yield _Sample("kvtierd_unit_restarts_total", unit.restarts, labels)
+        yield _Sample("kvtierd_unit_restarts_total", unit.automatic_restarts, labels)
 
 
 def _cluster(cluster: ClusterFacts) -> Iterator[_Sample]:

@@ -308,7 +308,7 @@ class _Pass:
         """Counts a failure and decides between another try and giving up."""
         policy, now = self.spec.restart, self.seen.now
         failures = self.status.failures + 1
-        self.update(failures=failures, next_try_at=None, cause=None)
+        self.update(failures=failures, after_failure=True, next_try_at=None, cause=None)
         if self.seen.desired == "stop":
             self.tell("exited", reason, "warning")
         elif fatal or failures > policy.limit:
@@ -324,7 +324,7 @@ class _Pass:
             self.tell("backoff", f"{reason}; next try in {format_duration(delay)}", "warning")
 
     def stay_stopped(self) -> Step:
-        self.update(next_try_at=None, failures=0, cause=None)
+        self.update(next_try_at=None, failures=0, after_failure=False, cause=None)
         self.enter(UnitState.STOPPED, self.status.reason if self.status.state is UnitState.STOPPED else "")
         return self.done()
 
@@ -336,7 +336,7 @@ class _Pass:
             asked = True
             self.tell("retry", "its specification changed, so it is tried again")
         if asked and state in {UnitState.FAILED, UnitState.BACKOFF}:
-            self.update(failures=0, next_try_at=None, failed_digest=None)
+            self.update(failures=0, after_failure=False, next_try_at=None, failed_digest=None)
             self.enter(UnitState.PLANNED, "start requested")
         elif state is UnitState.STOPPED:
             self.enter(UnitState.PLANNED, "wanted again")
@@ -360,6 +360,8 @@ class _Pass:
             return self.done()
         self.update(
             restarts=status.restarts + (1 if status.had_run else 0),
+            failure_restarts=status.failure_restarts + (1 if status.had_run and status.after_failure else 0),
+            after_failure=False,
             next_try_at=None,
         )
         self.enter(UnitState.STARTING, "", again=True)

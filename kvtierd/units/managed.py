@@ -39,6 +39,7 @@ class Managed:
     failure: ActionFailure | None = None
     restart_requested: str | None = None
     start_requested: bool = False
+    automatic_requests: int = 0  # restarts that the policy or client recovery asked for
     stopped_for_now: bool = False
     resting: str = ""  # why the node's part in the cluster does not need it now
     started_spec: UnitSpec | None = None

@@ -156,11 +156,15 @@ class Supervisor:
         spec = managed.run_spec
         return spec if spec.argv else planned
 
-    def request_restart(self, unit_id: str, reason: str) -> None:
-        """Stops and starts the unit in the next pass; a stopped or failed one is just started."""
+    def request_restart(self, unit_id: str, reason: str, *, automatic: bool = False) -> None:
+        """Stops and starts the unit in the next pass; a stopped or failed one is just started.
+
+        ``automatic``: no operator asked for it.
+        """
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
         managed.restart_requested, managed.stopped_for_now = reason, False
+        managed.automatic_requests += automatic
         managed.reset_port_conflict()
         self._poke.set()
 
@@ -464,6 +468,7 @@ class Supervisor:
             pid=process.pid if process is not None and process.running else None,
             since_unix_seconds=managed.since_unix_seconds,
             restarts=status.restarts,
+            automatic_restarts=status.failure_restarts + managed.automatic_requests,
             next_try_in_seconds=None if next_try is None else max(0.0, next_try - self._clock()),
             last_lines=managed.last_lines,
             stale=status.stale,

@@ -138,6 +138,8 @@ class UnitStatus:
         failures: Ends in a row that nobody asked for.
         next_try_at: When backoff is over.
         restarts: How often it was started again.
+        failure_restarts: How many of those followed a failure, without anybody asking.
+        after_failure: The next start is such a one.
         had_run: It ran before, so the next start is a restart.
         adopted: The watched run was not started by this daemon.
         in_start: This daemon started the watched run, and it has not been ready yet.
@@ -162,6 +164,8 @@ class UnitStatus:
     failures: int = 0
     next_try_at: float | None = None
     restarts: int = 0
+    failure_restarts: int = 0
+    after_failure: bool = False
     had_run: bool = False
     adopted: bool = False
     in_start: bool = False

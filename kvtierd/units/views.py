@@ -17,6 +17,7 @@ class UnitView:
 
     ``port_held``: it is not started because another process has its port; ``reason`` names that process.
     ``serving``: it is ready, or degraded by something that does not keep it from answering.
+    ``automatic_restarts``: those of ``restarts`` that no operator asked for.
     """
 
     id: str
@@ -34,6 +35,7 @@ class UnitView:
     last_exit: ProcessExit | None
     port_held: bool = False
     serving: bool = False
+    automatic_restarts: int = 0
 
     @property
     def ready(self) -> bool:

@@ -116,7 +116,7 @@ class Moving:
             base, totals={name: n * (i + 1) for i, name in enumerate(base.totals)}, flagged=n,
             log_errors=dict.fromkeys(base.log_errors, n),
         )  # fmt: skip
-        units = tuple(dataclasses.replace(u, restarts=n) for u in full().units)
+        units = tuple(dataclasses.replace(u, automatic_restarts=n) for u in full().units)
         return full(
             picture=picture(engines=engines, pool=moved, saved_tokens=1000 * n),
             units=(*units, unit("x", state="failed")),

@@ -27,7 +27,7 @@ class FakeSupervisor:
     def set_problem(self, unit, _source, text):
         self.problems[unit] = text
 
-    def request_restart(self, unit, _reason):
+    def request_restart(self, unit, _reason, *, automatic):
         self.restarted.append(unit)
 
     def poke(self):

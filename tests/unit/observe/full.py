@@ -31,7 +31,8 @@ UNIX = 1_796_000_000.0
 
 def unit(name, kind="engine", state=UnitState.READY, reason="", restarts=1):
     return UnitView(
-        f"kvtier-{kind}-{name}", kind, name, state, reason, 5, UNIX - 60, restarts, None, (), False, "run-1", None
+        f"kvtier-{kind}-{name}", kind, name, state, reason, 5, UNIX - 60, restarts, None, (), False, "run-1", None,
+        automatic_restarts=restarts,
     )  # fmt: skip
 
 

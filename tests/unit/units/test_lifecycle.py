@@ -302,7 +302,15 @@ def test_backoff_waits_its_time_and_then_starts() -> None:
     assert story.status.next_try_at == story.now + 1
     assert story.step(0.9) is None
     assert story.step(0.2) == StartProcess()
-    assert story.status.restarts == 1
+    assert story.status.restarts == story.status.failure_restarts == 1
+
+
+def test_a_start_by_the_operator_is_no_restart_after_a_failure() -> None:
+    story = Story()
+    story.until_ready()
+    story.crash()
+    assert story.step(start_requested=True) == StartProcess()
+    assert (story.status.restarts, story.status.failure_restarts) == (1, 0)
 
 
 def test_an_end_is_counted_once() -> None:

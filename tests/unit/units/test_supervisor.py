@@ -729,3 +729,12 @@ async def test_what_is_found_dates_from_the_process(world: World) -> None:
     world.supervisor.set_problem("kvtier-engine-a", "test", "slow")
     await world.steps(after=5)
     assert world.view().since_unix_seconds == 1_000_105.0
+
+
+@pytest.mark.parametrize("automatic", [False, True])
+async def test_an_operators_restart_is_not_counted_as_automatic(world: World, automatic: bool) -> None:
+    world.plan = [spec()]
+    await world.steps()
+    world.supervisor.request_restart("kvtier-engine-a", "test", automatic=automatic)
+    await world.steps()
+    assert (world.view().restarts, world.view().automatic_restarts) == (1, int(automatic))
