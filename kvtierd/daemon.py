@@ -12,7 +12,7 @@ import contextlib
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +25,8 @@ from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.proof import GenerationProof
-from kvtierd.errors import KvtierError
-from kvtierd.events import NO_PLAN_EVENT, EventLog
+from kvtierd.errors import ClusterError, KvtierError
+from kvtierd.events import EventLog
 from kvtierd.files import DirectoryLock
 from kvtierd.http_get import fetch_text
 from kvtierd.node.coordination import facts_of, make_coordination, name_of_witness
@@ -35,6 +35,7 @@ from kvtierd.node.hands import NodeHands
 from kvtierd.node.mastership import Mastership
 from kvtierd.node.pilot import Pilot
 from kvtierd.node.recovery import ClientWatcher
+from kvtierd.node.replanning import Replanner
 from kvtierd.node.restarts import Restarter
 from kvtierd.node.showing import Showing
 from kvtierd.node.sources import NodeSources
@@ -45,8 +46,8 @@ from kvtierd.node.verbs import NodeVerbs
 from kvtierd.observe.engines import EngineObserver, Target
 from kvtierd.observe.log_lines import LineObserver, watch_output
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.model import NodePlan
-from kvtierd.plan.units import META_ID
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plugins import load_plugins
 from kvtierd.provision.assembly import DEFAULT_SETTINGS, SOCKET_NAME
 from kvtierd.provision.carry_out import last_plan
@@ -56,7 +57,7 @@ from kvtierd.settings import Settings, load_settings
 from kvtierd.state_formats import L3_DETACHED
 from kvtierd.units.choice import Choice, choose_backend
 from kvtierd.units.supervisor import Supervisor
-from kvtierd.units.views import UnitEvent
+from kvtierd.units.views import UnitEvent, UnitView
 
 log = structlog.get_logger(__name__)
 
@@ -78,7 +79,7 @@ class Daemon:
         self._proof = GenerationProof(self._driver)
         supervisor = Supervisor(
             backend,
-            gate=lambda spec, views: self._gates.why_not(spec, views),  # noqa: PLW0108 - made below
+            gate=self._why_not_start,
             extra_checks={
                 "meta": lambda spec, process: self._gates.check_meta(spec, process),  # noqa: PLW0108
                 "engine": self._proof.check,
@@ -102,6 +103,7 @@ class Daemon:
             witness=witness,
         )
         self._takeover = Takeover(self.node)
+        self._replanner = Replanner(self.node, self._takeover, self._join_cluster)
         self._verbs = NodeVerbs(self.node, self._reload, self._takeover.preview)
         self._stopping = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -147,7 +149,7 @@ class Daemon:
                 await self._loop(service)
                 return
             # Beside the loop: a hung npu-smi must keep neither the watchdog nor the running units waiting.
-            self._spawn(self._first_plan())
+            self._spawn(self._plan())
             await self._loop(service)
         finally:
             service.stopping()
@@ -164,22 +166,14 @@ class Daemon:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _first_plan(self) -> None:
-        try:
-            await self._reload(False)
-            self._join_cluster()
-        except KvtierError as error:
-            # Units that run go on under the plan in force; the operator sees what is wrong in status.
-            self.node.events.add("error", NO_PLAN_EVENT, error.message)
-        except Exception as error:
-            log.exception("plan.failed")
-            problem = f"internal error while planning: {type(error).__name__}: {error}"
-            self.node.problems = [problem]
-            self.node.events.add("error", NO_PLAN_EVENT, problem)
-        finally:
-            self.node.planned = True
-            if self._gates.start_checks is not None:
-                self._gates.start_checks.begin()
+    async def _plan(self) -> None:
+        await self._replanner.first(
+            cold=self.node.supervisor.running_digests().keys() <= {META_ID, ENDPOINT_ID}
+        )
+        self.node.planned = True
+        if self._gates.start_checks is not None:
+            self._gates.start_checks.begin()
+        await self._replanner.run()
 
     def _join_cluster(self) -> None:
         """Takes part in the cluster, once it is known which of its nodes this is."""
@@ -232,6 +226,7 @@ class Daemon:
 
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
         reply = await self._takeover.reload(restart_changed)
+        self._replanner.stop_waiting()
         if self.node.planned:
             self._join_cluster()  # when the first plan of this start failed, or there was no cluster in it
         if self._mastership is not None and self._mastership.outdated:
@@ -288,12 +283,14 @@ class Daemon:
             try:
                 await self._round()
             except Exception:
-                # A fault of ours must not take the supervision away; the watchdog sees a loop that hangs.
+                # A fault of ours must not take the supervision away; if every round fails, the watchdog ends us.
                 log.exception("round.failed")
                 await asyncio.sleep(BUSY_ROUND_SECONDS)
-            service.alive()
+            else:
+                service.alive()
             service.status(self._status_line())
-            waiting = asyncio.ensure_future(self.node.supervisor.wait(self._pause_seconds()))
+            pause_seconds = min(self._pause_seconds(), service.ping_seconds)
+            waiting = asyncio.ensure_future(self.node.supervisor.wait(pause_seconds))
             stopping = asyncio.ensure_future(self._stopping.wait())
             await asyncio.wait((waiting, stopping), return_when=asyncio.FIRST_COMPLETED)
             for task in (waiting, stopping):
@@ -367,6 +364,10 @@ class Daemon:
 
     # -- what the supervisor asks
 
+    def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        cards = self._replanner.why_wait() if spec.kind in {"pool", "engine"} else None
+        return cards or self._gates.why_not(spec, views)
+
     def _driver(self, name: str) -> EngineDriver | None:
         return self.node.plugins.drivers.get(name)
 
@@ -380,6 +381,17 @@ async def _run(
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
     await Daemon(settings_file, settings, choice, witness=witness).run(service)
+
+
+def is_witness(settings: Settings, *, required: bool = False) -> bool:
+    """Whether [cluster] peers names this machine as a witness. Raises ``ClusterError`` if not, and ``required``."""
+    try:
+        name_of_witness(settings)
+    except ClusterError:
+        if required:
+            raise
+        return False
+    return True
 
 
 def argument_parser() -> argparse.ArgumentParser:
@@ -397,7 +409,7 @@ def argument_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--witness", action="store_true",
-        help="only vote for a master (mode lease): a machine without NPUs, MemCache and engines",
+        help="refuse to start unless [cluster] peers names this machine as a witness, which only votes for a master",
     )  # fmt: skip
     parser.add_argument("--version", action="version", version=f"kvtierd {__version__}")
     return parser
@@ -411,13 +423,12 @@ def main() -> None:
     locks: list[DirectoryLock] = []
     try:
         settings = load_settings(file)
-        if arguments.witness:
-            name_of_witness(settings)  # refused now, if it is none
+        witness = is_witness(settings, required=arguments.witness)
         configure_logging(settings.daemon.log_level, settings.daemon.log_format)
         for directory in (settings.paths.state, settings.paths.runtime):
             locks.append(DirectoryLock(Path(directory)))
             locks[-1].acquire()
-        asyncio.run(_run(file, settings, service, witness=arguments.witness))
+        asyncio.run(_run(file, settings, service, witness=witness))
     except KvtierError as error:
         print(readable_lines(f"kvtierd: {error}"), file=sys.stderr)
         sys.exit(error.exit_code)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
+import time
+from collections.abc import Callable
 from typing import Literal
 
 import sdnotify
@@ -55,11 +58,16 @@ class ServiceManager:
     The variables are taken out of the environment, so that no child can ever speak in our name.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._pinged_at = -math.inf
+        self._status = ""
         self._notifier = sdnotify.SystemdNotifier()
         usec = os.environ.get("WATCHDOG_USEC", "")
         for_us = os.environ.get("WATCHDOG_PID", "") in {"", str(os.getpid())}
         self.watchdog_seconds = int(usec) / 1_000_000 if usec.isdecimal() and for_us else None
+        # A ping can be one pause of the loop late, and is then still within the half that systemd advises.
+        self.ping_seconds = self.watchdog_seconds / 4 if self.watchdog_seconds else math.inf
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
 
@@ -69,11 +77,15 @@ class ServiceManager:
 
     def status(self, text: str) -> None:
         """One line for ``systemctl status``."""
-        self._notifier.notify(f"STATUS={text}")
+        if text != self._status:
+            self._status = text
+            self._notifier.notify(f"STATUS={text}")
 
     def alive(self) -> None:
-        """Feeds the watchdog. Call it only when the reconcile loop has just gone round."""
-        self._notifier.notify("WATCHDOG=1")
+        """Pings the watchdog, if there is one and a ping is due. Call it only after a round that succeeded."""
+        if self.watchdog_seconds and self._now() - self._pinged_at >= self.ping_seconds:
+            self._pinged_at = self._now()
+            self._notifier.notify("WATCHDOG=1")
 
     def reloading(self, monotonic_seconds: float) -> None:
         """A reload began; ``ready`` ends it."""

@@ -80,15 +80,22 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     import asyncio
 
     from kvtierd.errors import PlanError
+    from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
     from kvtierd.provision.carry_out import hugepage_keeper
+    from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
     from kvtierd.provision.host_plan import plan_this_host
 
-    plan = asyncio.run(plan_this_host(settings, load_plugins()))
-    stopping = [r for r in plan.refusals if r.code.startswith(("hugepages", "memory", "pool", "plan"))]
-    if stopping:
-        raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")
-    if not plan.hugepages.pages:
+    found: list[Inventory] = []
+    plan = asyncio.run(plan_this_host(settings, load_plugins(), on_inventory=found.append))
+    witness = any(peer.witness and peer.name == plan.node for peer in settings.cluster.peers)
+    if not witness and (stopping := page_refusals(plan)):
+        last = asyncio.run(fitting_last_plan(settings, found[0]))
+        if last is None:
+            raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")
+        warn(f"npu-smi lists {plan.dies} of {last.dies} NPUs so far: going by the last plan")
+        plan = last
+    if witness or not plan.hugepages.pages:
         return {
             "asked_pages": 0,
             "got_pages": 0,

@@ -7,9 +7,10 @@ within.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from kvtierd.accounts import given_to
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
@@ -25,6 +26,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
+from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import ENDPOINT_ID, META_ID, engine_id
@@ -37,6 +39,7 @@ from kvtierd.provision.carry_out import (
     save_plan,
     sync_files,
 )
+from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.provision.host_plan import plan_this_host
 from kvtierd.redact import redact
 from kvtierd.settings import Settings, load_settings
@@ -46,8 +49,29 @@ from kvtierd.tier.machine import TierMachine
 STOP_ORDER = ("engine", "pool", "meta", "endpoint")
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Candidate:
+    """A plan that has not been checked yet, and what it was made from."""
+
+    settings: Settings
+    plan: NodePlan
+    adjusted: Adjustments
+    inventory: Inventory
+
+    @property
+    def gaps(self) -> int:
+        """How many things could not be found out, or keep a unit from starting. Emulated hosts always lack a driver."""
+        unknown = 0 if self.plan.emulated else len(self.inventory.problems)
+        return unknown + sum(bool(unit.blocked) for unit in self.plan.units)
+
+
 class Takeover:
-    """Brings a node under new settings. One at a time."""
+    """Brings a node under new settings. One at a time.
+
+    Attributes:
+        accepted: A plan has been taken over since the daemon started.
+        seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
+    """
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -57,6 +81,43 @@ class Takeover:
             node.state, lambda text: node.events.add("error", "policy.adjustments", text)
         )
         self._told: set[str] = set()  # once, until it changes
+        self.accepted = False
+        self.seen_dies: int | None = None
+        self._requested = node.settings  # as read at the start or by the last reload
+        self._gaps = 0  # of the plan in force, see _Candidate
+        self._needs_apply = False
+        self._reserved_early = False
+
+    @property
+    def incomplete(self) -> bool:
+        """Whether ``retry`` may find a better plan."""
+        return self._gaps > 0 if self.accepted else not self._needs_apply
+
+    async def retry(self, *, restart_changed: bool) -> bool:
+        """Plans again without reading the settings file, which somebody may be editing; whether a plan was taken over.
+
+        An accepted plan is replaced only by one for the same settings with more NPUs or fewer gaps.
+
+        Raises:
+            KvtierError: as ``reload`` does.
+        """
+        async with self._reload_lock:
+            node, dies = self.node, self.seen_dies or 0
+            settings = node.settings if self.accepted else self._requested
+            with contextlib.nullcontext() if self.accepted else self._shown_in_status():
+                new = await self._new_plan(settings, node.plugins, None, restart_changed=restart_changed)
+                if (
+                    self.accepted
+                    and node.plan is not None
+                    and (new.plan.dies, -new.gaps) <= (node.plan.dies, -self._gaps)
+                ):
+                    return False
+                await self._accept(new, restart_changed=restart_changed)
+            if new.plan.dies > dies:
+                for view in node.supervisor.views():
+                    if view.state == "failed" and new.plan.unit(view.id) is not None:
+                        node.supervisor.request_start(view.id)
+            return True
 
     async def reload(self, restart_changed: bool) -> pb.ReloadReply:
         """Reads settings, makes a new plan and takes it over; a plan with refusals leaves everything as it is.
@@ -65,15 +126,23 @@ class Takeover:
             KvtierError: the settings are wrong, the plan is refused, or the host does not take it.
         """
         async with self._reload_lock:
-            return await self._try(None, restart_changed=restart_changed)
+            node = self.node
+            with self._shown_in_status():
+                node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
+                self._requested = await self._read_settings()
+                new = await self._new_plan(
+                    self._requested, node.plugins, None, restart_changed=restart_changed
+                )
+                return await self._accept(new, restart_changed=restart_changed)
 
     async def preview(self) -> pb.ReloadReply:
         """What ``reload`` with restarts would do now; changes nothing. Raises as ``reload`` does."""
         async with self._reload_lock:
             plugins = await asyncio.to_thread(load_plugins)
-            settings, plan, _ = await self._new_plan(plugins, None, restart_changed=True)
-            files = await asyncio.to_thread(sync_files, plan.files, dry_run=True)
-            reply = self._describe(settings, plan, files)
+            new = await self._new_plan(await self._read_settings(), plugins, None, restart_changed=True)
+            await self._check(new, restart_changed=True)
+            files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
+            reply = self._describe(new.settings, new.plan, files)
             reply.dry_run = True
             return reply
 
@@ -86,31 +155,65 @@ class Takeover:
             KvtierError: as ``reload`` does; nothing has changed then.
         """
         async with self._reload_lock:
-            await self._try(change(self.node.adjusted), restart_changed=False)
-            assert self.node.plan is not None
-            return self.node.plan
-
-    async def _try(self, adjustments: Adjustments | None, *, restart_changed: bool) -> pb.ReloadReply:
-        try:
-            self.node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
-            settings, plan, adjusted = await self._new_plan(
-                self.node.plugins, adjustments, restart_changed=restart_changed
-            )
-            if adjustments is None:
-                reply = await self._take_over(settings, plan, adjusted, restart_changed=restart_changed)
-                self.node.problems = []
-                return reply
-            await asyncio.to_thread(write_adjustments, self._adjustments, adjustments)
+            node = self.node
+            adjusted = change(node.adjusted)
+            node.plugins = await asyncio.to_thread(load_plugins)
+            new = await self._new_plan(node.settings, node.plugins, adjusted, restart_changed=False)
+            await self._check(new, restart_changed=False)
+            await asyncio.to_thread(write_adjustments, self._adjustments, adjusted)
             try:
-                return await self._take_over(settings, plan, adjusted, restart_changed=restart_changed)
+                await self._take_over(new, restart_changed=False)
             except BaseException:
-                await self._take_back(plan)
+                await self._take_back(new.plan)
                 raise
+            return new.plan
+
+    @contextlib.contextmanager
+    def _shown_in_status(self) -> Iterator[None]:
+        """What runs goes on under the plan in force; status says what is wrong until an attempt succeeds."""
+        try:
+            yield
         except KvtierError as error:
-            # What runs goes on under the plan in force; status says what is wrong until a reload succeeds.
-            if adjustments is None:
-                self.node.problems = [error.message]
+            self._needs_apply = error.stable_code == "plan.needs-apply"
+            self.node.problems = [error.message]
             raise
+        self.node.problems = []
+
+    async def _accept(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
+        try:
+            if new.plan.refusals:
+                await self._reserve_early(new)
+            await self._check(new, restart_changed=restart_changed)
+            reply = await self._take_over(new, restart_changed=restart_changed)
+        finally:
+            # Not sooner: units that wait for cards would start under the last plan.
+            self.seen_dies = None if new.plan.emulated else new.plan.dies
+        self.accepted = True
+        return reply
+
+    async def _reserve_early(self, new: _Candidate) -> None:
+        """Reserves once for a plan that lacks its cards, if the number of pages is known."""
+        if (
+            self.accepted
+            or self._reserved_early
+            or new.plan.emulated
+            or new.plan.dies
+            or self._running_pool()
+        ):
+            return
+        plan = await fitting_last_plan(new.settings, new.inventory) if page_refusals(new.plan) else new.plan
+        if plan is not None and plan.hugepages.pages:
+            self._reserved_early = True
+            await self._reserve(new.settings, plan)
+
+    async def _reserve(self, settings: Settings, plan: NodePlan) -> None:
+        node = self.node
+        reported = node.hugepages.problem and not self.accepted  # by an earlier attempt
+        node.hugepages = await reserve_hugepages(
+            settings, plan.hugepages, plan.pool.dram_bytes_per_provider, node.events.damaged
+        )
+        if node.hugepages.problem and not reported:
+            node.events.add("error", "hugepages.short", node.hugepages.problem)
 
     async def _take_back(self, plan: NodePlan) -> None:
         """A change that could not be taken over is not kept either; files that it has written already are as before."""
@@ -161,20 +264,24 @@ class Takeover:
                 code="plan.needs-apply",
             )
 
-    async def _new_plan(
-        self, plugins: PluginSet, adjustments: Adjustments | None, *, restart_changed: bool
-    ) -> tuple[Settings, NodePlan, Adjustments]:
-        node = self.node
-        # An action rests on what is in force, not on what an operator is about to write.
-        settings = (
-            await asyncio.to_thread(load_settings, node.settings_file)
-            if adjustments is None
-            else node.settings
-        )
-        if settings.paths != node.settings.paths:
+    async def _read_settings(self) -> Settings:
+        settings = await asyncio.to_thread(load_settings, self.node.settings_file)
+        if settings.paths != self.node.settings.paths:
             raise PlanError(
                 "[paths] cannot change while kvtierd runs", hint="kvtierctl stop --all, then restart kvtierd"
             )
+        return settings
+
+    async def _new_plan(
+        self,
+        settings: Settings,
+        plugins: PluginSet,
+        adjustments: Adjustments | None,
+        *,
+        restart_changed: bool,
+    ) -> _Candidate:
+        node = self.node
+        found: list[Inventory] = []
         led_to = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
         adjusted = read_adjustments(self._adjustments) if adjustments is None else adjustments
         plan = await plan_this_host(
@@ -184,7 +291,12 @@ class Takeover:
             adjustments=adjusted,
             running=self._running_pool(),
             resize=restart_changed,
+            on_inventory=found.append,
         )
+        return _Candidate(settings, plan, adjusted, found[0])
+
+    async def _check(self, new: _Candidate, *, restart_changed: bool) -> None:
+        plan = new.plan
         if plan.direct is not None and plan.direct.alias:
             await asyncio.to_thread(check_writable)
         if plan.refusals:
@@ -193,8 +305,7 @@ class Takeover:
                 hint=redact("; ".join(dict.fromkeys(r.hint for r in plan.refusals if r.hint))),
                 code="plan.refused",
             )
-        self._refuse_harm(settings, plan, restart_changed=restart_changed)
-        return settings, plan, adjusted
+        self._refuse_harm(new.settings, plan, restart_changed=restart_changed)
 
     def _running_pool(self) -> PoolPlan | None:
         """The pool in force, while any member of it runs."""
@@ -230,17 +341,11 @@ class Takeover:
                 self.node.events.add(severity, code, text)
         self._told = set(found)
 
-    async def _take_over(
-        self, settings: Settings, plan: NodePlan, adjusted: Adjustments, *, restart_changed: bool
-    ) -> pb.ReloadReply:
-        node = self.node
+    async def _take_over(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
+        node, settings, plan = self.node, new.settings, new.plan
         if plan.emulated:
             await asyncio.to_thread(prepare_emulation, settings)
-        node.hugepages = await reserve_hugepages(
-            settings, plan.hugepages, plan.pool.dram_bytes_per_provider, node.events.damaged
-        )
-        if node.hugepages.problem:
-            node.events.add("error", "hugepages.short", node.hugepages.problem)
+        await self._reserve(settings, plan)
         await asyncio.to_thread(make_directories, settings, plan)
         if plan.tls is not None:
             account = given_to(plan.tls.user)
@@ -248,7 +353,8 @@ class Takeover:
         written = await asyncio.to_thread(sync_files, plan.files)
         await asyncio.to_thread(save_plan, settings, plan)
         reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
-        node.settings, node.plan, node.adjusted = settings, plan, adjusted
+        node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
+        self._gaps = new.gaps
         await self.connect_tier(settings, plan)
         self._tell_of_faults(plan, await asyncio.to_thread(open_programs, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)

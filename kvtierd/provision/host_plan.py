@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
@@ -25,6 +26,7 @@ async def plan_this_host(
     adjustments: Adjustments | None = None,
     running: PoolPlan | None = None,
     resize: bool = False,
+    on_inventory: Callable[[Inventory], object] = lambda _: None,
 ) -> NodePlan:
     """Looks at this host and plans for it. Changes nothing.
 
@@ -33,9 +35,11 @@ async def plan_this_host(
         plugins: With the engines' drivers.
         node, master, running, resize: As in ``make_plan``.
         adjustments: What actions have changed; default: what is kept in the state directory.
+        on_inventory: Is given the inventory that the plan is made from.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
     inventory = await inventory_of_this_host(settings, plugins)
+    on_inventory(inventory)
     pids, pages = await owned_here(settings, inventory)
     return await asyncio.to_thread(
         lambda: plan_for(

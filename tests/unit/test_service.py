@@ -1,11 +1,14 @@
+import asyncio
 import os
 import socket
+from unittest import mock
 
 import pytest
 
-from kvtierd.daemon import Daemon
+from kvtierd.daemon import Daemon, is_witness
 from kvtierd.errors import SettingsError
 from kvtierd.service import ServiceManager
+from kvtierd.settings import load_settings
 
 
 @pytest.fixture
@@ -66,3 +69,48 @@ async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(m
     monkeypatch.setattr(daemon, "_reload", reload, raising=False)
     await daemon._reload_by_signal(ServiceManager())
     assert manager_socket.recv(200) == b"READY=1"
+
+
+def heard(server, service):
+    service.stopping()
+    return list(iter(lambda: server.recv(200), b"STOPPING=1"))
+
+
+@pytest.mark.parametrize(
+    ("usec", "pid", "pings"), [("30000000", "", 2), ("8000000", "", 5), ("30000000", "1", 0), ("", "", 0)]
+)
+def test_pings_follow_the_watchdog_and_not_the_rounds(manager_socket, monkeypatch, usec, pid, pings):
+    monkeypatch.setenv("WATCHDOG_USEC", usec)
+    monkeypatch.setenv("WATCHDOG_PID", pid)
+    clock = mock.Mock()
+    service, messages = ServiceManager(clock), []
+    for tick in range(160):
+        clock.return_value = tick / 16
+        service.alive()
+        service.status("starting")
+        messages += heard(manager_socket, service)
+    assert sorted(messages) == [b"STATUS=starting"] + [b"WATCHDOG=1"] * pings
+
+
+@pytest.mark.parametrize("error", [None, RuntimeError()])
+async def test_only_a_round_that_succeeds_pings(manager_socket, monkeypatch, error):
+    monkeypatch.setattr("kvtierd.daemon.BUSY_ROUND_SECONDS", 0)
+    daemon = mock.Mock(
+        _stopping=asyncio.Event(), _round=mock.AsyncMock(side_effect=error), _pause_seconds=lambda: 60
+    )
+    daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon._stopping.set())
+    service = ServiceManager()
+    await Daemon._loop(daemon, service)
+    assert (b"WATCHDOG=1" in heard(manager_socket, service)) == (error is None)
+    daemon.node.supervisor.wait.assert_called_once_with(7.5)
+
+
+@pytest.mark.parametrize("name", ["a", "w"])
+def test_the_witness_is_known_by_its_settings(tmp_path, name):
+    file = tmp_path / "kvtierd.toml"
+    file.write_text(
+        f'[node]\nname = "{name}"\n[pool]\ndram = "1GiB"\n[cluster]\nmode = "lease"\ninsecure = true\n'
+        'peers = [{name = "a", address = "127.0.0.2"}, {name = "b", address = "127.0.0.3"},'
+        ' {name = "w", address = "127.0.0.4", witness = true}]\n'
+    )
+    assert is_witness(load_settings(file)) == (name == "w")
