@@ -6,6 +6,7 @@ npu-smi is a stand-in. MetaService and pool holder are real, on the emulated dri
 from __future__ import annotations
 
 import json
+import platform
 import sys
 import time
 from collections.abc import Callable
@@ -50,10 +51,13 @@ def install(guest: Guest, series: str) -> None:
     for kind in ("tmpfiles", "sysusers"):
         files[f"/etc/{kind}.d/kvtierd.conf"] = (ROOT / f"systemd/kvtierd.{kind}").read_text()
     files["/etc/ascend_install.info"] = f"Driver_Install_Path_Param={driver.home}\n"
+    files[f"/usr/local/Ascend/cann/{platform.machine()}-linux/ascend_toolkit_install.info"] = (
+        "version=8.5.0\n"
+    )
     for path, text in files.items():
         (guest.shared / "file").write_text(text)
         guest.run("install", "-D", "-m", "755" if path in scripts else "644", "/mnt/file", path)
-    guest.run("cp", "-a", f"{ROOT}/tests/fixtures/hosts/a2-openeuler/usr/local/Ascend", "/usr/local/")
+
     guest.run("systemd-sysusers")
     guest.run("systemctl", "enable", "kvtierd")
 
