@@ -14,7 +14,7 @@ def check_cluster(settings: Settings, node: str, remarks: Remarks) -> None:
         remarks.refuse(
             "cluster.witness",
             f"this node ({node}) is a witness: it only votes and runs nothing",
-            "start kvtierd with --witness there, or take witness = true out",
+            "restart kvtierd there, which then only votes, or take witness = true out",
         )
     beyond = [e for e in cluster.etcd.endpoints if not _is_local(e)]
     if cluster.mode == "etcd" and cluster.etcd.tls is None and beyond and not cluster.insecure:
