@@ -46,8 +46,10 @@ def recorded_profile(files: str, package: str, version: str | None) -> EnginePro
         wanted = Version(version or "9999")
     except InvalidVersion:
         wanted = max(found)
-    earlier = [known for known in found if known <= wanted]
-    nearest = max(earlier) if earlier else min(found)
+    # Options change between minor versions: 0.23.0 is nearer to 0.23.0.post1 than to any earlier one.
+    same_minor = [known for known in found if (known.major, known.minor) == (wanted.major, wanted.minor)]
+    candidates = same_minor or list(found)
+    nearest = max((known for known in candidates if known <= wanted), default=min(candidates))
     content = json.loads(found[nearest].read_text(encoding="utf-8"))
     known = [str(one) for one in sorted(found)]
     return EngineProfile.from_stored(
