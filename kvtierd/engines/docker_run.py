@@ -13,6 +13,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from types import FrameType
 
 EXIT_NO_DOCKER = 78  # trying again cannot help
@@ -26,6 +27,13 @@ def main() -> int:
     parser.add_argument("--name", required=True)
     parser.add_argument("--docker", help="the program; default: by PATH")
     parser.add_argument("--stop-seconds", type=float, default=20.0)
+    parser.add_argument(
+        "--if-present",
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="drop -v PATH:PATH:ro if PATH is missing",
+    )
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     arguments = options.arguments[1:] if options.arguments[:1] == ["--"] else options.arguments
@@ -36,14 +44,16 @@ def main() -> int:
         )
         print(f"kvtierd: {missing}", file=sys.stderr)
         return EXIT_NO_DOCKER
+    arguments = _without_missing(arguments, options.if_present)
     _quietly([docker, "rm", "--force", options.name])
     stops: list[subprocess.Popen[bytes]] = []
 
     def stop(_number: int, _frame: FrameType | None) -> None:
         # One that still waits must not be repeated: many programs take a second SIGTERM for impatience.
         if not stops or stops[-1].poll() is not None:
+            # -t is the one spelling that every docker takes: 28.0 renamed the long option.
             stops[:] = [subprocess.Popen(
-                [docker, "stop", "--time", str(int(options.stop_seconds)), options.name],
+                [docker, "stop", "-t", str(int(options.stop_seconds)), options.name],
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             )]  # fmt: skip
         signal.alarm(STOP_AGAIN_SECONDS)
@@ -58,6 +68,21 @@ def main() -> int:
         signal.alarm(0)
         _quietly([docker, "rm", "--force", options.name])
     return code if code >= 0 else 128 - code
+
+
+def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
+    """Docker would create a missing source as a directory on the host, and hide what the image has there."""
+    kept = list(arguments)
+    for path in paths:
+        try:
+            Path(path).stat()
+        except (FileNotFoundError, NotADirectoryError):
+            at = kept.index(f"{path}:{path}:ro")
+            del kept[at - 1 : at + 1]
+            print(f"kvtierd: {path} is not on this host, so it is not mounted", file=sys.stderr)
+        except OSError:
+            continue  # docker's daemon may see what this user may not
+    return kept
 
 
 def _quietly(argv: list[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import socket
 from collections.abc import Callable, Mapping, Sequence
@@ -144,7 +145,17 @@ async def read_npus(
             problems.append(
                 "names, health and memory of the NPUs may be unknown: only npu-smi -m or -l answered"
             )
+    npus = _with_physical_ids(view, npus)
     return tuple(_with_numa_node(view, npu) for npu in npus), tuple(problems), report.processes
+
+
+def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
+    """Where npu-smi prints no physical ids, /dev tells them: logical ids count the dies in physical order."""
+    numbers = sorted(int(m[1]) for name in view.names("/dev") if (m := re.fullmatch(r"davinci(\d+)", name)))
+    if len(numbers) != len(npus) or any(npu.physical_id is not None for npu in npus):
+        return npus
+    physical = dict(zip(sorted(npu.device for npu in npus), numbers, strict=True))
+    return tuple(npu.model_copy(update={"physical_id": physical[npu.device]}) for npu in npus)
 
 
 def _with_numa_node(view: HostView, npu: Npu) -> Npu:

@@ -136,8 +136,13 @@ def parse_list(text: str) -> tuple[int, ...]:
 
 def apply_mapping(npus: Iterable[Npu], mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
     """The dies with the driver's logic ids where the mapping has them; all or none, so that no id comes twice."""
-    dies = tuple(npus)
-    logic_ids = {(row.card, row.chip): row.logic_id for row in mapping if row.logic_id is not None}
+    rows = tuple(mapping)
+    phy_ids = {(row.card, row.chip): row.phy_id for row in rows if row.phy_id is not None}
+    dies = tuple(
+        npu.model_copy(update={"physical_id": phy_ids.get((npu.card, npu.chip), npu.physical_id)})
+        for npu in npus
+    )
+    logic_ids = {(row.card, row.chip): row.logic_id for row in rows if row.logic_id is not None}
     wanted = [logic_ids.get((npu.card, npu.chip)) for npu in dies]
     if None in wanted or len(set(wanted)) != len(dies):
         return dies
@@ -151,6 +156,7 @@ def from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
             device=next(number for number in (row.logic_id, row.phy_id, index) if number is not None),
             card=row.card,
             chip=row.chip,
+            physical_id=row.phy_id,
             name=row.name.replace(" ", ""),
         )
         for index, row in enumerate(mapping)
@@ -217,6 +223,7 @@ def _npus(records: list[dict[str, str]], problems: list[str]) -> tuple[Npu, ...]
                 device=_first(record, "phyid", "device", default=len(npus)),
                 card=card,
                 chip=chip,
+                physical_id=_integer(record.get("phyid")),
                 name=record.get("name", ""),
                 health=_known(record.get("health")),
                 bus_id=bus_id.upper() if _BUS_ID.fullmatch(bus_id) else None,

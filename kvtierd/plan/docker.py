@@ -8,13 +8,14 @@ seen inside; a single mounted file would stay the old one for ever.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import Final
 
-from kvtierd.plan.inventory import AscendInstall
+from kvtierd.plan.device_files import die_devices, shared_devices
+from kvtierd.plan.inventory import AscendInstall, Npu
 from kvtierd.plan.model import NO_RESOURCES, Resources
 from kvtierd.plan.toolchain import Toolchain
 
-MANAGER_DEVICES = ("/dev/davinci_manager", "/dev/devmm_svm", "/dev/hisi_hdc")
 DRIVER_MOUNTS = (
     "/usr/local/dcmi",
     "/usr/local/Ascend/driver/tools/hccn_tool",
@@ -23,10 +24,19 @@ DRIVER_MOUNTS = (
     "/usr/local/Ascend/driver/version.info",
     "/etc/ascend_install.info",
 )
+NETWORK_FILES = ("/etc/hccn.conf",)
+A5_NETWORK_FILES = (
+    "/etc/hccl_rootinfo.json",
+    "/etc/hixlep",
+    "/lib/route.conf",
+    "/usr/bin/urma_admin",
+    "/usr/local/Ascend/driver/topo",
+)
 IMAGE_CANN_HOME: Final = "/usr/local/Ascend/ascend-toolkit/latest"  # in vllm-ascend's container images
 IMAGE_ASCEND: Final = AscendInstall(driver_home="/usr/local/Ascend", cann_home=IMAGE_CANN_HOME)
 IMAGE_PYTHON: Final = "python3"  # by the image's own PATH
 
+_VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 _WRAPPER: Final = "kvtierd.engines.docker_run"
 
 
@@ -38,9 +48,13 @@ def docker_argv(
     command: Sequence[str],
     env: Mapping[str, str],
     devices: Iterable[int] = (),
+    npus: Sequence[Npu] = (),
+    series: str | None = None,
+    extra_devices: Iterable[str] = (),
+    model: str = "",
     directories: Iterable[str] = (),
     read_only: Iterable[str] = (),
-    mounts: Iterable[str] = (),
+    mounts: Sequence[str] = (),
     shm_size: str | None = None,
     stop_seconds: float = 20.0,
     stop_signal: str = "SIGTERM",
@@ -54,7 +68,11 @@ def docker_argv(
         image: the image.
         command: what runs inside.
         env: its environment. Only the names go into argv; docker takes the values from its own environment.
-        devices: NPU numbers (/dev/davinciN).
+        devices: logical NPU numbers.
+        npus: the host's dies, for the device file of each number.
+        series: the hardware, for the devices and files that all dies share.
+        extra_devices: the operator's, as ``--device`` takes them.
+        model: an engine's model; mounted read-only if it is a path of the host.
         directories: kvtierd's own directories that must be seen inside under the same path.
         read_only: the same, and the container may not write to them.
         mounts: the operator's, ``source:target[:ro]``.
@@ -64,23 +82,31 @@ def docker_argv(
         resources: its CPUs and its memory; docker has no priority to give.
     """
     program = ("--docker", toolchain.docker) if toolchain.docker else ()
+    cards = die_devices(devices, npus)
+    volumes = [f"{path}:{path}" for path in (*(DRIVER_MOUNTS if cards else ()), *directories)]
+    volumes = _overridden([*volumes, *(f"{path}:{path}:ro" for path in read_only)], mounts)
+    network = (*NETWORK_FILES, *(A5_NETWORK_FILES if series == "A5" else ())) if cards else ()
+    optional = [
+        path
+        for path in (*network, *_model_paths(model))
+        if not any(PurePosixPath(path).is_relative_to(_target(volume)) for volume in volumes)
+    ]
+    conditions = [word for path in optional for word in ("--if-present", path)]
     argv = [
-        toolchain.python, "-m", _WRAPPER, "--name", name, *program, "--stop-seconds", f"{stop_seconds:g}", "--",
+        toolchain.python, "-m", _WRAPPER, "--name", name, *program, "--stop-seconds", f"{stop_seconds:g}",
+        *conditions, "--",
         "run", "--rm", "--name", name, *([f"--shm-size={shm_size}"] if shm_size else []), "--net=host",
     ]  # fmt: skip
     if stop_signal != "SIGTERM":
         argv.append(f"--stop-signal={stop_signal}")
-    cards = [f"/dev/davinci{number}" for number in devices]
-    for device in (*cards, *(MANAGER_DEVICES if cards else ())):
+    if cards:
+        # Memory that is registered with a card is locked, and docker's daemon passes on a limit of 8 MiB.
+        argv += ["--ulimit", "memlock=-1"]
+    files = [f"/dev/{file}" for file in (*cards, *(shared_devices(series) if cards else ()))]
+    for device in _overridden(files, extra_devices):
         argv += ["--device", device]
-    for path in DRIVER_MOUNTS if cards else ():
-        argv += ["-v", f"{path}:{path}"]
-    for directory in dict.fromkeys(directories):
-        argv += ["-v", f"{directory}:{directory}"]
-    for directory in dict.fromkeys(read_only):
-        argv += ["-v", f"{directory}:{directory}:ro"]
-    for mount in mounts:
-        argv += ["-v", mount]
+    for volume in (*volumes, *(f"{path}:{path}:ro" for path in optional)):
+        argv += ["-v", volume]
     if resources.cpus:
         argv.append(f"--cpuset-cpus={resources.cpus}")
     if resources.memory_max_bytes is not None:
@@ -88,6 +114,41 @@ def docker_argv(
     for variable in sorted(env):
         argv += ["-e", variable]
     return (*argv, image, *command)
+
+
+def _target(mapping: str) -> PurePosixPath:
+    """Where ``source[:target][:mode]`` appears in the container."""
+    source, _, rest = mapping.partition(":")
+    return PurePosixPath(rest.partition(":")[0] if rest.startswith("/") else source)
+
+
+def _overridden(defaults: Iterable[str], overrides: Iterable[str]) -> list[str]:
+    """One mapping for each target, the last one: docker refuses a mount point that is named twice."""
+    return list({_target(mapping): mapping for mapping in (*defaults, *overrides)}.values())
+
+
+def _model_paths(model: str) -> tuple[str, ...]:
+    """What to mount for a model: nothing for a hub's name, or for a path that ``-v`` cannot express."""
+    path = PurePosixPath(model)
+    if not path.is_absolute() or not path.name or ":" in model:
+        return ()
+    # The files of a snapshot in Hugging Face's cache are links to ../../blobs.
+    return (str(path.parents[1] if path.match("models--*/snapshots/*") else path),)
+
+
+def container_env(env: Mapping[str, str], devices: Sequence[int]) -> dict[str, str]:
+    """An engine's environment for a container, in which the driver numbers the dies from 0.
+
+    The host's numbers would name other dies there, or none. The variable is left out unless it gives an order:
+    vllm-ascend on a 950 takes its values for physical ids.
+    """
+    result, ordered = dict(env), sorted(devices)
+    inside = [ordered.index(device) for device in devices]
+    if inside != list(devices) and env.get(_VISIBLE_DEVICES) == ",".join(map(str, devices)):
+        del result[_VISIBLE_DEVICES]
+        if ordered != list(devices):
+            result[_VISIBLE_DEVICES] = ",".join(map(str, inside))
+    return result
 
 
 def exec_argv(

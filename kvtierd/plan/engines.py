@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.foreign import told_of
-from kvtierd.plan.docker import docker_argv
+from kvtierd.plan.docker import container_env, docker_argv
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, misfits
 from kvtierd.plan.environment import merge_env
@@ -42,6 +42,10 @@ def _command(
         command=launch.argv,
         env=launch.env,
         devices=engine.devices,
+        npus=planned.context.inventory.npus,
+        series=planned.context.series,
+        extra_devices=engine.extra_devices,
+        model=engine.model,
         directories=directories,
         mounts=engine.mounts,
         shm_size=engine.shm_size,
@@ -110,7 +114,8 @@ def ask_driver(
         f.model_copy(update={"user": engine.user}) if f.private or f.path.startswith(own) else f
         for f in launch.files
     )
-    launch = launch.model_copy(update={"files": files})
+    env = container_env(launch.env, engine.devices) if engine.runner == "docker" else launch.env
+    launch = launch.model_copy(update={"files": files, "env": env})
     return PlannedEngine(engine, context, launch, metrics_url, talk)
 
 

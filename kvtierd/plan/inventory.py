@@ -22,6 +22,8 @@ class HugepagePool(Record):
     free_pages: int
     reserved_pages: int = 0
     surplus_pages: int = 0
+    limit_bytes: int | None = None  # the lowest hugetlb limit of the cgroups that units may run in
+    limit_file: str | None = None
 
 
 class NumaNode(Record):
@@ -47,6 +49,7 @@ class Npu(Record):
     hbm_total_bytes: int | None = None
     hbm_used_bytes: int | None = None
     numa_node: int | None = None
+    physical_id: int | None = None  # unlike ``device``, it stays the same when another card is missing
 
 
 class NpuProcess(Record):

@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 
 from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON, docker_argv
 from kvtierd.plan.environment import memcache_env, merge_env
-from kvtierd.plan.inventory import Inventory, MemcacheInstall
+from kvtierd.plan.inventory import Inventory, MemcacheInstall, Npu
 from kvtierd.plan.model import Series
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import MetaSettings
@@ -23,12 +23,18 @@ class Container:
         mounts: The operator's own, ``source:target[:ro]``.
         directories: kvtierd's that are seen inside under the same path: MemCache's files and its logs.
         scripts: The directory of our start scripts, seen inside but not written.
+        npus: The host's dies.
+        series: The hardware.
+        extra_devices: The operator's own.
     """
 
     image: str
     mounts: tuple[str, ...]
     directories: tuple[str, ...]
     scripts: str
+    npus: tuple[Npu, ...]
+    series: Series
+    extra_devices: tuple[str, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -74,6 +80,9 @@ class MemcachePlace:
             command=command,
             env=inner,
             devices=devices,
+            npus=self.container.npus,
+            series=self.container.series,
+            extra_devices=self.container.extra_devices,
             directories=(*self.container.directories, *directories),
             read_only=(self.container.scripts,),
             mounts=self.container.mounts,
@@ -131,6 +140,9 @@ def memcache_place(
             mounts=meta.mounts,
             directories=directories,
             scripts=str(PurePosixPath(toolchain.run_meta_script).parent),
+            npus=inventory.npus,
+            series=series,
+            extra_devices=meta.extra_devices,
         ),
         user=meta.user,
     )

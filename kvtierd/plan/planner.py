@@ -18,7 +18,7 @@ from kvtierd.plan.direct import (
     plan_direct,
     uses_alias,
 )
-from kvtierd.plan.docker import IMAGE_CANN_HOME
+from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile
 from kvtierd.plan.engines import PlannedEngine, ask_driver, engine_unit, find_driver
 from kvtierd.plan.environment import find_install, memcache_env, merge_env
@@ -275,10 +275,9 @@ class _Planner:
             self.adjustments,
         )
         files = memcache.files(self.version, self.remarks, a3=self.series == "A3", has_meta=self.has_meta)
-        env = memcache_env(self.toolchain, self.series, pool.protocol, self.inventory, self.install)
         units = self._own_units(address, pool, tls, hugepages=hugepages.pages > 0)
         follow: dict[str, bool] = {}  # engine that uses the pool -> whether a change of its file reaches it
-        for planned in self._engines(engines, memcache, env):
+        for planned in self._engines(engines, memcache):
             after = tuple(pool_id(i) for i in range(pool.providers)) if pool.placement == "standalone" else ()
             units.append(
                 engine_unit(
@@ -431,9 +430,17 @@ class _Planner:
         """Its reason is the newest note."""
         self.left_out[engine.name] = self.remarks.notes[-1].message
 
-    def _engines(
-        self, engines: list[EngineSettings], memcache: MemcacheConf, env: dict[str, str]
-    ) -> list[PlannedEngine]:
+    def _engine_env(self, engine: EngineSettings, protocol: str) -> dict[str, str]:
+        """What MemCache needs in an engine. An image has a CANN and a wheel of its own."""
+        inventory, install = self.inventory, self.install
+        if engine.runner == "docker" and not self.emulated:
+            inventory = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
+            if self.settings.meta.runtime == "wheel":
+                install = None
+        env = memcache_env(self.toolchain, self.series, protocol, inventory, install)
+        return merge_env(self.toolchain.base_env, env)
+
+    def _engines(self, engines: list[EngineSettings], memcache: MemcacheConf) -> list[PlannedEngine]:
         planned: list[PlannedEngine] = []
         peers = self.settings.cluster.peers
         for index, engine in enumerate(engines):
@@ -455,7 +462,7 @@ class _Planner:
                 python=self._engine_python(engine),
                 args=engine.args,
                 env=engine.env,
-                memcache_env=merge_env(self.toolchain.base_env, env),
+                memcache_env=self._engine_env(engine, memcache.pool.protocol),
                 local_conf_path=memcache.engine_path,
                 local_conf=memcache.engine,
                 meta_conf=memcache.meta,

@@ -36,7 +36,7 @@ def detect_series(npus: Sequence[Npu]) -> SeriesGuess:
     """
     if not npus:
         return SeriesGuess(series=None, note="no NPU was found, so the series is unknown; set [node] series")
-    families = Counter(_family(npu.name) for npu in npus)
+    families = Counter(chip_family(npu.name) for npu in npus)
     names = ", ".join(
         f"{count} x {name or 'unnamed'}" for name, count in Counter(n.name for n in npus).items()
     )
@@ -61,6 +61,7 @@ def detect_series(npus: Sequence[Npu]) -> SeriesGuess:
     )
 
 
-def _family(name: str) -> str | None:
+def chip_family(name: str) -> str | None:
+    """A2, A3 or A5 for a chip's name as npu-smi prints it; ``None`` for any other chip."""
     chip = re.sub(r"^ascend", "", name.replace(" ", ""), flags=re.IGNORECASE)
     return next((family for pattern, family in _BY_CHIP if re.match(pattern, chip, re.IGNORECASE)), None)

@@ -148,11 +148,13 @@ def pool_unit(
     """A pool holder: a LocalService in a process of its own that only contributes DRAM. ``index``: its die."""
     name = name or str(index)
     devices = () if emulated else (index,)
+    # In a container the driver numbers the dies from 0, and a holder has only its own.
+    device = 0 if devices and place.container is not None else index
     patience = ("--init-deadline", f"{TLS_JOIN_SECONDS:g}") if tls else ()
     argv, env = place.command(
         toolchain,
         name=pool_id(name),
-        command=(place.python, toolchain.run_pool_script, "--device", str(index), *patience),
+        command=(place.python, toolchain.run_pool_script, "--device", str(device), *patience),
         env={**place.pool_env, "MMC_LOCAL_CONFIG_PATH": conf_path},
         devices=devices,
         # The pool's memory lies here, and the other members of the pool on this host look for it here.

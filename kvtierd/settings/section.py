@@ -56,13 +56,18 @@ class RunnerSettings(Section):
         description="further bind mounts, source:target[:ro] (runner = docker)",
         examples=[["/data/weights:/root/.cache"]],
     )
+    extra_devices: tuple[str, ...] = Field(
+        (),
+        description="further device files, /dev/source[:/target][:rwm] (runner = docker)",
+        examples=[["/dev/infiniband"]],
+    )
 
     @model_validator(mode="after")
     def _container(self) -> Self:
         if self.runner == "docker" and not self.image:
             raise ValueError("runner docker needs an image")
-        if self.runner == "host" and (self.image or self.mounts):
-            written = "image" if self.image else "mounts"
+        written = next((key for key in ("image", "mounts", "extra_devices") if getattr(self, key)), None)
+        if self.runner == "host" and written:
             raise ValueError(
                 f'{written} is for a container; write runner = "docker" as well, or leave it out'
             )
@@ -72,4 +77,7 @@ class RunnerSettings(Section):
         wrong = [m for m in self.mounts if not re.fullmatch(r"/[^:]*:/[^:]*(:ro)?", m)]
         if wrong:
             raise ValueError(f"mount {wrong[0]!r} is not of the form /source:/target[:ro]")
+        for device in self.extra_devices:
+            if not re.fullmatch(r"/dev/[^:\s\0]+(:/[^:\s\0]+)?(:[rwm]{1,3})?", device):
+                raise ValueError(f"device {device!r} is not of the form /dev/source[:/target][:rwm]")
         return self

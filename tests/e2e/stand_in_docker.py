@@ -16,7 +16,7 @@ from pathlib import Path
 
 HOME = Path(__file__).resolve().parent
 CLONE_NEWPID = 0x20000000
-WITH_VALUE = {"--name", "-v", "-e", "--device"}
+WITH_VALUE = {"--name", "-v", "-e", "--device", "--ulimit"}
 IMAGE_ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "OF_THE_IMAGE": "1"}
 
 
@@ -50,6 +50,10 @@ def run(words):
     name = dict(values)["--name"]
     if state(name):
         print(f"Conflict. The container name {name} is already in use", file=sys.stderr)
+        return 125
+    targets = [value.split(":")[1].rstrip("/") for option, value in values if option == "-v"]
+    if len(set(targets)) != len(targets):
+        print("Duplicate mount point", file=sys.stderr)
         return 125
     env = {**IMAGE_ENV, **passed(values)}
     hosts = HOME / f"{name}.hosts"  # a copy, as docker makes one
@@ -112,7 +116,7 @@ def main():
     if verb == "inspect":
         print(found["hosts"] if "{{.HostsPath}}" in words else found["pid"])
     elif verb == "stop":
-        end(name, signal.SIGTERM, float(words[words.index("--time") + 1])) or end(name, signal.SIGKILL, 5)
+        end(name, signal.SIGTERM, float(words[words.index("-t") + 1])) or end(name, signal.SIGKILL, 5)
     elif verb == "rm":
         end(name, signal.SIGKILL, 5)
     return 0

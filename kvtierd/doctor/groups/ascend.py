@@ -19,6 +19,7 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.host.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
+from kvtierd.plan.docker import container_of
 from kvtierd.plan.hardware import facts_of
 from kvtierd.plan.series import detect_series
 
@@ -187,7 +188,7 @@ async def home_path(patient: Patient) -> Outcome:
         return absent("no valid settings")
     found, homes = [], set()
     for unit in plan.units:
-        if unit.kind not in {"pool", "engine"} or "docker" in unit.argv[0]:
+        if unit.kind not in {"pool", "engine"} or container_of(unit.argv):
             continue
         home = unit.env.get("ASCEND_HOME_PATH")
         if home is None:

@@ -21,13 +21,14 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.groups.ascend import GROUP, no_npus
 from kvtierd.doctor.looking import container_mark
+from kvtierd.plan.device_files import UB_DEVICES, die_devices, shared_devices
 from kvtierd.plan.inventory import Inventory, Npu
 from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.series import detect_series
 from kvtierd.quantities import format_size
 
 __all__ = ["GROUP"]
 
-MANAGERS: Final = ("davinci_manager", "devmm_svm", "hisi_hdc")
 HUAWEI: Final = "0x19e5"
 ACCELERATOR: Final = "0x1200"  # PCI class, without the programming interface
 # A card without any process shows 3 to 5 % of its HBM in use: the driver's own.
@@ -165,26 +166,25 @@ async def cards(patient: Patient) -> Outcome:
 @GROUP.check(
     "devices",
     title="The driver's device files are there",
-    why="A process opens /dev/davinciN for its die, and davinci_manager, devmm_svm and hisi_hdc for all. In a container, and"
-    " under systemd's PrivateDevices, each of them has to be given.",
-    fix="docker run --device /dev/davinci0 ... --device /dev/davinci_manager --device /dev/devmm_svm --device /dev/hisi_hdc;"
+    why="A process opens /dev/davinciN for its die, and davinci_manager, devmm_svm and hisi_hdc for all; a 950 has ummu and"
+    " uburma in place of devmm_svm. In a container, and under systemd's PrivateDevices, each of them has to be given.",
+    fix="docker run --device FILE for each file that is missing;"
     " on a host: modprobe drv_davinci, or install the driver again",
     unless=no_npus,
 )
 async def devices(patient: Patient) -> Outcome:
-    """Presence, by name."""
+    """Presence, by name, of those that this series has."""
+    shared, wanted = await _device_files(patient)
     names = set(patient.view.names("/dev"))
     dies = sorted(int(n[7:]) for n in names if re.fullmatch(r"davinci\d+", n))
-    missing = [f"/dev/{name}" for name in MANAGERS if name not in names]
+    missing = [f"/dev/{name}" for name in shared if name not in names]
     if not dies:
         missing.insert(0, "/dev/davinci0 and its like")
     if missing:
         return fail(f"missing: {', '.join(missing)}")
-    wanted = {d for unit in await _engines(patient) for d in unit.devices}
-    absent_ones = sorted(wanted - set(dies))
-    if absent_ones:
-        return warn(f"missing: {', '.join(f'/dev/davinci{d}' for d in absent_ones)}")
-    return ok(f"{len(dies)} dies, {', '.join(MANAGERS)}")
+    if absent_ones := [f"/dev/{name}" for name in wanted if name not in names]:
+        return warn(f"missing: {', '.join(absent_ones)}")
+    return ok(f"{len(dies)} dies, {', '.join(shared)}")
 
 
 @GROUP.check(
@@ -202,8 +202,9 @@ async def device_access(patient: Patient) -> Outcome:
         return absent("no engine is planned")
     listing = await patient.run("ls", "-ln", "/dev")
     files = {row[-1]: row for row in (line.split() for line in listing.stdout.splitlines()) if len(row) > 4}
-    wanted = [*MANAGERS, *(f"davinci{d}" for unit in engines for d in unit.devices)]
-    seen = [files[name] for name in wanted if name in files]
+    shared, dies = await _device_files(patient)
+    seen = [files[name] for name in (*shared, *dies) if name in files]
+    seen = [row for row in seen if not (row[-1] in UB_DEVICES and row[0].startswith("d"))]
     if not seen:
         raise CannotTellError(listing.describe() or "ls lists none of the device files")
     found = []
@@ -221,6 +222,20 @@ async def device_access(patient: Patient) -> Outcome:
     if plain:
         found.append(fail(f"not a device: {', '.join(plain)} (a bind mount that found nothing makes a file)"))
     return worst(found, f"{len(seen)} files for {', '.join(sorted({u.user or 'root' for u in engines}))}")
+
+
+async def _device_files(patient: Patient) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Names in /dev: those that all dies share, and those of the planned engines' dies."""
+    try:
+        npus = (await patient.inventory()).npus
+    except CannotTellError:
+        npus = ()
+    configured = patient.settings.node.series if patient.settings else "auto"
+    series = detect_series(npus).series if configured == "auto" else configured
+    if series is None and not npus and any(patient.view.exists(f"/dev/{name}") for name in UB_DEVICES):
+        series = "A5"
+    planned = sorted({device for unit in await _engines(patient) for device in unit.devices})
+    return shared_devices(series), die_devices(planned, npus)
 
 
 async def _with_npus(patient: Patient) -> Inventory:

@@ -72,7 +72,7 @@ def test_sigterm_becomes_docker_stop(docker):
     time.sleep(0.3)
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) != 0
-    assert ["stop", "--time", "20", "kvtier-engine-e"] in calls(docker)
+    assert ["stop", "-t", "20", "kvtier-engine-e"] in calls(docker)
 
 
 def test_a_stop_that_comes_before_the_container_is_repeated_and_one_that_waits_is_not(docker, monkeypatch):

@@ -480,7 +480,7 @@ def test_a_pool_holder_in_a_container_has_its_card_the_driver_and_the_host_s_sha
     for part in (
         "--device /dev/davinci1 --device /dev/davinci_manager", "/usr/local/bin/npu-smi:/usr/local/bin/npu-smi",
         "-v /dev/shm:/dev/shm -v /dev/hugepages:/dev/hugepages", "-e ASCEND_HOME_PATH -e", "-e MMC_LOCAL_CONFIG_PATH",
-        "img:1 /image/bin/python3 /opt/kvtierd/run_pool.py --device 1",
+        "img:1 /image/bin/python3 /opt/kvtierd/run_pool.py --device 0",
     ):  # fmt: skip
         assert part in argv
     env = made.unit("kvtier-pool-1").env
