@@ -79,7 +79,7 @@ def parse_mtu(text: str) -> int | None:
 
 
 def parse_ports(text: str) -> tuple[CardPort, ...]:
-    """The table of ``hccn_tool -g -dev_info -i N``, found by its header's names; empty when there is none."""
+    """The ports among the tables of ``hccn_tool -g -dev_info -i N``, found by their header; empty without one."""
     header: list[str] = []
     ports: list[CardPort] = []
     for line in text.splitlines()[:MAX_LINES]:
@@ -88,8 +88,8 @@ def parse_ports(text: str) -> tuple[CardPort, ...]:
             continue
         cells = [cell.strip() for cell in stripped.strip("|").split("|")]
         names = [re.sub(r"[^a-z]", "", cell.lower()) for cell in cells]
-        if "linkstatus" in names:
-            header = names
+        if all(names) and not any(re.match(r"\d", cell) for cell in cells):  # a header: the next table begins
+            header = names if {"portid", "linkstatus"} <= set(names) else []
         elif header:
             row = dict(zip(header, cells, strict=False))
             ports.append(
@@ -100,6 +100,11 @@ def parse_ports(text: str) -> tuple[CardPort, ...]:
                 )
             )
     return tuple(ports)
+
+
+def is_busy(text: str) -> bool:
+    """Whether the tool declined because another call of it is running."""
+    return "is busy" in text.lower()
 
 
 def is_address(text: str) -> bool:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import PurePosixPath
 
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import HugepagePool, NumaNode, Record
-from kvtierd.quantities import KIB
+from kvtierd.quantities import GIB, KIB, MIB
 
 HUGEPAGES = "/sys/kernel/mm/hugepages"
 NODES = "/sys/devices/system/node"
 SHM = "/dev/shm"  # noqa: S108 - only measured
+_UNITS_CGROUP = "/kvtierd.slice"
+_NO_LIMIT_BYTES = 1 << 62  # "no limit" may be printed as a number near 2**63
 _SIZE_DIRECTORY = re.compile(r"hugepages-(\d{1,12})kB")
 _DEFAULT_PAGE_SIZE_BYTES = 4096
 
@@ -84,6 +87,7 @@ def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
         total, free = view.integer(f"{here}/nr_hugepages"), view.integer(f"{here}/free_hugepages")
         if total is None or free is None:
             continue
+        limit_bytes, limit_file = min(_hugetlb_limits(view, size_bytes), default=(None, None))
         pools.append(
             HugepagePool(
                 page_size_bytes=size_bytes,
@@ -91,9 +95,26 @@ def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
                 free_pages=free,
                 reserved_pages=view.integer(f"{here}/resv_hugepages") or 0,
                 surplus_pages=view.integer(f"{here}/surplus_hugepages") or 0,
+                limit_bytes=limit_bytes,
+                limit_file=limit_file,
             )
         )
     return tuple(pools)
+
+
+def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
+    """(bytes, file) of each limit on the units' slice, on this process's cgroup and above them; cgroup 1 and 2."""
+    unit_bytes, unit = (GIB, "GB") if size_bytes >= GIB else (MIB, "MB") if size_bytes >= MIB else (KIB, "KB")
+    own = re.findall(r"(?m)^\d+:(?:hugetlb)?:(/.*)$", view.text("/proc/self/cgroup") or "")
+    groups = {group for path in map(PurePosixPath, (_UNITS_CGROUP, *own)) for group in (path, *path.parents)}
+    files = (
+        str(PurePosixPath(mount, *group.parts[1:], f"hugetlb.{size_bytes // unit_bytes}{unit}.{kind}{name}"))
+        for mount, name in (("/sys/fs/cgroup", "max"), ("/sys/fs/cgroup/hugetlb", "limit_in_bytes"))
+        for group in groups
+        for kind in ("", "rsvd.")
+    )
+    limits = ((view.integer(file), file) for file in files)
+    return [(limit, file) for limit, file in limits if limit is not None and limit < _NO_LIMIT_BYTES]
 
 
 def read_nodes(view: HostView) -> tuple[NumaNode, ...]:

@@ -17,6 +17,7 @@ from kvtierd.plan.remarks import Remarks
 from kvtierd.quantities import GIB, MIB, align_down, format_size
 from kvtierd.settings import PoolSettings
 
+HUGETLB_LIMIT = "hugepages.cgroup-limit"
 MIN_WORLD_SIZE = 16
 SHARED_MEMORY_PROTOCOL = "host_shm"  # without hugepages the pool's memory is in /dev/shm
 
@@ -191,11 +192,35 @@ def plan_hugepages(
                 f" less than the pool's {format_size(all_bytes(planned))}",
                 'write hugepages = "auto"',
             )
+    if size > 2 * MIB and size in available and pool.hugepage_size is None:
+        advice = (
+            'write [pool] hugepage_size = "2MiB"'
+            if 2 * MIB in available
+            else "boot a kernel with 4 KiB pages"
+        )
+        remarks.note(
+            "hugepages.large",
+            f"this kernel's default hugepage is {format_size(size)}: the pool rounds up to whole pages, and a host"
+            f" that has run for long may grant few of them. For pages of 2 MiB, {advice}",
+        )
+    _check_hugetlb_limit(all_bytes(planned), size, inventory, remarks)
     return HugepagePlan(
         page_size_bytes=size,
         pages=pages,
         per_numa_node=_spread(pages, inventory) if pool.numa == "spread" else {},
     )
+
+
+def _check_hugetlb_limit(pool_bytes: int, page_bytes: int, inventory: Inventory, remarks: Remarks) -> None:
+    """A note, not a refusal: units in containers of their own are outside the cgroups that were read."""
+    pages = next((p for p in inventory.hugepages if p.page_size_bytes == page_bytes), None)
+    if pages is not None and pages.limit_bytes is not None and pages.limit_bytes < pool_bytes:
+        remarks.note(
+            HUGETLB_LIMIT,
+            f"{pages.limit_file} allows {format_size(pages.limit_bytes)} of hugepages and the pool needs"
+            f" {format_size(pool_bytes)}: in that cgroup its mapping fails or ends with SIGBUS, however many pages"
+            " are free. Raise the limit, or lower [pool] dram",
+        )
 
 
 def _spread(pages: int, inventory: Inventory) -> dict[int, int]:

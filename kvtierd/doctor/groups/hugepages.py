@@ -6,7 +6,9 @@ import re
 from typing import NamedTuple
 
 from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.host.memory import parse_meminfo
 from kvtierd.plan.inventory import HugepagePool, Inventory
+from kvtierd.plan.pool import HUGETLB_LIMIT
 from kvtierd.quantities import format_size
 
 GROUP = Group("hugepages")
@@ -17,6 +19,7 @@ DIRECTORIES = (
     "/usr/lib/sysctl.d",
     "/lib/sysctl.d",
 )
+SYSCTL_CONF = "/etc/sysctl.conf"
 KEY = re.compile(r"^\s*-?\s*vm[./]nr_hugepages\s*=\s*(\S+)\s*$", flags=re.MULTILINE)
 
 
@@ -35,7 +38,7 @@ class _Setting(NamedTuple):
     fix="kvtierctl hugepages reserve, early after boot; lower [pool] dram or headroom",
 )
 async def enough(patient: Patient) -> Outcome:
-    """Planned pages against free ones and against the memory from which more could be made."""
+    """Planned pages against a cgroup's hugetlb limit, free pages, and the memory from which more could be made."""
     plan = await patient.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs none")
@@ -44,6 +47,11 @@ async def enough(patient: Patient) -> Outcome:
     pool = _pool(inventory, size)
     if pool is None:
         return fail(f"the kernel has no hugepages of {format_size(size)}")
+    if limited := next((n for n in plan.notes if n.code == HUGETLB_LIMIT), None):
+        return fail(
+            limited.message,
+            f"echo {wanted * size} > {pool.limit_file}; in Kubernetes: the pod's hugepages limit",
+        )
     # Reserved by a mapping that has not touched them yet: free to the eye, and taken.
     usable = max(0, pool.free_pages - pool.reserved_pages)
     found = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are there, {usable} of them free"
@@ -76,17 +84,24 @@ async def reserved(patient: Patient) -> Outcome:
 @GROUP.check(
     "owner",
     title="One place says how many hugepages there are",
-    why="systemd-sysctl applies files by name, the last one wins, whatever directory it is in; /etc/sysctl.conf counts as"
-    " 99-sysctl.conf. kvtierd reserves what the plan needs on top, so a number left there is memory that nobody uses; and"
+    why="systemd-sysctl applies files by name, the last one wins, whatever directory it is in; /etc/sysctl.conf counts only"
+    " where a link in sysctl.d leads to it, and Debian 13 has none."
+    " kvtierd reserves what the plan needs on top, so a number left there is memory that nobody uses; and"
     " each sysctl --system takes kvtierd's pages away again.",
     fix="take vm.nr_hugepages out of the files named: kvtierd-hugepages.service reserves the planned number at boot",
 )
 def owner(patient: Patient) -> Outcome:
     """All files that systemd-sysctl reads, in its order, and the kernel's command line."""
     settings = _settings(patient)
+    ignored = KEY.findall(patient.view.text(SYSCTL_CONF) or "")
+    if ignored and all(s.place != SYSCTL_CONF for s in settings):
+        return warn(
+            f"{SYSCTL_CONF} ({ignored[-1]}) is not applied at boot, since no link in sysctl.d leads to it;"
+            f" sysctl -p applies it. At boot: {_describe(settings) or 'nothing sets vm.nr_hugepages'}"
+        )
     if not settings:
         return ok("no file sets vm.nr_hugepages")
-    told = ", ".join(f"{s.place} ({'?' if s.pages is None else s.pages})" for s in settings)
+    told = _describe(settings)
     if any(s.pages is None for s in settings):
         return warn(f"vm.nr_hugepages is not a number: {told}")
     if len({s.pages for s in settings}) > 1:
@@ -200,22 +215,41 @@ def _pieces(buddyinfo: str, page_bytes: int, wanted_bytes: int) -> int:
     return total
 
 
+def _describe(settings: list[_Setting]) -> str:
+    return ", ".join(f"{s.place} ({'?' if s.pages is None else s.pages})" for s in settings)
+
+
+def _boot_pages(cmdline: str, default_bytes: int | None) -> list[int | None]:
+    """Each ``hugepages=N`` or ``hugepages=0:N,1:N`` that counts pages of the default size; ``None``: malformed."""
+    counts: list[int | None] = []
+    of_default_size = True
+    for word in cmdline.partition(" -- ")[0].split():
+        key, _, value = word.partition("=")
+        if key == "default_hugepagesz":
+            of_default_size = True
+        elif key == "hugepagesz" and (match := re.match(r"(\d+)([KMG]?)", value.upper())):
+            size_bytes = int(match[1]) * 1024 ** ("", "K", "M", "G").index(match[2])
+            of_default_size = default_bytes in {None, size_bytes}
+        elif key == "hugepages" and of_default_size:
+            valid = re.fullmatch(r"\d+|\d+:\d+(,\d+:\d+)*", value)
+            counts.append(sum(int(part.rpartition(":")[2]) for part in value.split(",")) if valid else None)
+    return counts
+
+
 def _settings(patient: Patient) -> list[_Setting]:
     """Who sets vm.nr_hugepages, in the order of application: kernel command line, then files by name."""
     view = patient.view
-    found: list[_Setting] = []
-    line = view.text("/proc/cmdline") or ""
-    found += [
-        _Setting("the kernel command line", int(n)) for n in re.findall(r"(?:^|\s)hugepages=(\d+)", line)
-    ]
+    default_bytes = parse_meminfo(view.text("/proc/meminfo") or "").get("Hugepagesize")
+    at_boot = _boot_pages(view.text("/proc/cmdline") or "", default_bytes)
+    found = [_Setting("the kernel command line", pages) for pages in at_boot]
     files: dict[str, str] = {}
     for directory in DIRECTORIES:  # a file in an earlier directory hides its namesake in a later one
         for name in view.names(directory):
             if name.endswith(".conf"):
                 files.setdefault(name, f"{directory}/{name}")
-    if "99-sysctl.conf" not in files and view.exists("/etc/sysctl.conf"):
-        files["99-sysctl.conf"] = "/etc/sysctl.conf"
     for _, path in sorted(files.items()):
         values = KEY.findall(view.text(path) or "")
-        found += [_Setting(path, int(value) if value.isdecimal() else None) for value in values]
+        linked = values and view.path(path).resolve() == view.path(SYSCTL_CONF).resolve()
+        place = SYSCTL_CONF if linked else path
+        found += [_Setting(place, int(value) if value.isdecimal() else None) for value in values]
     return found

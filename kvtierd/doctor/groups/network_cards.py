@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import shutil
 from collections import Counter
 from typing import Final
 
-from kvtierd.checks import CannotTellError, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import (
+    COMMAND_SECONDS,
+    CannotTellError,
+    Outcome,
+    Patient,
+    absent,
+    fail,
+    note,
+    ok,
+    unknown,
+    warn,
+    worst,
+)
 from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network import GROUP
 from kvtierd.doctor.looking import container_mark
 from kvtierd.host import hccn
 from kvtierd.host.view import CommandResult
+from kvtierd.plan.device_files import driver_number
 from kvtierd.plan.series import detect_series
 
 __all__ = ["GROUP"]
 
 _TOOL_HOME: Final = "/usr/local/Ascend/driver/tools/hccn_tool"
+BUSY_PAUSES_SECONDS: Final = (0.05, 0.1, 0.2, 0.4)
 _NOT_TRIED: Final = {"init", "uninit", "thread wait"}
 
 
@@ -39,7 +54,7 @@ async def _unused(patient: Patient) -> str:
 
 
 async def _devices(patient: Patient) -> tuple[int, ...]:
-    devices = tuple(npu.device for npu in (await patient.inventory()).npus)
+    devices = tuple(driver_number(npu) for npu in (await patient.inventory()).npus)
     if not devices:
         raise CannotTellError("no NPU is listed")
     return devices
@@ -63,15 +78,39 @@ async def _conf_or_none(patient: Patient) -> dict[int, hccn.CardAddress]:
 
 
 async def _ask(patient: Patient, *words: str) -> dict[int, CommandResult]:
-    """The same question to every card at once. Raises ``CannotTellError`` when the tool is not there."""
+    """The same question to every card, one call at a time across all checks: the tool serves only one.
+
+    Raises ``CannotTellError`` when the tool is not there.
+    """
+
+    async def new_lock() -> asyncio.Lock:
+        return asyncio.Lock()
+
     program = "hccn_tool"
     if patient.view.live and shutil.which(program) is None:
         program = _TOOL_HOME
     devices = await _devices(patient)
-    answers = await asyncio.gather(*(patient.run(program, "-i", str(d), *words) for d in devices))
-    if all(answer.error for answer in answers):
-        raise CannotTellError(answers[0].describe())
-    return dict(zip(devices, answers, strict=True))
+    answers = {}
+    # Held for all cards, so that with a slow tool some checks finish instead of none.
+    async with await patient.once("hccn_tool lock", new_lock):
+        for device in devices:
+            card = ("-i", str(device))
+            # The 950's tool takes the verb first.
+            argv = (program, *words, *card) if words[0] == "-g" else (program, *card, *words)
+            answers[device] = await _run_tool(patient, argv)
+    if all(answer.error for answer in answers.values()):
+        raise CannotTellError(answers[devices[0]].describe())
+    return answers
+
+
+async def _run_tool(patient: Patient, argv: tuple[str, ...]) -> CommandResult:
+    """One call, repeated while another program, such as an exporter, keeps the tool busy."""
+    for pause_seconds in (0.0, *BUSY_PAUSES_SECONDS):
+        await asyncio.sleep(pause_seconds)
+        answer = await patient.view.runner.run(argv, timeout_seconds=COMMAND_SECONDS)
+        if not hccn.is_busy(answer.stdout + answer.stderr):
+            return answer
+    return dataclasses.replace(answer, code=None, error="still busy with another program's call; try again")
 
 
 @GROUP.check(
@@ -186,14 +225,9 @@ async def hccn_link(patient: Patient) -> Outcome:
 
 
 async def _ports_of_950(patient: Patient) -> Outcome:
-    devices = await _devices(patient)
-    answers = await asyncio.gather(
-        *(patient.run("hccn_tool", "-g", "-dev_info", "-i", str(d)) for d in devices)
-    )
-    if all(answer.error for answer in answers):
-        raise CannotTellError(answers[0].describe())
+    answers = await _ask(patient, "-g", "-dev_info")
     found, up = [], 0
-    for device, answer in zip(devices, answers, strict=True):
+    for device, answer in answers.items():
         ports = hccn.parse_ports(answer.stdout)
         up += sum(port.link == "UP" for port in ports)
         if not ports:

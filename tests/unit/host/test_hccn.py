@@ -64,3 +64,17 @@ def test_no_text_makes_them_raise(text):
     hccn.parse_health(text)
     hccn.parse_mtu(text)
     hccn.parse_ports("| Link Status |\n" + text)
+
+
+def test_the_tables_after_the_ports_are_not_ports():
+    text = """
+        | UDie ID | Port ID | Speed Ability(Gbps) | Link Status |
+        +---------+---------+---------------------+-------------+
+        | 0       | 4       | 400                 | UP          |
+        +---------+---------+---------------------+-------------+
+        | Interface Name | IPv4 Address | Netmask   | Slaves |
+        | bond0          | 10.0.0.1     | 255.0.0.0 | NA     |
+        | Name | EID |
+        | 0    | 0:1 |
+    """
+    assert hccn.parse_ports(text) == (hccn.CardPort(udie="0", port="4", link="UP"),)

@@ -1,0 +1,72 @@
+"""Who sets hugepages and what limits them, where the fixture hosts have no case."""
+
+import pytest
+
+from kvtierd.host.memory import read_pools
+from kvtierd.host.view import HostView, RecordedRunner
+
+from ...plan import plan_lab
+from ..bedside import GIB, examined, written
+
+
+@pytest.mark.parametrize(
+    ("cmdline", "pages"),
+    [
+        ("hugepages=0:65536,1:65536", "131072"),
+        ("hugepagesz=1G hugepages=4 hugepagesz=2M hugepages=1:7", "7"),
+        ("hugepages=9 -- hugepages=1", "9"),
+        ("hugepages=0:", "?"),
+    ],
+)
+def test_the_kernel_command_line(tmp_path, cmdline, pages):
+    written(tmp_path, {"/proc/cmdline": cmdline, "/proc/meminfo": "Hugepagesize: 2048 kB\n"})
+    outcome = examined("hugepages.owner", tmp_path)
+    assert outcome.found.endswith(f"({pages})")
+    assert outcome.severity == ("warn" if pages == "?" else "ok")
+
+
+def test_sysctl_conf_counts_only_through_a_link(tmp_path):
+    written(tmp_path, {"/etc/sysctl.conf": "vm.nr_hugepages=9999999\n", "/etc/sysctl.d/README": ""})
+    inventory = plan_lab.host("a2-2cards")
+    assert examined("hugepages.owner", tmp_path).severity == "warn"
+    assert examined("hugepages.granted", tmp_path, inventory=inventory).severity != "warn"
+    (tmp_path / "etc/sysctl.d/99-sysctl.conf").symlink_to("../sysctl.conf")
+    assert examined("hugepages.owner", tmp_path).severity == "ok"
+    assert examined("hugepages.granted", tmp_path, inventory=inventory).severity == "warn"
+
+
+def host_with_pages(root, kib):
+    here = f"/sys/kernel/mm/hugepages/hugepages-{kib}kB"
+    written(root, {f"{here}/nr_hugepages": "0", f"{here}/free_hugepages": "0"})
+    pools = read_pools(HostView(root, RecordedRunner()))
+    return plan_lab.host("a2-2cards", hugepages=pools, default_hugepage_size_bytes=kib * 1024)
+
+
+@pytest.mark.parametrize(
+    ("file", "limit", "too_low"),
+    [
+        ("hugetlb.2MB.max", 0, True),
+        ("pods/hugetlb.2MB.rsvd.max", GIB, True),
+        ("kvtierd.slice/hugetlb.2MB.max", GIB, True),
+        ("hugetlb/old/hugetlb.2MB.limit_in_bytes", GIB, True),
+        ("hugetlb.2MB.max", 256 * GIB, False),
+        ("hugetlb.2MB.max", "max", False),
+        ("hugetlb.1GB.max", 0, False),
+        ("other/hugetlb.2MB.max", 0, False),
+    ],
+)
+def test_a_cgroup_limit_below_the_pool(tmp_path, file, limit, too_low):
+    written(
+        tmp_path,
+        {"/proc/self/cgroup": "3:hugetlb:/old\n0::/pods/a\n", f"/sys/fs/cgroup/{file}": f"{limit}\n"},
+    )
+    inventory = host_with_pages(tmp_path, 2048)
+    plan = plan_lab.plan(plan_lab.configured(), inventory)
+    outcome = examined("hugepages.enough", tmp_path, inventory=inventory, plan=plan)
+    assert (outcome.severity == "fail") == (file in outcome.found) == too_low
+
+
+@pytest.mark.parametrize(("kib", "named"), [(2048, False), (524288, True)])
+def test_the_plan_names_large_default_pages(tmp_path, kib, named):
+    plan = plan_lab.plan(plan_lab.configured(), host_with_pages(tmp_path, kib))
+    assert ("hugepages.large" in [note.code for note in plan.notes]) == named
