@@ -140,6 +140,8 @@ def test_the_current_form_differs_in_what_it_should_only() -> None:
         "kv_load_failure_policy": "fail",
         "kv_connector_extra_config": {"backend": "memcache", "lookup_rpc_port": "0"},
     }
+    assert after.pop("--disable-access-log-for-endpoints") == "/health,/metrics"
+    assert after.pop("--shutdown-timeout") == "55"
     assert after == {k: v for k, v in before.items() if k in after}
     assert set(old.env) - set(new.env) == {"VLLM_USE_V1"}
 
