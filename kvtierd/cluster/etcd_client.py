@@ -33,9 +33,11 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 # A member that is cut off from the others says so instead of waiting for them.
 _METADATA = (("hasleader", "true"),)
-_OTHER_MEMBER = frozenset({
-    grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED,
-    grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL, grpc.StatusCode.UNIMPLEMENTED,
+# Every member would answer the same. Any other code is about the member that was asked, or the way to it: the next one
+# is tried. That includes FAILED_PRECONDITION, the answer of a learner since etcd 3.6.
+_REFUSALS = frozenset({
+    grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND, grpc.StatusCode.ALREADY_EXISTS,
+    grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED,
 })  # fmt: skip
 _ERRORS = (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, OSError, ValueError)
 
@@ -184,11 +186,19 @@ class EtcdClient:
         if words != self.contacts[endpoint].problem:
             _log.info("etcd %s: %s", endpoint, words)
         self.contacts[endpoint].problem = words
-        other_member = not isinstance(error, grpc.aio.AioRpcError) or error.code() in _OTHER_MEMBER
+        other_member = not _is_refusal(error)
         if other_member and endpoint == self.endpoint:
             self._current = (self._current + 1) % len(self._endpoints)
             await self.close()
         return EtcdError(f"etcd {endpoint}: {words}", refused=not other_member)
+
+
+def _is_refusal(error: Exception) -> bool:
+    if not isinstance(error, grpc.aio.AioRpcError):
+        return False
+    if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:  # etcd is full, or this one member is overloaded
+        return "space exceeded" in (error.details() or "")
+    return error.code() in _REFUSALS
 
 
 def _words(endpoint: str, error: Exception) -> str:
