@@ -122,6 +122,7 @@ def test_the_master_in_a_black_hole_with_a_frozen_daemon(lab: Cluster, net: NetL
             os.kill(pid, signal.SIGCONT)
 
 
+@needs_filter
 def test_halves_of_five_nodes() -> None:
     """The master is in the smaller half."""
     with NetLab(5) as net, Cluster(5, hosts=net) as lab:

@@ -25,6 +25,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+import pytest
+
 T = TypeVar("T")
 _PREFIX = "kvlab"
 _CLONE_NEWNET = 0x40000000
@@ -180,6 +182,8 @@ class NetLab:
         _run(["nsenter", f"--net={_NAMESPACES / self._switch}", "--", *command])
 
     def _filter(self, number: int, rule: str) -> None:
+        if shutil.which("nft") is None:  # for a test that has not asked why_no_filter()
+            pytest.skip("needs nft (nftables)")
         text = (
             "add table netdev kvlab\n"
             "add chain netdev kvlab in { type filter hook ingress device eth0 priority 0; }\n"
