@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from kvtierd.cluster.election_config import ElectorConfig
+from kvtierd.cluster.election_config import LONGEST_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election_messages import (
     AnyMessage,
     Effect,
@@ -39,9 +39,12 @@ PROBING = -1  # instead of the epoch of a round that asks for no lease
 class Round:
     """One question to all voters, and who has said what."""
 
-    __slots__ = ("epoch", "idle_seconds", "no", "sent_at_seconds", "yes")
+    __slots__ = ("epoch", "idle_seconds", "lease_seconds", "no", "sent_at_seconds", "yes")
 
-    def __init__(self, epoch: int, sent_at_seconds: float, node: str, idle_seconds: float) -> None:
+    def __init__(
+        self, epoch: int, sent_at_seconds: float, node: str, idle_seconds: float, lease_seconds: float
+    ) -> None:
+        self.lease_seconds = lease_seconds
         self.epoch = epoch
         self.sent_at_seconds = sent_at_seconds
         self.yes = {node}
@@ -73,6 +76,7 @@ class Candidate:
         self.refusals: dict[str, Refusal] = {}
         self._draws = draws
         self._asking_epoch = 0
+        self._extending = False
         self._highest = 0  # the highest epoch any voter has spoken of
         # Something may run, or may still have to be killed, under epochs up to this one: they are never given back.
         self._may_run = voter.state.epoch if voter.state is not None else 0
@@ -131,6 +135,13 @@ class Candidate:
             self._due_at_seconds = now_seconds + self.config.retry_seconds
         else:
             self._give_up(now_seconds, effects)
+
+    def extend_lease(self, now_seconds: float, effects: list[Effect]) -> None:
+        """A master renews now, for the longest lease that voters accept; so do its retries."""
+        if self.role == "master":
+            self._extending = True
+            self._due_at_seconds = now_seconds
+            self.tick(now_seconds, effects)
 
     # -- what others do
 
@@ -192,7 +203,7 @@ class Candidate:
             return
         self.role = "probing"
         self._highest = state.epoch
-        self._start_round(PROBING, now_seconds, math.inf)
+        self._start_round(PROBING, now_seconds, math.inf, 0.0)
         self._send_all(
             Probe(
                 config.cluster,
@@ -233,17 +244,28 @@ class Candidate:
             self._asking_epoch,
             self.number + 1,
             state.incarnation,
-            config.lease_seconds,
+            self._lease_to_request_seconds(),
         )
         own, changed = self.voter.grant(request, now_seconds)
         if changed is not None:
             effects.append(Persist(changed))
-        self._start_round(self._asking_epoch, now_seconds, own.idle_seconds)
+        self._start_round(self._asking_epoch, now_seconds, own.idle_seconds, request.lease_seconds)
         self._send_all(request, effects)
 
-    def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float) -> None:
+    def _lease_to_request_seconds(self) -> float:
+        config, state = self.config, self.voter.state
+        assert state is not None
+        if self._extending:
+            return LONGEST_LEASE_SECONDS
+        if self._asking_epoch > self.epoch and state.promise_seconds > config.promise_seconds:
+            # A later epoch replaces the promise length in a voter's file. While a longer lease may be running it must
+            # not get shorter, or the voter would vote too early after a restart.
+            return min(LONGEST_LEASE_SECONDS, state.promise_seconds / config.stretch)
+        return config.lease_seconds
+
+    def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float, lease_seconds: float) -> None:
         self.number += 1
-        self._rounds[self.number] = Round(epoch, now_seconds, self.config.node, idle_seconds)
+        self._rounds[self.number] = Round(epoch, now_seconds, self.config.node, idle_seconds, lease_seconds)
         patience = 1 + min(self._attempts, LONGEST_BACKOFF)
         self._due_at_seconds = now_seconds + self.config.round_seconds * patience
 
@@ -263,7 +285,7 @@ class Candidate:
         asked.idle_seconds = min(asked.idle_seconds, grant.idle_seconds)
         if len(asked.yes) != config.quorum:
             return
-        until_seconds = asked.sent_at_seconds + config.lease_seconds
+        until_seconds = asked.sent_at_seconds + asked.lease_seconds
         if self.role == "master":
             self._renewed(grant.number, asked, until_seconds, effects)
         elif now_seconds < until_seconds:
@@ -348,6 +370,7 @@ class Candidate:
         """Whatever was asked before, answers to it no longer count."""
         self.role = "follower"
         self.epoch = self._asking_epoch = 0
+        self._extending = False
         self._rounds.clear()
 
     def learned(self, epoch: int, now_seconds: float) -> None:

@@ -30,8 +30,8 @@ class EpochState:
         epoch: The highest epoch it has granted. 0: it has never granted any.
         granted_to: Who got that epoch; "" when unknown (an epoch learned from other voters) or 0.
         granted_incarnation: Which incarnation of it.
-        promise_seconds: The longest promise given in that epoch: a restarted voter keeps its peace for that long even
-            if the lease in the settings has become shorter.
+        promise_seconds: The longest promise of that epoch that may be running: a restarted voter is silent for that long
+            even if the lease in the settings has become shorter.
         incarnation: This voter's own: a number drawn when the file came into being. A voter that lost its file is
             somebody else to the others, so that nothing it said before, however late it comes, is taken for its word.
     """

@@ -159,6 +159,12 @@ class Elector:
         self.candidate.resign(to or "", now_seconds, effects)
         return effects
 
+    def extend_lease(self, now_seconds: float) -> list[Effect]:
+        """Before a planned stop: a master asks for the longest lease, so that the next process has time to start."""
+        effects = self._begin(now_seconds)
+        self.candidate.extend_lease(now_seconds, effects)
+        return effects
+
     def set_fit(self, fit: bool, why: str = "") -> None:
         """A node that is not fit votes but never campaigns: a witness, a paused cluster. A lease it holds it keeps."""
         self._fit, self._why_unfit = fit, why

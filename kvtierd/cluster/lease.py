@@ -119,6 +119,7 @@ class LeaseCoordinator:
         self._problem = "this voter has not begun yet"
         self._failed = False
         self._ticked = False
+        self._extension_due = False
         self._term: _Term | None = None
         self._why_lost = ""
         self._mail: asyncio.Queue[_Mail | _Resign] = asyncio.Queue(MOST_MAIL)
@@ -211,6 +212,10 @@ class LeaseCoordinator:
         self._post(resign)
         await resign.done
         await self._outbox.settle(HAND_OVER_SECONDS)
+
+    def extend_lease(self) -> None:
+        """Asks for the longest lease, before a planned stop; the standing shows when a majority has granted it."""
+        self._extension_due = True
 
     async def promote(self) -> None:
         """Raises ``cluster.elects``."""
@@ -317,6 +322,9 @@ class LeaseCoordinator:
                 await self._carry_out(elector.step(item.message, now), item.message.sender, answers)
             finally:
                 _settle(item.answers, answers)
+        if self._extension_due:
+            self._extension_due = False
+            await self._carry_out(elector.extend_lease(self._now()))
         self._network.set_hint(elector.view(self._now()).master)
 
     async def _carry_out(

@@ -48,6 +48,8 @@ class Voter:
         self.reserved_for = ""
         self.reserved_until_seconds = booted_at_seconds
         self._assumed = True  # the promise is, see above
+        # The running promises of this epoch: for each length, when the last one of that length ends.
+        self._promise_ends = {state.promise_seconds: self.promise_until_seconds} if state else {}
 
     # -- questions
 
@@ -112,8 +114,10 @@ class Voter:
                 request.epoch, request.sender, request.incarnation, promise_seconds, state.incarnation
             )
             self.released = False
-        elif promise_seconds > state.promise_seconds:
-            changed = dataclasses.replace(state, promise_seconds=promise_seconds)
+            self._promise_ends.clear()
+        longest_seconds = self._record_promise(promise_seconds, now_seconds)
+        if changed is None and longest_seconds != state.promise_seconds:
+            changed = dataclasses.replace(state, promise_seconds=longest_seconds)
         if changed is not None:
             self.state = changed
         self.promise_until_seconds = max(self.promise_until_seconds, now_seconds + promise_seconds)
@@ -124,6 +128,12 @@ class Voter:
             Grant(config.cluster, config.digest, config.node, request.epoch, request.number, idle_seconds),
             changed,
         )
+
+    def _record_promise(self, promise_seconds: float, now_seconds: float) -> float:
+        """The length of the longest running promise: one that has ended need not keep a restarted voter silent."""
+        self._promise_ends = {length: end for length, end in self._promise_ends.items() if end > now_seconds}
+        self._promise_ends[promise_seconds] = now_seconds + promise_seconds
+        return max(self._promise_ends)
 
     def willing(self, probe: Probe) -> Willing:
         """The answer to a probe that is not refused."""

@@ -28,7 +28,9 @@ from kvtierd.cluster.duty import (
     WantMeta,
     duties,
 )
+from kvtierd.cluster.election_config import LONGEST_LEASE_SECONDS
 from kvtierd.cluster.hello import NodeFacts
+from kvtierd.cluster.lease import LeaseCoordinator
 from kvtierd.cluster.standing import FOREVER, ClusterView, Standing
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.files import write_atomic
@@ -39,8 +41,11 @@ from kvtierd.node.state import Node
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.tier.machine import TierView
 from kvtierd.units.guard_file import now_seconds, write_deadline
+from kvtierd.units.shutdown import is_shutting_down
 
 PREPARE_POLL_SECONDS = 0.1
+EXTEND_POLL_SECONDS = 0.05
+EXTEND_TIMEOUT_SECONDS = 5.0
 FRESH_VIEW_SECONDS = 10.0  # an older view may not know of ranks that have joined since
 PERMIT_REST_SECONDS = 10.0  # of a permit: left for the switchover itself when the MetaService answers
 
@@ -177,6 +182,45 @@ class Mastership:
             self._permit_until_seconds = 0.0  # the next round ends it
             self._node.supervisor.poke()
             raise
+
+    async def extend_lease(self) -> None:
+        """Before a planned stop of the daemon: lets the MetaService run until the next daemon has started.
+
+        Not when the MetaService ends too: the other nodes would only wait longer. Not in mode etcd: after etcd has
+        lost its keys a successor waits for the usual lease only. Call it while coordinator and network still run.
+        """
+        node, coordinator = self._node, self.coordinator
+        meta = node.view(META_ID)
+        if not isinstance(coordinator, LeaseCoordinator) or not self.is_master or self.handing_over:
+            return
+        if meta is None or meta.pid is None or meta.state == "stopping":
+            return
+        if node.settings.daemon.stop_units_on_exit or await is_shutting_down():
+            return
+        began = now_seconds()
+        coordinator.extend_lease()
+        why = "no majority of the voters granted it in time"
+        while (standing := coordinator.standing).role == "master":
+            try:
+                await self._carry_out(ArmGuard(standing.until_seconds))  # as granted, not as asked for
+            except (KvtierError, OSError) as error:
+                why = str(error)
+                break
+            if self._armed_until_seconds >= began + LONGEST_LEASE_SECONDS:
+                node.events.add(
+                    "info",
+                    "cluster.lease-extended",
+                    f"the lease is extended: the MetaService runs for {LONGEST_LEASE_SECONDS:g} s without kvtierd",
+                )
+                return
+            if now_seconds() >= began + EXTEND_TIMEOUT_SECONDS:
+                break
+            await asyncio.sleep(EXTEND_POLL_SECONDS)
+        node.events.add(
+            "warning",
+            "cluster.lease-not-extended",
+            f"the lease is not extended ({why}): the MetaService is killed unless kvtierd is back before the lease ends",
+        )
 
     def facts(self) -> NodeFacts:
         """What this node says of itself to the others."""

@@ -23,7 +23,9 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.emulator.launch import MEMORY_OF, cleanup
 from kvtierd.errors import KvtierError
+from kvtierd.plan.units import LEASE_FILE
 from kvtierd.provision.assembly import cache_directory
+from kvtierd.units.guard_file import read_deadline
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import Completion, complete
 
@@ -133,6 +135,10 @@ class ClusterNode(DemoNode):
         """The unit's process; 0: it does not run, or the daemon does not answer."""
         unit = self.unit(name)
         return unit.pid if unit is not None else 0
+
+    def guard_deadline_seconds(self) -> float:
+        """When the guard kills the MetaService, by CLOCK_BOOTTIME."""
+        return read_deadline(str(self.directory / "run" / LEASE_FILE)) or 0.0
 
     def log(self) -> str:
         return self._log.read_text(errors="replace")

@@ -83,6 +83,22 @@ def test_a_followers_host_is_lost(lab: Cluster) -> None:
         assert lab.epoch() == run.epoch
 
 
+def test_a_planned_stop_of_the_masters_daemon_keeps_the_meta_service(lab: Cluster) -> None:
+    with FaultRun(lab, "SIGTERM to the master's daemon, back after 12 s") as run:
+        node = lab[run.master]
+        run.now()
+        assert node.stop_daemon() == 0
+        deadline_seconds = node.guard_deadline_seconds()
+        run.last(12.0)  # two usual leases
+        node.start_daemon()
+        lab.master()
+        run.settle(moved=False, serves_on=True)
+        assert (node.pid("meta-main"), lab.epoch()) == (run.meta_pid, run.epoch)
+        assert node.guard_deadline_seconds() >= deadline_seconds
+        assert "cluster.lease-extended" in {event.kind for event in node.client.events()}
+    switch_over(lab, "switchover during the long lease")  # gives it back: no later test waits for its end
+
+
 def test_kill_9_of_the_masters_daemon_is_no_failover_when_it_is_back_in_time() -> None:
     """A long lease: how long Python takes to start on a busy machine is not what is tested."""
     with Cluster(3, 'mode = "lease"\nlease = "20s"', net=14) as lab:

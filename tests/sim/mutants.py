@@ -18,7 +18,7 @@ from typing import Any
 from unittest import mock
 
 from kvtierd.cluster.candidate import Candidate
-from kvtierd.cluster.election_config import ElectorConfig
+from kvtierd.cluster.election_config import LONGEST_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election_messages import EpochState, LeaseLost, Persist, Send
 from kvtierd.cluster.elector import Elector
 from kvtierd.cluster.recollection import Recollection
@@ -421,6 +421,48 @@ def the_length_of_lost_promises_is_not_asked(stack, options):
         "note",
         lambda real: lambda self, answer: real(self, dataclasses.replace(answer, promise_seconds=0.0)),
     )
+
+
+# -- the long lease before a planned stop
+
+
+@mutant
+def extended_before_it_is_granted(stack, options):
+    """The guard gets the long deadline when it is asked for."""
+    options["planned_stops"] = True
+
+    def make(real):
+        def extend_lease(self):
+            if asked := real(self):
+                self.guard_until = self.local() + LONGEST_LEASE_SECONDS
+            return asked
+
+        return extend_lease
+
+    replace(stack, Node, "extend_lease", make)
+
+
+@mutant
+def a_renewal_shortens_the_promise(stack, options):
+    """The usual renewal after a restart replaces the long promise."""
+    options["planned_stops"] = True
+
+    def make(real):
+        def grant(self, request, now):
+            answer = real(self, request, now)
+            self.promise_until_seconds = now + request.lease_seconds * self.config.stretch
+            return answer
+
+        return grant
+
+    replace(stack, Voter, "grant", make)
+
+
+@mutant
+def a_renewal_shortens_the_saved_promise(stack, options):
+    """The file has the length of the last promise, though a longer one is running."""
+    options["planned_stops"] = True
+    replace(stack, Voter, "_record_promise", lambda _: lambda self, seconds, now: seconds)
 
 
 # -- the driver's side

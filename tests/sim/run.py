@@ -26,6 +26,7 @@ KEYS = (
     "lost_files",
     "mishaps",
     "switchovers",
+    "planned_stops",
     "raised",
 )
 

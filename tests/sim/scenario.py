@@ -50,6 +50,7 @@ class Scenario:
         voters: int = 0,
         profile: Profile | None = None,
         leases_change: bool = False,
+        planned_stops: bool = False,
         config: ConfigMaker = make_config,
         prepare: Callable[[World], None] = lambda _: None,
     ) -> None:
@@ -93,6 +94,8 @@ class Scenario:
         else:
             self.gap = self.random.choice((1.5, 3.0, 6.0, 12.0))
             world.at(self._pause(), self._strike)
+            if planned_stops or index % 8 == 3:  # in few runs: long leases hide the faults of short ones
+                world.at(self._pause(), self._planned_stop)
 
     def _roughen(self) -> None:
         world, draw = self.world, self.draw
@@ -243,6 +246,17 @@ class Scenario:
         self._change_lease(node)
         with_held = self.draw() < 0.7
         self.world.at(self._downtime(), lambda *_: node.start(with_held=with_held))
+
+    def _planned_stop(self, *_: object) -> None:
+        """The master asks for the long lease; its daemon ends with or without the answers, and may stay away."""
+        world = self.world
+        world.at(world.now + 200.0 * self.draw(), self._planned_stop)
+        node = world.nodes.get(world.master)
+        if node is not None and node.extend_lease():
+            self._count("planned_stops")
+            stopped = world.now + 5.0 * self.draw() ** 4
+            world.at(stopped, lambda *_: node.end_daemon())
+            world.at(stopped + 80.0 * self.draw() ** 4, lambda *_: node.start())
 
     def _crash_host(self, node: Node) -> None:
         node.end_host()

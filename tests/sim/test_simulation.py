@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 
 import pytest
@@ -55,6 +56,58 @@ def test_all_kinds_of_faults_happen():
     for fault in ("partitions", "one_way", "freezes", "crashes", "lost_files", "mishaps", "switchovers"):
         assert counts[fault] > 10, fault
     assert counts["raised"] > 0
+    assert counts["planned_stops"] > 0
+
+
+def calm_cluster():
+    scenario = Scenario(1, 0, voters=3, profile="calm")
+    world = scenario.world
+    world.on_served = lambda _: None
+
+    def play(seconds):
+        end = world.now + seconds
+        world.at(end + 1e-9, lambda *_: None)  # run() drops the first event after its end
+        world.run(100, latest=end)
+
+    play(30.0)
+    master = world.nodes[world.master]
+    return scenario, world, master, play
+
+
+def test_a_later_epoch_during_the_long_lease_keeps_its_length_in_the_files():
+    scenario, world, master, play = calm_cluster()
+    epoch = master.epoch
+    assert master.extend_lease()
+    play(0.1)
+    long_seconds = master.disk.promise_seconds
+    assert long_seconds > 60
+    other = next(node for node in scenario.nodes if node is not master)
+    other.disk = dataclasses.replace(other.disk, epoch=epoch + 1)  # of an attempt that came to nothing
+    for node in (other, master):
+        node.end_daemon()
+        node.start()
+    play(10.0)
+    assert world.serving[master.name] > epoch
+    assert [node.disk.promise_seconds for node in scenario.nodes] == pytest.approx([long_seconds] * 3)
+
+
+@pytest.mark.parametrize(("away_seconds", "same_meta"), [(1.0, True), (55.0, True), (65.0, False)])
+def test_a_planned_stop_keeps_the_meta_service_for_a_minute(away_seconds, same_meta):
+    scenario, world, master, play = calm_cluster()
+    before = (dict(world.serving), master.meta_run)
+    assert master.extend_lease()
+    play(0.1)
+    master.end_daemon()
+    play(away_seconds)
+    master.start()
+    play(80.0)
+    assert ((world.serving, master.meta_run) == before) is same_meta
+    # The long promise has run out, in the files too: a failover is as quick as ever.
+    assert all(node.disk.promise_seconds == node.config.promise_seconds for node in scenario.nodes)
+    world.nodes[world.master].end_host()
+    play(9.0)
+    assert world.serving
+    assert world.violations == []
 
 
 @pytest.mark.parametrize("voters", [3, 5])

@@ -269,6 +269,15 @@ class Node:
         self.schedule()
         return True
 
+    def extend_lease(self) -> bool:
+        """What a master's daemon does before a planned stop."""
+        elector = self.elector
+        if elector is None or self.frozen or self.name not in self.world.serving:
+            return False
+        self.carry_out(elector.extend_lease(self.local()))
+        self.schedule()
+        return True
+
     def set_fit(self, fit: bool) -> None:
         self.fit = fit
         if self.elector is not None:

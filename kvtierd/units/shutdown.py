@@ -1,0 +1,25 @@
+"""Whether the host is shutting down, as systemd says."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvtierd.errors import UnitError
+from kvtierd.units.choice import BOOTED
+from kvtierd.units.systemd_bus import MANAGER_PATH, SystemdBus, SystemdRefusedError
+
+TIMEOUT_SECONDS = 1.0
+
+
+async def is_shutting_down() -> bool:
+    """True during a poweroff or reboot; False also without a systemd that answers."""
+    if not BOOTED.exists():
+        return False
+    bus = SystemdBus(lambda *_: None, lambda: None)
+    try:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            return (await bus.properties(MANAGER_PATH)).get("SystemState") == "stopping"
+    except (TimeoutError, UnitError, SystemdRefusedError):
+        return False
+    finally:
+        await bus.close()

@@ -1,0 +1,81 @@
+"""When a stopping daemon asks for the long lease, and which deadline the guard gets."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from kvtierd.cluster.etcd import EtcdCoordinator
+from kvtierd.cluster.lease import LeaseCoordinator
+from kvtierd.cluster.standing import Standing
+from kvtierd.errors import UnitError
+from kvtierd.node import mastership
+from kvtierd.node.coordination import held_lease
+from kvtierd.units import shutdown
+from kvtierd.units.guard_file import now_seconds
+
+
+@pytest.fixture
+def stop(tmp_path, monkeypatch):
+    async def run(
+        *,
+        kind=LeaseCoordinator,
+        role="master",
+        pid=7,
+        state="ready",
+        stop_units=False,
+        system="running",
+        granted_seconds=60,
+    ):
+        node, coordinator = mock.Mock(runtime=tmp_path, state=tmp_path), mock.Mock(spec=kind)
+        node.view.return_value = mock.Mock(pid=pid, state=state)
+        node.settings.daemon.stop_units_on_exit = stop_units
+
+        def grant(seconds=granted_seconds):
+            coordinator.standing = Standing(role, 3, until_seconds=now_seconds() + seconds)
+
+        grant(20)
+        coordinator.extend_lease = mock.Mock(side_effect=grant)
+        answer = {"SystemState": system} if system else UnitError("no bus")
+        monkeypatch.setattr(shutdown.SystemdBus, "properties", mock.AsyncMock(side_effect=[answer]))
+        monkeypatch.setattr(shutdown, "BOOTED", tmp_path)
+        monkeypatch.setattr(mastership, "EXTEND_TIMEOUT_SECONDS", 0.0)
+        await mastership.Mastership(node, mock.Mock(coordinator=coordinator)).extend_lease()
+        return coordinator, [call.args[1] for call in node.events.add.call_args_list]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("case", "event"),
+    [
+        ({}, "cluster.lease-extended"),
+        ({"system": None}, "cluster.lease-extended"),
+        ({"granted_seconds": 20}, "cluster.lease-not-extended"),
+    ],
+)
+async def test_the_guard_gets_what_was_granted(stop, tmp_path, case, event):
+    coordinator, events = await stop(**case)
+    assert events == [event]
+    held = held_lease(tmp_path)
+    assert held.epoch == 3
+    assert held.until_seconds == pytest.approx(coordinator.standing.until_seconds, abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"kind": EtcdCoordinator},
+        {"role": "follower"},
+        {"pid": None},
+        {"state": "stopping"},
+        {"stop_units": True},
+        {"system": "stopping"},
+    ],
+)
+async def test_it_is_not_asked_for(stop, tmp_path, case):
+    coordinator, events = await stop(**case)
+    coordinator.extend_lease.assert_not_called()
+    assert events == []
+    assert held_lease(tmp_path) is None
