@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import socketserver
 import ssl
+import threading
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -19,9 +23,53 @@ from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpTls, MemcacheTls
 from kvtierd.plan.tls import tls_keys
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.timeout(420)]
 
 JOIN_SECONDS = 150.0  # MemCache loses a first message over TLS now and then, and tries again 28 s later
+DELAY_SECONDS = 0.3
+DELAYED_CHUNKS = 6  # the hello, the handshake and the first request are among them
+
+
+def forward(source: socket.socket, target: socket.socket, delayed_chunks: int) -> None:
+    with contextlib.suppress(OSError):
+        while data := source.recv(65536):
+            if delayed_chunks:
+                delayed_chunks -= 1
+                time.sleep(DELAY_SECONDS)
+            target.sendall(data)
+    with contextlib.suppress(OSError):
+        target.shutdown(socket.SHUT_RDWR)
+
+
+@pytest.fixture
+def delaying_proxy() -> Iterator[Callable[[int], int]]:
+    """Makes a TCP proxy to a port, and returns its own. It delays the first bytes of a client and changes none.
+
+    MemCache 1.3.0 gives a new connection to a worker thread before its listener has written the greeting, and they
+    share the TLS session without a lock. On a busy machine a local client's first request is answered while the
+    listener is still inside its write: the connection breaks, and the join fails.
+    """
+    with contextlib.ExitStack() as stack:
+
+        def start(port: int) -> int:
+            class Handler(socketserver.BaseRequestHandler):
+                def handle(self) -> None:
+                    with (
+                        contextlib.suppress(OSError),
+                        socket.create_connection(("127.0.0.1", port)) as upstream,
+                    ):
+                        threading.Thread(
+                            target=forward, args=(upstream, self.request, 0), daemon=True
+                        ).start()
+                        forward(self.request, upstream, DELAYED_CHUNKS)
+
+            server = stack.enter_context(socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler))
+            server.daemon_threads = True
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            stack.callback(server.shutdown)
+            return server.server_address[1]
+
+        yield start
 
 
 @pytest.fixture
@@ -61,7 +109,9 @@ def answer_to(port: int, tls: MemcacheTls, *, certificate: bool) -> bytes | str:
             return str(error.reason)
 
 
-def test_the_pool_works_over_tls_and_strangers_are_refused(real_tier: RealTier, tls: MemcacheTls) -> None:
+def test_the_pool_works_over_tls_and_strangers_are_refused(
+    real_tier: RealTier, tls: MemcacheTls, delaying_proxy: Callable[[int], int]
+) -> None:
     assert tls.http is not None
     http = TlsFiles(**tls.http.model_dump())
     url = f"https://127.0.0.1:{real_tier.metrics_port}"
@@ -74,7 +124,7 @@ def test_the_pool_works_over_tls_and_strangers_are_refused(real_tier: RealTier, 
             return asyncio.run(MetaClient(url, tls=http).health()).ok
         return False
 
-    wait_until(healthy, 20, "/health over TLS says ok")
+    wait_until(healthy, 60, "/health over TLS says ok")
     assert answer_to(real_tier.meta_port, tls, certificate=True) == bytes(2), "it takes its own"
     for port in (real_tier.meta_port, real_tier.store_port):
         assert answer_to(port, tls, certificate=False) == "TLSV13_ALERT_CERTIFICATE_REQUIRED"
@@ -88,6 +138,8 @@ def test_the_pool_works_over_tls_and_strangers_are_refused(real_tier: RealTier, 
             if secured.recv(100) == b"":
                 raise ConnectionError("hung up")
 
+    real_tier.client_meta_port = delaying_proxy(real_tier.meta_port)
+    real_tier.client_store_port = delaying_proxy(real_tier.store_port)
     written = real_tier.write_local_conf
 
     def with_tls(name: str, *, dram: str, max_dram: str) -> Path:
@@ -103,6 +155,7 @@ def test_the_pool_works_over_tls_and_strangers_are_refused(real_tier: RealTier, 
     assert client.get_into("key", size=4096) == "ok"
 
     real_tier.write_local_conf = written  # type: ignore[method-assign]
+    real_tier.client_meta_port, real_tier.client_store_port = real_tier.meta_port, real_tier.store_port
     plain_client = real_tier.start_pool(device=1, init_deadline_seconds=8, wait=False)
     assert plain_client.wait(40) != 0, "a pool holder without TLS has joined"
     assert client.get_into("key", size=4096) == "ok"
