@@ -149,6 +149,8 @@ class Daemon:
             # Beside the loop: a hung npu-smi must keep neither the watchdog nor the running units waiting.
             self._spawn(self._first_plan())
             await self._loop(service)
+            if self._mastership is not None:
+                await self._mastership.extend_lease()
         finally:
             service.stopping()
             await self._wind_up(server)
