@@ -331,6 +331,7 @@ def compare(
     from kvtierd.workload.compare.sequence import Comparison
     from kvtierd.workload.compare.sequence import compare as run_all
     from kvtierd.workload.load.start import RunRequest, read_api_key
+    from kvtierd.workload.needs import need
     from kvtierd.workload.report.write import write_report
 
     if not yes:
@@ -338,6 +339,7 @@ def compare(
             f"compare restarts the engine {engine} four times and empties the pool for all engines",
             hint="if that is meant: the same with --yes",
         )
+    need("matplotlib", "draw the report's plots")  # before the engine is restarted for nothing
     load = _load(model, concurrency, max_tokens, rate, None, 1, 1.0, 0, api, False, None, timeout, None)
     shown = progress(quiet=as_json)
     request = RunRequest(dataset, output, load, limit=limit, tell_seconds=0.5 if shown.terminal else 10.0)

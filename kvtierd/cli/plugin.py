@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -30,6 +31,7 @@ def new(
 
     JSON: name, directory, files (relative to it).
     """
+    from kvtierd.extras import pip_command
     from kvtierd.testing.new_plugin import write_skeleton
 
     directory = (dest or Path(f"kvtierd-{name}")).absolute()
@@ -40,8 +42,5 @@ def new(
     print_text(*(str(directory / file) for file in files))
     here = Path.cwd()
     shown = directory.relative_to(here) if directory.is_relative_to(here) else directory
-    print_text(
-        "",
-        f"test it:    pytest {shown}",
-        f"install it: pip install {shown}   (into the interpreter that runs kvtierd)",
-    )
+    project = str(shown) if shown.is_absolute() else f"./{shown}"  # pip looks a bare name up in the index
+    print_text("", f"test it:    pytest {shlex.quote(str(shown))}", f"install it: {pip_command(project)}")

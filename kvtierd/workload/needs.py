@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import importlib.util
 from typing import Any
 
 from kvtierd.errors import WorkloadError
+from kvtierd.extras import install_hint
 
 
 def need(module: str, purpose: str) -> Any:
@@ -24,6 +26,31 @@ def need(module: str, purpose: str) -> Any:
         raise WorkloadError(
             f"the Python package {module.partition('.')[0]} is needed to {purpose}",
             why=str(error),
-            hint="pip install 'kvtierd[workload]'; the .deb and .rpm packages have it",
+            hint=install_hint("workload"),
             code="workload.missing-package",
         ) from None
+
+
+def check_demo_packages(plugin: str, *, comparison: bool) -> None:
+    """Names everything that the demo lacks at once, before it starts anything.
+
+    Args:
+        plugin: Which of kvtierd's own plugins it uses, such as ``refengine``; empty for none.
+        comparison: Whether it ends with a comparison and its plots.
+
+    Raises:
+        WorkloadError: ``workload.missing-package``.
+    """
+    modules = ["memcache_hybrid", "memfabric_hybrid"]
+    modules += [f"kvtierd_{plugin}"] if plugin else []
+    modules += ["matplotlib", "orjson"] if comparison else []
+    missing = [name for name in modules if importlib.util.find_spec(name) is None]
+    if missing:
+        raise WorkloadError(
+            f"the demo needs Python packages that are not installed: {', '.join(missing)}",
+            why="they are optional, since the daemon runs without them",
+            hint=install_hint(
+                "memcache", "workload", plugin=plugin if f"kvtierd_{plugin}" in missing else ""
+            ),
+            code="workload.missing-package",
+        )

@@ -80,6 +80,7 @@ def test_what_to_do_next_is_said(run: Run, tmp_path: Path, monkeypatch: pytest.M
     code, out, _ = run("plugin", "new", "echo")
     assert code == 0
     assert "pytest kvtierd-echo\n" in out
+    assert "pip install ./kvtierd-echo\n" in out
     assert (tmp_path / "kvtierd-echo" / "pyproject.toml").is_file()
     assert not [p for p in tmp_path.iterdir() if p.name.startswith(".")]
 

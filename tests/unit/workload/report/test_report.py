@@ -180,7 +180,7 @@ def test_without_matplotlib_it_says_what_to_install(tmp_path, monkeypatch):
     with pytest.raises(WorkloadError) as caught:
         write_report([run_directory(tmp_path / "a", COLD)], tmp_path / "out")
     assert caught.value.stable_code == "workload.missing-package"
-    assert "kvtierd[workload]" in caught.value.hint
+    assert "[workload]" in caught.value.hint
 
 
 class Shown(HTMLParser):

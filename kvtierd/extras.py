@@ -1,0 +1,96 @@
+"""The command that adds an extra or a plugin to this installation. No package index has kvtierd itself."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import importlib.util
+import json
+import shlex
+import sys
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+PACKAGE_PREFIX: Final = "/usr/lib/kvtierd"
+LOCAL_PLUGINS: Final = "/usr/local/lib/kvtierd/plugins"
+
+
+def is_packaged() -> bool:
+    """Whether this kvtierd comes from a .deb or an .rpm."""
+    return sys.prefix == PACKAGE_PREFIX
+
+
+def pip_command(*arguments: str) -> str:
+    """The shell command that installs these requirements where this kvtierd finds them."""
+    if is_packaged():
+        return shlex.join(
+            ["python3", "-m", "pip", "install", "--no-deps", "--target", LOCAL_PLUGINS, *arguments]
+        )
+    if importlib.util.find_spec("pip") is not None:
+        return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
+    if _metadata("INSTALLER").strip() == "uv":
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, *arguments])
+    return shlex.join(["pip", "--python", sys.executable, "install", *arguments])
+
+
+def install_hint(*extras: str, plugin: str = "") -> str:
+    """One command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
+    if is_packaged():
+        # py-spy is in no package.
+        return pip_command(*_requirements(extras)) if extras == ("stacks",) else _package_hint(plugin)
+    origin = json.loads(_metadata("direct_url.json") or "{}")  # PEP 610
+    url = origin.get("url", "")
+    parts = urlsplit(url)
+    path = Path(unquote(parts.path))
+    chosen, subdirectory = f"[{','.join(extras)}]", f"plugins/kvtierd-{plugin}"
+    # A query may hold a token, and a wheel holds no plugins.
+    gone = not url or (parts.scheme == "file" and not path.exists())
+    if gone or parts.query or (plugin and path.suffix == ".whl"):
+        requirements = _requirements(extras)
+        if requirements and not plugin:
+            return pip_command(*requirements)
+        command = pip_command(f".{chosen}", *([f"./{subdirectory}"] if plugin else []))
+        return f"in a checkout of kvtierd: {command}"
+    if "dir_info" in origin:
+        editable = ["--editable"] if origin["dir_info"].get("editable") else []
+        return pip_command(*editable, f"{path}{chosen}", *([str(path / subdirectory)] if plugin else []))
+    if vcs := origin.get("vcs_info"):
+        url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+    plugins = [f"kvtierd-{plugin} @ {url}#subdirectory={subdirectory}"] if plugin else []
+    return pip_command(f"kvtierd{chosen} @ {url}", *plugins)
+
+
+def _package_hint(plugin: str) -> str:
+    import platform
+
+    machine = platform.machine()
+    names = {"kvtierd": machine}
+    if plugin:
+        names[f"kvtierd-plugin-{plugin}"] = machine if plugin == "refengine" else "noarch"
+    if Path("/var/lib/dpkg/info/kvtierd.list").exists():
+        debian = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
+        command = ["apt install", *(f"./{name}_*_{debian[arch]}.deb" for name, arch in names.items())]
+    else:
+        command = ["dnf install", *(f"./{name}-[0-9]*.{arch}.rpm" for name, arch in names.items())]
+    return f"in the directory of the full packages (dist): {' '.join(command)}"
+
+
+def _metadata(file: str) -> str:
+    try:
+        return importlib.metadata.distribution("kvtierd").read_text(file) or ""
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+
+
+def _requirements(extras: tuple[str, ...]) -> list[str]:
+    """The libraries that these extras stand for."""
+    from email import message_from_string
+
+    from packaging.requirements import Requirement
+
+    listed = map(Requirement, message_from_string(_metadata("METADATA")).get_all("Requires-Dist", []))
+    return [
+        f"{each.name}{each.specifier}"
+        for each in listed
+        if each.marker and any(each.marker.evaluate({"extra": extra}) for extra in extras)
+    ]
