@@ -19,7 +19,14 @@ SEED ?=
 .PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
+	@printf '\nWhat to install first (apt-get install ...); tests that lack a tool are skipped and say so:\n'
+	@printf '%-17s%s\n' \
+	  'every suite' 'python3-venv gcc libc6-dev git' \
+	  test-cluster 'nftables iproute2 (as root); for etcd 3.4 run: $(BIN)/python tests/etcd/etcd_lab.py' \
+	  test-observe 'prometheus chromium chromium-driver' \
+	  test-systemd 'mmdebstrap systemd-container (as root)' \
+	  test-packages 'mmdebstrap iproute2 runc rpm rpmlint lintian debsig-verify gnupg binutils (as root)'
 
 setup: $(VENV)/.ready  ## make .venv with kvtierd, kvtierctl and the in-tree plugins
 
@@ -74,19 +81,19 @@ test-aisbench: setup  ## kvtierctl bench and the real AISBench side by side; ins
 	test -x $(AISBENCH)/bin/ais_bench || { $(PYTHON) -m venv $(AISBENCH) && $(AISBENCH)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/aisbench/requirements.txt; }
 	AISBENCH=$(AISBENCH)/bin/ais_bench $(BIN)/pytest -rs tests/aisbench $(PYTEST_ARGS)
 
-test-systemd: setup  ## units, daemon, faults and the packages inside a booted systemd (root; mmdebstrap and systemd-container)
+test-systemd: setup  ## units, daemon, faults and the packages inside a booted systemd (root)
 	$(BIN)/pytest -rs tests/systemd/test_systemd.py $(PYTEST_ARGS)
 	$(MAKE) $(VENV)/.packages-ready
 	$(BIN)/pytest -rs tests/systemd --ignore tests/systemd/test_systemd.py --ignore tests/systemd/guest $(PYTEST_ARGS)
 
-packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/, for this Python's X.Y
+packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/, for this Python's X.Y
 	$(BIN)/python packaging/build.py $(PACKAGES_ARGS)
 
 $(VENV)/.packages-ready: $(VENV)/.ready packaging/requirements.txt
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r packaging/requirements.txt
 	touch $@
 
-test-packages: $(VENV)/.packages-ready  ## the packages: built twice, checked, installed into a small Debian (minutes)
+test-packages: $(VENV)/.packages-ready  ## packages and sdist: built twice, checked, installed into a small Debian (minutes)
 	$(BIN)/pytest -rs tests/packaging $(PYTEST_ARGS)
 
 lint: setup  ## ruff, mypy --strict, import contracts

@@ -20,6 +20,9 @@ SYSTEM = {
 IN_CONTAINER = "usr/lib/kvtierd/in-container"
 EXAMPLE_DROP_INS = ("emulation.conf",)
 DEBIAN_ONLY, RPM_ONLY = "deb", "rpm"
+# dpkg stops to ask about a conffile that both sides changed, even with DEBIAN_FRONTEND=noninteractive. So the .deb has a
+# template, which postinst copies at the first installation. rpm never asks.
+SETTINGS_FILE = {DEBIAN_ONLY: "usr/share/kvtierd/kvtierd.toml", RPM_ONLY: "etc/kvtierd/kvtierd.toml"}
 
 
 def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
@@ -28,7 +31,6 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
         write_text(root / target, (source / "systemd" / name).read_text(encoding="utf-8"))
     text = (source / "packaging/in-container.sh").read_text(encoding="utf-8")
     write_text(root / IN_CONTAINER, text, 0o755)
-    write_text(root / "etc/kvtierd/kvtierd.toml", conffile.render())
     (root / "etc/kvtierd/conf.d").mkdir(parents=True)
     date = datetime.datetime.fromtimestamp(epoch, datetime.UTC).strftime("%Y-%m-%d")
     for name, text in man.pages(version, date).items():
@@ -50,10 +52,11 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
 def stage_format(
     root: Path, source: Path, *, package: str, form: str, full_version: str, maintainer: str, epoch: int
 ) -> None:
-    """What only one format of a package has: where it wants licence, changes and zsh's completion."""
+    """What only one format of a package has: where it wants settings, licence, changes and zsh's completion."""
     if package == "kvtierd":
         zsh = "vendor-completions" if form == DEBIAN_ONLY else "site-functions"
         write_text(root / f"usr/share/zsh/{zsh}/_kvtierctl", completion.zsh())
+        write_text(root / SETTINGS_FILE[form], conffile.render())
     documents = root / "usr/share/doc" / package
     changes = (source / "CHANGELOG.md").read_text(encoding="utf-8")
     if form == RPM_ONLY:

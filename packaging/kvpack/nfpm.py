@@ -43,6 +43,7 @@ class Package:
     description: str
     with_scripts: bool = False
     depends_on_base: bool = False
+    conflicts: tuple[str, ...] = ()
 
     def description_text(self) -> str:
         """Summary line and description."""
@@ -58,6 +59,7 @@ class Release:
     epoch: int
     maintainer: str
     signing_key: Path | None = None
+    fast: bool = False  # little or no compression, which takes most of a build's time
 
     @property
     def full_version(self) -> str:
@@ -86,7 +88,11 @@ def make(
     target = dist / file_name(package, release, form)
     command = [program(), "package", "--config", str(config), "--packager", form, "--target", str(target)]
     environment = {**os.environ, "SOURCE_DATE_EPOCH": str(release.epoch), "TZ": "UTC"}
-    subprocess.run(command, check=True, env=environment, stdout=subprocess.DEVNULL)
+    # nfpm resolves a symbolic link's target from its working directory and records the size and mode of what it finds.
+    # From here ../../../bin/python leads nowhere, wherever the checkout is.
+    empty = work / "empty/1/2/3"
+    empty.mkdir(parents=True, exist_ok=True)
+    subprocess.run(command, check=True, cwd=empty, env=environment, stdout=subprocess.DEVNULL)
     return target
 
 
@@ -134,19 +140,20 @@ def configuration(
         "section": "admin",
         "priority": "optional",
         "depends": depends,
+        "conflicts": package.conflicts,
         "umask": 0o022,
         **({"changelog": str(_changelog(package, release, work))} if form == "rpm" else {}),
         "contents": list(
             {e["dst"]: e for root in roots for e in _contents(root, form, release.epoch)}.values()
         ),
         "deb": {
-            "compression": "gzip",
+            "compression": "none" if release.fast else "gzip",
             **({"signature": {"method": "debsign", **signature}} if signature else {}),
         },
         "rpm": {
             "group": "System Environment/Daemons",
             "summary": package.summary,
-            "compression": "zstd",
+            "compression": "zstd:fastest" if release.fast else "zstd",
             "buildhost": "localhost",
             **({"signature": signature} if signature else {}),
         },

@@ -15,12 +15,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvpack import wheels
+from kvtierd.extras import LOCAL_PLUGINS, PACKAGE_PREFIX
 
-HOME = "usr/lib/kvtierd"
+HOME = PACKAGE_PREFIX.lstrip("/")
 X_Y = f"{sys.version_info.major}.{sys.version_info.minor}"
 SITE = f"{HOME}/lib/python{X_Y}/site-packages"
 # Where other packages and the administrator put plugins; both may be missing.
-PLUGIN_DIRECTORIES = ("/usr/lib/kvtierd/plugins", "/usr/local/lib/kvtierd/plugins")
+PLUGIN_DIRECTORIES = ("/usr/lib/kvtierd/plugins", LOCAL_PLUGINS)
 PROGRAMS = {"kvtierctl": "kvtierd.cli", "kvtierd": "kvtierd.daemon"}
 LAUNCHER = """\
 #!/usr/lib/kvtierd/bin/python -I

@@ -41,7 +41,18 @@ restart_daemon() {
 stop_everything() {
     if systemd_runs; then
         systemctl stop kvtierd.service || true
+        # Clients before what they use: an engine that loses the MetaService while it shuts down waits for it until
+        # it is killed. A stop of the slice alone would signal all of them at once.
+        for kind in engine pool meta endpoint; do
+            systemctl stop "kvtier-$kind-*.service" || true
+        done
         systemctl stop kvtierd.slice kvtierd-hugepages.service || true
+        systemctl reset-failed 'kvtier-*.service' 'kvtierd*.service' || true
+        # An emulated pool's memory outlives its processes.
+        if [ -d /run/kvtierd/emulation ]; then
+            /usr/lib/kvtierd/bin/python -I -c 'from pathlib import Path; from kvtierd.emulator.launch import cleanup
+cleanup(Path("/run/kvtierd/emulation"))' || true
+        fi
     fi
     if command -v systemctl >/dev/null 2>&1; then
         systemctl --no-reload disable kvtierd.service >/dev/null 2>&1 || true

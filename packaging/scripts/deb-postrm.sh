@@ -3,8 +3,10 @@ case "$1" in
         if systemd_runs; then systemctl daemon-reload || true; fi
         ;;
     purge)
-        # What kvtierd made itself. The users stay: files of theirs may be elsewhere.
-        rm -rf /var/lib/kvtierd /var/lib/kvtier-engine /var/log/kvtierd /var/cache/kvtierd /run/kvtierd
-        if [ -d /etc/kvtierd ]; then rmdir --ignore-fail-on-non-empty /etc/kvtierd; fi
+        # The users stay: files of theirs may be elsewhere. A directory that is a mount point is only emptied.
+        rm -rf --one-file-system /etc/kvtierd /var/lib/kvtierd /var/lib/kvtier-engine /var/log/kvtierd \
+            /var/cache/kvtierd /run/kvtierd || true
+        # kvtierd.service makes it, but every program that uses MemFabric logs there.
+        rmdir /var/log/memfabric_hybrid 2>/dev/null || true
         ;;
 esac

@@ -11,9 +11,7 @@ import pytest
 # The test directories are no packages; this lets the tests of this directory say ``from debian import Debian``.
 sys.path.insert(0, str(Path(__file__).parent))
 
-from debian import CannotHaveError, Debian, build_packages, debian_image
-
-BUILD_SECONDS = 900
+from debian import BUILD_SECONDS, CannotHaveError, Debian, build_packages, debian_image
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import platformdirs
 
 ROOT = Path(__file__).parents[2]
+BUILD_SECONDS = 1800
 SUITE = "bookworm"
 # What a host has anyway; systemd for sysusers and systemctl, which work without a running one.
 PACKAGES = f"python3,python3.{sys.version_info.minor},systemd,passwd,procps,python3-pip,libcap2-bin"
@@ -58,14 +59,24 @@ class CannotHaveError(Exception):
     """Why there can be no such Debian here; tests are skipped with it."""
 
 
-def build_packages(out: Path, *arguments: str) -> list[Path]:
-    """Runs the build; the wheels it downloads are kept between sessions."""
+def build_packages(out: Path, *arguments: str, source: Path = ROOT) -> list[Path]:
+    """Runs the build in a checkout; the wheels it downloads are kept between sessions."""
     subprocess.run(
-        [sys.executable, str(ROOT / "packaging/build.py"), "--out", str(out), *arguments],
+        [
+            sys.executable,
+            "packaging/build.py",
+            "--out",
+            str(out),
+            "--cache",
+            str(ROOT / ".cache/packages"),
+            *arguments,
+        ],
+        cwd=source,
+        env={**os.environ, "PYTHONPATH": str(source)},
         check=True,
-        timeout=900,
+        timeout=BUILD_SECONDS,
     )
-    return sorted(out.iterdir())
+    return sorted(path for path in out.rglob("*") if path.is_file())
 
 
 def debian_image(name: str = f"{SUITE}-{IMAGE_VERSION}", packages: str = PACKAGES) -> Path:

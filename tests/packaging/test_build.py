@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from debian import ROOT, build_packages
+from kvpack.nfpm import Package, Release, make
 from kvpack.stage import X_Y
 
 SITE = f"/usr/lib/kvtierd/lib/python{X_Y}/site-packages"
@@ -44,7 +45,7 @@ def deb_files(package: Path) -> dict[str, str]:
 def test_all_packages_are_there(dist: Path) -> None:
     names = {
         p.name.split("_")[0] if p.suffix == ".deb" else p.name.split("-0")[0].split("-1")[0]
-        for p in dist.iterdir()
+        for p in dist.glob("kvtierd*")
     }
     assert names == {"kvtierd", *PLUGINS, "kvtierd-plugin-refengine"}
     assert len(list(dist.glob("kvtierd_*.deb"))) == len(list(dist.glob("kvtierd-[0-9]*.rpm"))) == 2
@@ -52,12 +53,44 @@ def test_all_packages_are_there(dist: Path) -> None:
         assert len(list(dist.glob(f"{name}?*"))) == 2  # no machine code: one of each for every machine
 
 
-def test_two_builds_are_the_same_byte_for_byte(dist: Path, tmp_path: Path) -> None:
-    again = build_packages(tmp_path / "again", "--arch", "x86_64")
-    assert len(again) == 8
+def test_a_checkout_at_another_depth_gives_the_same_bytes(
+    dist: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy, out = tmp_path.joinpath(*ROOT.parts[1:]), tmp_path / "again"
+    ignored = shutil.ignore_patterns(".git", ".venv", ".*cache", "__pycache__", "dist")
+    shutil.copytree(ROOT, copy, symlinks=True, ignore=ignored)
+    with deb(dist).open("rb") as archive:  # the time in the first member's header
+        monkeypatch.setenv("SOURCE_DATE_EPOCH", archive.read(36)[24:].decode().strip())
+    again = build_packages(out, "--arch", "x86_64", source=copy)
+    assert len(again) == 10
     for path in again:
-        first = hashlib.sha256((dist / path.name).read_bytes()).hexdigest()
+        first = hashlib.sha256((dist / path.relative_to(out)).read_bytes()).hexdigest()
         assert hashlib.sha256(path.read_bytes()).hexdigest() == first, path.name
+
+
+@pytest.mark.parametrize("form", ["deb", "rpm"])
+def test_a_link_is_packed_alike_from_every_working_directory(
+    form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = tmp_path / "root"
+    root.mkdir()
+    (root / "link").symlink_to("../../../bin/sh")
+    package, release = (
+        Package("link", "noarch", "A link", "A link."),
+        Release("1", "1", 1_700_000_000, "T <t@example.org>"),
+    )
+    made = set()
+    for directory in ("/", root):
+        monkeypatch.chdir(directory)
+        made.add(make(package, release, form, [root], tmp_path, tmp_path / "work", tmp_path).read_bytes())
+    assert len(made) == 1
+
+
+def test_the_minimal_package_lacks_only_libraries(dist: Path) -> None:
+    full, minimal = deb_files(deb(dist)).keys(), deb_files(deb(dist / "minimal")).keys()
+    assert minimal < full
+    assert {f"{SITE}/numpy", f"{SITE}/matplotlib"} <= full - minimal
+    assert all(path.startswith(SITE) and not path.startswith(f"{SITE}/kvtierd") for path in full - minimal)
 
 
 def test_contents_of_the_deb(dist: Path) -> None:
@@ -66,7 +99,7 @@ def test_contents_of_the_deb(dist: Path) -> None:
         "/usr/bin/kvtierctl", "/usr/sbin/kvtierd", "/usr/lib/systemd/system/kvtierd.service",
         "/usr/lib/systemd/system/kvtierd-hugepages.service", "/usr/lib/systemd/system/kvtierd.slice",
         "/usr/lib/systemd/system-preset/80-kvtierd.preset", "/usr/lib/sysusers.d/kvtierd.conf",
-        "/usr/lib/tmpfiles.d/kvtierd.conf", "/etc/kvtierd/kvtierd.toml", "/usr/share/man/man8/kvtierd.8.gz",
+        "/usr/lib/tmpfiles.d/kvtierd.conf", "/usr/share/kvtierd/kvtierd.toml", "/usr/share/man/man8/kvtierd.8.gz",
         "/usr/share/man/man1/kvtierctl.1.gz", "/usr/share/man/man5/kvtierd.toml.5.gz",
         "/usr/share/bash-completion/completions/kvtierctl", "/usr/share/zsh/vendor-completions/_kvtierctl",
         "/usr/share/doc/kvtierd/operator.md", "/usr/share/doc/kvtierd/copyright", f"{SITE}/kvtierd/daemon.py",
@@ -134,14 +167,13 @@ def test_both_formats_install_the_same(dist: Path) -> None:
         "/usr/lib/systemd/system",
         "/usr/lib/systemd/system-preset",
     }
-    assert in_rpm <= in_deb
+    assert in_rpm - in_deb == {"/etc/kvtierd/kvtierd.toml"}  # the .deb's postinst makes it
 
 
 def test_the_settings_file_is_one_that_upgrades_keep(dist: Path) -> None:
-    done = subprocess.run(
-        ["dpkg-deb", "--info", str(deb(dist)), "conffiles"], capture_output=True, text=True, check=True
-    )
-    assert done.stdout.split() == ["/etc/kvtierd/kvtierd.toml"]
+    done = subprocess.run(["dpkg-deb", "--info", str(deb(dist)), "conffiles"], capture_output=True, text=True)
+    assert done.stdout.split() == [], "dpkg would ask about it"
+    assert "/etc/kvtierd/kvtierd.toml" not in deb_files(deb(dist))
     needs("rpm", "rpm")
     done = subprocess.run(["rpm", "-qcp", str(rpm(dist))], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["/etc/kvtierd/kvtierd.toml"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import re
 import shutil
 from pathlib import Path
@@ -183,3 +184,33 @@ def test_a_purge_leaves_only_the_user(installed: Debian) -> None:
     ):
         assert not installed.path(path).exists(), path
     assert "kvtierd" in installed.shell("getent passwd kvtierd")
+
+
+def test_the_minimal_package_runs_a_pool_and_says_how_to_get_the_rest(
+    image: Path, dist: Path, tmp_path: Path
+) -> None:
+    debian = Debian.unpack(image, tmp_path)
+    debian.install(
+        deb(dist / "minimal"), *(deb(dist, f"kvtierd-plugin-{name}", "all") for name in ("vllm", "sglang"))
+    )
+    plugins = debian.run("kvtierctl", "plugins").stdout
+    assert re.search(r"vllm-ascend .* ok", plugins)
+    assert re.search(r"sglang .* ok", plugins)
+    ensure_driver(debian.path("/root/.cache/kvtierd/emulator"))
+    debian.path("/etc/kvtierd/kvtierd.toml").write_text(
+        '[node]\nseries = "emulated"\n[pool]\ndram = "128MiB"\nhost_reserve = "1GiB"\n'
+    )
+    debian.shell("""
+        kvtierd >&2 &
+        for _ in $(seq 60); do
+            kvtierctl status | grep -E '^pool-0 +ready' && exit
+            sleep 1
+        done
+        exit 1
+    """)
+    error = json.loads(debian.run("kvtierctl", "demo", "--json", check=False).stdout)["error"]
+    assert error["code"] == "workload.missing-package"
+    for package in dist.glob("*.deb"):
+        shutil.copy(package, debian.path("/srv"))
+    debian.shell(f"cd /srv; {error['hint'].partition(': ')[2]}")
+    debian.run("/usr/lib/kvtierd/bin/python", "-c", "import matplotlib, kvtierd_refengine.model")

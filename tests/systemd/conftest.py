@@ -16,17 +16,20 @@ from packages import NEXT_VERSION, build
 
 
 @pytest.fixture(scope="session")
-def dists(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """Directories with this version's packages and with a higher one's, in both formats.
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory with this version's packages; KVTIERD_TEST_DIST names one that is built already."""
+    named = os.environ.get("KVTIERD_TEST_DIST")
+    return Path(named) if named else build(tmp_path_factory.mktemp("dist"), "--fast")
 
-    KVTIERD_TEST_DIST and KVTIERD_TEST_DIST_NEXT name ones that are built already.
-    """
-    named, following = os.environ.get("KVTIERD_TEST_DIST"), os.environ.get("KVTIERD_TEST_DIST_NEXT")
-    this = Path(named) if named else build(tmp_path_factory.mktemp("dist"))
+
+@pytest.fixture(scope="session")
+def dists(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    """That one and one with a higher version's, which KVTIERD_TEST_DIST_NEXT may name; in both formats."""
+    following = os.environ.get("KVTIERD_TEST_DIST_NEXT")
     higher = Path(following) if following else build(
-        tmp_path_factory.mktemp("next"), "--package-version", NEXT_VERSION
+        tmp_path_factory.mktemp("next"), "--fast", "--package-version", NEXT_VERSION
     )  # fmt: skip
-    return this, higher
+    return dist, higher
 
 
 @pytest.fixture(scope="session")

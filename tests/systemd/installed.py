@@ -16,6 +16,7 @@ from kvtierd.provision.assembly import cache_directory
 
 PACKAGES = ("kvtierd_", "kvtierd-plugin-vllm_", "kvtierd-plugin-refengine_")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
+APT_GET = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "--yes")
 PAGES = 64
 SETTINGS = f"""
 [node]
@@ -91,7 +92,9 @@ class Host:
         return done.stdout + done.stderr
 
     def install(self, version: str) -> None:
-        self.run("dpkg", "--force-confold", "--install", *self._versions[version])
+        self.run(
+            *APT_GET, "install", "--allow-downgrades", "--reinstall", *self._versions[version], timeout=300
+        )
 
     def status(self) -> dict[str, Any]:
         done = self.guest.run("kvtierctl", "status", "--json", check=False)

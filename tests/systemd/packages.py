@@ -1,4 +1,4 @@
-"""Packages for the guest: this checkout's, and one whose settings file differs."""
+"""Packages for the guest: this checkout's, the released ones, and one whose settings file differs."""
 
 from __future__ import annotations
 
@@ -7,27 +7,51 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
+import platformdirs
+import pytest
+from kvpack.contents import SETTINGS_FILE
 from kvpack.nfpm import Package, Release, make
+from kvpack.stage import X_Y
 from lab import ROOT
 
+RELEASED_COMMIT = "d7d3cdf"
 NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
 
 
-def build(out: Path, *arguments: str) -> Path:
+def build(out: Path, *arguments: str, source: Path = ROOT) -> Path:
     """Packages of this machine's architecture."""
     command = [
         sys.executable,
-        str(ROOT / "packaging/build.py"),
+        str(source / "packaging/build.py"),
         "--out",
         str(out),
         "--arch",
         os.uname().machine,
     ]
-    subprocess.run([*command, *arguments], check=True, timeout=900, capture_output=True)
+    subprocess.run(
+        [*command, *arguments], check=True, timeout=900, env={**os.environ, "PYTHONPATH": str(source)}
+    )
     return out
+
+
+def released() -> Path:
+    """The released .deb files, built from the history once and kept in the user's cache directory."""
+    cached = platformdirs.user_cache_path("kvtierd") / "packaging" / f"released-{RELEASED_COMMIT}-{X_Y}"
+    if not cached.exists():
+        archive = subprocess.run(["git", "-C", str(ROOT), "archive", RELEASED_COMMIT], capture_output=True)
+        if archive.returncode:
+            pytest.skip(
+                f"the released commit {RELEASED_COMMIT} is not in this checkout: git fetch --unshallow"
+            )
+        cached.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=cached.parent) as source:
+            subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+            build(Path(source, "dist"), "--form", "deb", source=Path(source)).rename(cached)
+    return cached
 
 
 def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
@@ -35,7 +59,7 @@ def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
     root = directory / "root"
     root.mkdir(parents=True)
     subprocess.run(["dpkg-deb", "--raw-extract", str(deb), str(root)], check=True)
-    with (root / "etc/kvtierd/kvtierd.toml").open("a") as settings:
+    with (root / SETTINGS_FILE["deb"]).open("a") as settings:
         settings.write(OTHER_SETTINGS)
     if form == "deb":
         control = root / "DEBIAN/control"
@@ -45,6 +69,7 @@ def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
         subprocess.run(build_it, check=True, capture_output=True)
         return path
     shutil.rmtree(root / "DEBIAN")
+    (root / SETTINGS_FILE["deb"]).rename(root / SETTINGS_FILE["rpm"])
     package = Package("kvtierd", os.uname().machine, "For a test", "For a test.", with_scripts=True)
-    release = Release(OTHER_VERSION, "1", 1_700_000_000, "Test <test@example.org>")
+    release = Release(OTHER_VERSION, "1", 1_700_000_000, "Test <test@example.org>", fast=True)
     return make(package, release, form, [root], ROOT / "packaging/scripts", directory / "work", directory)

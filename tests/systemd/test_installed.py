@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from debian import commands
-from installed import DEB_ARCH, PAGES, Host, debs
+from installed import APT_GET, DEB_ARCH, PAGES, Host, debs
 from lab import INSTALLING, ROOT, CannotBootError, Guest, booted
 from packages import NEXT_VERSION, OTHER_SETTINGS, with_other_settings
 
@@ -193,16 +193,16 @@ def test_an_upgrade_and_a_downgrade_leave_units_and_settings(
         assert host.enabled() == "enabled"
 
 
-def test_an_edited_settings_file_is_kept_and_the_new_one_is_put_beside_it(
+def test_an_edited_settings_file_is_kept_without_a_question(
     host: Host, dists: tuple[Path, Path], started: dict[str, int], client: None
 ) -> None:
     other = with_other_settings(debs(dists[0])[0], host.guest.shared / "other", "deb")
     old = host.daemon_pid()
-    host.run("dpkg", "--force-confold", "--install", f"/mnt/other/{other.name}")
+    host.run(*APT_GET, "install", f"/mnt/other/{other.name}")
     host.until_another_daemon(old, 60)
     assert host.pids() == started
     assert 'preset = "tiny"' in host.run("cat", "/etc/kvtierd/kvtierd.toml")
-    assert OTHER_SETTINGS in host.run("cat", "/etc/kvtierd/kvtierd.toml.dpkg-dist")
+    assert OTHER_SETTINGS in host.run("cat", "/usr/share/kvtierd/kvtierd.toml")
     old = host.daemon_pid()
     host.install("this")
     host.until_another_daemon(old, 60)
