@@ -153,7 +153,7 @@ def configuration(
         "rpm": {
             "group": "System Environment/Daemons",
             "summary": package.summary,
-            "compression": "zstd:fastest" if release.fast else "zstd",
+            "compression": "zstd:1" if release.fast else "zstd",
             "buildhost": "localhost",
             **({"signature": signature} if signature else {}),
         },
