@@ -14,6 +14,7 @@ from typing import Final
 
 from kvtierd.accounts import runs_as
 from kvtierd.errors import KvtierError
+from kvtierd.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.files import write_atomic
 from kvtierd.host.containers import container_pid
 from kvtierd.observe.hang_detector import Activity
@@ -81,9 +82,10 @@ class EngineProcesses:
         return [table[self._root], *procfs.descendants([self._root], table)]
 
     def _python_stacks(self, pid: int, left_seconds: float) -> str:
-        program = shutil.which("py-spy", path=sysconfig.get_path("scripts")) or shutil.which("py-spy")
+        beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
+        program = shutil.which("py-spy", path=beside) or shutil.which("py-spy")
         if program is None:
-            return "no Python stacks: py-spy is not installed (pip install py-spy, beside kvtierd or on its PATH)"
+            return f"no Python stacks: py-spy is not installed; to add it: {install_hint('stacks')}"
         if left_seconds <= 0:
             return "no Python stacks: the time for the dump is up"
         try:

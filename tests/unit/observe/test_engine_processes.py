@@ -54,5 +54,5 @@ def test_without_py_spy_threads_are_listed_and_old_dumps_go(child, tmp_path, mon
         path.touch()
     new = EngineProcesses(SPEC, child.pid).dump_stacks(tmp_path, "why")
     assert f"thread {child.pid}" in new.read_text()
-    assert "pip install py-spy" in new.read_text()
+    assert "[stacks]" in new.read_text()
     assert sorted(directory.iterdir()) == [*old, new][-MAX_DUMPS:]
