@@ -10,31 +10,13 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Literal
 
+from kvtierd.units.views import UnitView
+
+Units = Mapping[str, UnitView]
 Requester = Literal["operator", "settings", "recovery", "policy"]
 
 RESTART_SECONDS = 1800.0  # until a restarted unit serves: large models load for many minutes
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class UnitSnapshot:
-    """A unit as the queue needs it.
-
-    Attributes:
-        instance: Its run; ``None`` without a process.
-        since: When it entered its state; only compared.
-        serving: It answers requests, perhaps without the pool.
-        connected: Whether this run is registered with the MetaService; ``None``: not known.
-    """
-
-    kind: str
-    group: str | None
-    state: str
-    instance: str | None
-    since: float = 0.0
-    reason: str = ""
-    serving: bool = False
-    connected: bool | None = None
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -59,13 +41,17 @@ class Restart:
     budgeted: bool = False
     state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
     detail: str = ""
-    before: UnitSnapshot | None = None
+    before: UnitView | None = None
     began_seconds: float = 0.0
 
     @property
     def pending(self) -> bool:
         """It has not ended."""
         return self.state in {"waiting", "running"}
+
+    def end(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
+        """Records how it ended."""
+        self.state, self.detail = state, detail
 
     def describe(self) -> str:
         """One line: who asked, why, how, and how far it is."""
@@ -94,9 +80,11 @@ class RestartQueue:
 
     Args:
         units: The node's units as they are now, by id.
+        connected: Whether a unit's run is known to be registered with the MetaService.
     """
 
-    def __init__(self, units: Callable[[], Mapping[str, UnitSnapshot]]) -> None:
+    def __init__(self, units: Callable[[], Units], connected: Callable[[UnitView], bool | None]) -> None:
+        self._connected = connected
         self._units = units
         self.requests: list[Restart] = []
         self.constraints = Constraints()
@@ -114,14 +102,13 @@ class RestartQueue:
         """Drops a request that still waits; one that has begun goes on."""
         for restart in self.requests:
             if (restart.unit, restart.requester, restart.state) == (unit, requester, "waiting"):
-                restart.state, restart.detail = "dropped", why
+                restart.end("dropped", why)
 
     def drop(self, unit: str, why: str) -> None:
         """Drops all requests for a unit, also those that have begun."""
         for restart in self.requests:
             if restart.unit == unit and restart.pending:
-                restart.state, restart.detail = "dropped", why
-        self._unproven = [r for r in self._unproven if r.unit != unit]
+                restart.end("dropped", why)
 
     def forget(self, cause: str) -> None:
         """The fault is a new one: restarts that did not help before say nothing of it."""
@@ -136,20 +123,16 @@ class RestartQueue:
         if not self._unproven and not any(r.pending for r in self.requests):
             return
         units = self._units()
-        self._unproven = [r for r in self._unproven if not _resolved(r, units.get(r.unit))]
+        self._unproven = [r for r in self._unproven if not self._resolved(r, units.get(r.unit))]
         for restart in self.requests:
             if restart.pending:
-                _finish_if_over(restart, units.get(restart.unit), now_seconds)
+                self._finish_if_over(restart, units.get(restart.unit), now_seconds)
         for restart in [r for r in self.requests if r.state == "waiting"]:
             unit = units[restart.unit]
             # A unit that is stopping needs no further stop, and one that an operator stops must not be started by this.
-            joins = not restart.force and (
-                (unit.state == "stopping" and restart.requester != "operator")
-                or any(
-                    r.state == "running" and r.unit == restart.unit and _same_run(r, unit)
-                    for r in self.requests
-                )
-            )
+            stopping = unit.state == "stopping" and restart.requester != "operator"
+            under_way = any(r.state == "running" and _same_run(r, unit) for r in self.requests)
+            joins = not restart.force and (stopping or under_way)
             restart.detail = "" if joins else self.why_wait(restart)
             if restart.detail:
                 continue
@@ -169,24 +152,17 @@ class RestartQueue:
             return "the node is paused; kvtierctl resume"
         why = self._not_helped(restart, units) if unit.serving else ""
         # One that was just adopted, or missed a probe, may serve all the same.
-        if unit.serving or (unit.instance is not None and restart.drain):
+        if unit.serving or (unit.pid is not None and restart.drain):
             why = why or self._group_is_busy(restart, units)
         if unit.serving:
             why = why or _last_of_group(restart, units)
-        if why:
-            return why
-        return constraints.over_budget(restart.unit) if restart.budgeted else ""
+        return why or (constraints.over_budget(restart.unit) if restart.budgeted else "")
 
     def may_stop(self, restart: Restart) -> bool:
         """After the drain: whether the unit is stopped now. It waits again when its group has come to need it."""
         units = self._units()
         unit = units.get(restart.unit)
-        if (
-            unit is None
-            or restart.state != "running"
-            or unit.state == "stopping"
-            or not _same_run(restart, unit)
-        ):
+        if unit is None or unit.state == "stopping" or not (restart.pending and _same_run(restart, unit)):
             return False
         why = _last_of_group(restart, units) if unit.serving else ""
         for other in self.requests:
@@ -195,7 +171,7 @@ class RestartQueue:
         self._unproven = [r for r in self._unproven if r.state != "waiting"]
         return not why
 
-    def _not_helped(self, restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
+    def _not_helped(self, restart: Restart, units: Units) -> str:
         """Engines go one after the other for one cause, each only when the one before is well."""
         for earlier in self._unproven:
             engines = all(u in units and units[u].kind == "engine" for u in (earlier.unit, restart.unit))
@@ -205,7 +181,7 @@ class RestartQueue:
                 return f"restarting {earlier.unit} has not helped; kvtierctl logs {earlier.unit} may say why"
         return ""
 
-    def _group_is_busy(self, restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
+    def _group_is_busy(self, restart: Restart, units: Units) -> str:
         group = units[restart.unit].group
         others = others_in_group(restart.unit, units)
         if any(r.state == "running" and r.unit in others for r in self.requests):
@@ -214,18 +190,43 @@ class RestartQueue:
             return f"another node restarts an engine of group {group}"
         return ""
 
+    def _resolved(self, restart: Restart, unit: UnitView | None) -> bool:
+        """The restart has helped, or its unit does not count any more."""
+        if unit is None or unit.state == "stopped":
+            return True
+        mended = restart.cause != DISCONNECTED or bool(self._connected(unit))
+        return mended and unit.serving and not _same_run(restart, unit)
+
+    def _finish_if_over(self, restart: Restart, unit: UnitView | None, now_seconds: float) -> None:
+        if unit is None or restart.before is None:
+            restart.end("dropped", "there is no such unit")
+            return
+        changed = unit.since_unix_seconds != restart.before.since_unix_seconds
+        new_run = unit.pid is not None and not _same_run(restart, unit)
+        if unit.state == "stopped" and (changed or restart.requester != "operator"):
+            restart.end("dropped", "it is stopped")
+        elif restart.state == "waiting":
+            if new_run:
+                restart.end("done", "it was restarted meanwhile")
+            elif restart.cause == DISCONNECTED and self._connected(unit):
+                restart.end("dropped", "it has reconnected")
+        elif new_run and unit.serving:
+            restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
+        elif (unit.state == "failed" and changed) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
+            restart.end("failed", f"it is {unit.state}: {unit.reason}")
+
 
 # Engines in these states are not waited for. Nothing automatic leaves a group without an engine.
 _NOT_AWAITED: Mapping[Requester, Set[str]] = {"operator": {"stopped", "failed"}, "settings": {"stopped"}}
 
 
-def others_in_group(unit: str, units: Mapping[str, UnitSnapshot]) -> dict[str, UnitSnapshot]:
+def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
     """The engines that can take a unit's requests."""
     group = units[unit].group
     return {name: u for name, u in units.items() if group and u.group == group and name != unit}
 
 
-def _last_of_group(restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
+def _last_of_group(restart: Restart, units: Units) -> str:
     others = others_in_group(restart.unit, units)
     awaited = [
         f"{n} is {u.state}"
@@ -237,40 +238,6 @@ def _last_of_group(restart: Restart, units: Mapping[str, UnitSnapshot]) -> str:
     return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"
 
 
-def _same_run(restart: Restart, unit: UnitSnapshot) -> bool:
-    return (
-        unit.instance is not None and restart.before is not None and unit.instance == restart.before.instance
-    )
-
-
-def _resolved(restart: Restart, unit: UnitSnapshot | None) -> bool:
-    """The restart has helped, or its unit does not count any more."""
-    if unit is None or unit.state == "stopped":
-        return True
-    return (
-        unit.serving
-        and not _same_run(restart, unit)
-        and (restart.cause != DISCONNECTED or bool(unit.connected))
-    )
-
-
-def _finish_if_over(restart: Restart, unit: UnitSnapshot | None, now_seconds: float) -> None:
-    if unit is None or restart.before is None:
-        restart.state, restart.detail = "dropped", "there is no such unit"
-        return
-    changed = unit.since != restart.before.since
-    new_run = unit.instance is not None and not _same_run(restart, unit)
-    if unit.state == "stopped" and (changed or restart.requester != "operator"):
-        restart.state, restart.detail = "dropped", "it is stopped"
-    elif restart.state == "waiting":
-        if new_run:
-            restart.state, restart.detail = "done", "it was restarted meanwhile"
-        elif restart.cause == DISCONNECTED and unit.connected:
-            restart.state, restart.detail = "dropped", "it has reconnected"
-    elif new_run and unit.serving:
-        restart.state, restart.detail = (
-            "done",
-            f"ready again after {now_seconds - restart.began_seconds:.0f} s",
-        )
-    elif (unit.state == "failed" and changed) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
-        restart.state, restart.detail = "failed", f"it is {unit.state}: {unit.reason}"
+def _same_run(restart: Restart, unit: UnitView) -> bool:
+    before = restart.before
+    return bool(unit.pid and before and (before.id, before.instance) == (unit.id, unit.instance))

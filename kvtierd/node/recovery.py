@@ -77,7 +77,7 @@ class ClientWatcher:
             async with asyncio.timeout(FIND_SECONDS):
                 clients, self._error = await find_clients(node, plan), ""
         except Exception as error:  # noqa: BLE001 - who is connected is unknown then, and nothing else
-            if (text := str(error) or type(error).__name__) != self._error:
+            if (text := f"the pool's clients cannot be listed: {error!r}") != self._error:
                 node.events.add("warning", "cluster.clients-unseen", text)
             recovery.clients, self._error = {}, text
             return

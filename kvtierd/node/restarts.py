@@ -67,11 +67,11 @@ class Restarter:
                         unit, restart.reason, automatic=restart.requester in AUTOMATIC
                     )
         except KvtierError as error:
-            restart.state, restart.detail = "failed", error.message
+            restart.end("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
 
     def _warn_if_last(self, unit: str) -> None:
-        units = self._node.unit_snapshots()
+        units = self._node.units()
         others = others_in_group(unit, units) if unit in units and units[unit].serving else {}
         if others and not any(u.serving for u in others.values()):
             self._node.events.add(

@@ -11,7 +11,7 @@ from typing import Any
 from kvtierd.cluster.client_recovery import ClientRecovery
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.l3_switch import DetachedEngines
-from kvtierd.engines.restart_queue import Restart, RestartQueue, UnitSnapshot
+from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.events import EventLog
 from kvtierd.node.report import ClusterState, NodeState, unit_problems
 from kvtierd.observe.engines import EngineObserver
@@ -89,24 +89,11 @@ class Node:
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def __post_init__(self) -> None:
-        self.restarts = RestartQueue(self.unit_snapshots)
+        self.restarts = RestartQueue(self.units, lambda view: self.recovery.connected(view.id, view.instance))
 
-    def unit_snapshots(self) -> dict[str, UnitSnapshot]:
-        """The units, for the queue of restarts."""
-        groups = {u.id: u.group for u in self.plan.units} if self.plan is not None else {}
-        return {
-            v.id: UnitSnapshot(
-                kind=v.kind,
-                group=groups.get(v.id),
-                state=v.state,
-                instance=v.instance if v.pid is not None else None,
-                since=v.since_unix_seconds,
-                reason=v.reason,
-                serving=v.serving,
-                connected=self.recovery.connected(v.id, v.instance),
-            )
-            for v in self.supervisor.views()
-        }
+    def units(self) -> dict[str, UnitView]:
+        """All units as last seen, by id."""
+        return {view.id: view for view in self.supervisor.views()}
 
     def ask_restart(self, restart: Restart) -> Restart:
         """Queues it and wakes the loop."""

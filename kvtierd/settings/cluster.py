@@ -15,9 +15,7 @@ class PeerSettings(Section):
     name: UnitName = Field(description="node name", examples=["host-a"])
     address: str = Field(description="address of the node", examples=["10.0.0.1"])
     voter: bool = Field(True, description="takes part in elections (mode lease)")
-    witness: bool = Field(
-        False, description="only votes: a machine without NPUs and MemCache, which runs kvtierd --witness"
-    )
+    witness: bool = Field(False, description="only votes: a machine without NPUs and MemCache")
 
     @model_validator(mode="after")
     def _address(self) -> Self:

@@ -463,6 +463,7 @@ class Supervisor:
             id=managed.spec.id,
             kind=managed.spec.kind,
             name=managed.spec.name,
+            group=managed.spec.group,
             state=status.state,
             reason=self._reason(managed),
             pid=process.pid if process is not None and process.running else None,

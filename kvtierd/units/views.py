@@ -35,6 +35,7 @@ class UnitView:
     last_exit: ProcessExit | None
     port_held: bool = False
     serving: bool = False
+    group: str | None = None
     automatic_restarts: int = 0
 
     @property

@@ -13,8 +13,8 @@ from kvtierd.engines.restart_queue import (
     Constraints,
     Restart,
     RestartQueue,
-    UnitSnapshot,
 )
+from kvtierd.units.views import UnitView
 
 CAUSES = {"operator": "", "settings": "settings 1", "recovery": DISCONNECTED, "policy": DISCONNECTED}
 
@@ -23,18 +23,26 @@ class Host:
     """Ready engines by name and group, with their queue."""
 
     def __init__(self, kind="engine", **groups):
-        self.units = {n: UnitSnapshot(kind, g, "ready", f"{n} 0", serving=True) for n, g in groups.items()}
-        self.queue = RestartQueue(lambda: self.units)
+        self.units = {
+            n: UnitView(
+                n, kind, n, "ready", "", 1, 0.0, 0, None, (), False, f"{n} 0", None, serving=True, group=g
+            )
+            for n, g in groups.items()
+        }
+        self.connected = {}
+        self.queue = RestartQueue(lambda: self.units, lambda view: self.connected.get(view.id))
         self.now = 0.0
 
-    def set(self, name, state, **more):
+    def set(self, name, state, connected=None, **more):
+        self.connected[name] = connected
         self.now += 1
-        runs = {"starting": f"{name} {self.now}", "failed": None, "stopped": None}
+        runs = {"starting": f"{name} {self.now}"}
         self.units[name] = dataclasses.replace(
             self.units[name],
             **{"instance": runs.get(state, self.units[name].instance), "serving": state == "ready", **more},
             state=state,
-            since=self.now,
+            since_unix_seconds=self.now,
+            pid=None if state in {"failed", "stopped"} else 1,
         )
 
     def come_back(self, name, **more):

@@ -9,13 +9,14 @@ from kvtierd.settings import Settings
 
 
 class FakeSupervisor:
-    def __init__(self):
+    def __init__(self, group):
+        self.group = group
         self.shown, self.problems, self.restarted = {}, {}, []
 
     def show(self, unit, state="ready", run="1", pid=1):
         self.shown[unit] = SimpleNamespace(
             id=unit, kind=unit.split("-")[0], state=state, instance=run, pid=pid, reason="exit 1",
-            serving=state == "ready", since_unix_seconds=object(),
+            serving=state == "ready", since_unix_seconds=object(), group=self.group,
         )  # fmt: skip
 
     def views(self):
@@ -36,7 +37,7 @@ class FakeSupervisor:
 
 def make_node(directory, *units, group=None):
     """With these units ready; each is named ``KIND-NAME``."""
-    supervisor, off = FakeSupervisor(), set()
+    supervisor, off = FakeSupervisor(group), set()
     for unit in units:
         supervisor.show(unit)
     specs = tuple(UnitSpec(id=u, kind=u.split("-")[0], name=u, argv=(u,), group=group) for u in units)

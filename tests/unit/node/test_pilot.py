@@ -66,7 +66,7 @@ class World:
         self.events = EventLog(directory)
         self.node: Any = SimpleNamespace(
             state=directory, settings=self.settings(**policy), events=self.events, paused=None, master="a",
-            supervisor=SimpleNamespace(poke=lambda: None), restarts=RestartQueue(dict),
+            supervisor=SimpleNamespace(poke=lambda: None), restarts=RestartQueue(dict, bool),
             view=lambda unit: SimpleNamespace(id=unit) if unit.startswith("kvtier-engine") else None,
         )  # fmt: skip
         self.sources: Any = SimpleNamespace(
