@@ -110,7 +110,7 @@ class NodeHands:
             raise HalfDoneError(f"{restart.unit} does not come back: {restart.detail}")
         if restart.state == "dropped":
             raise ActionError(f"{restart.unit} was not restarted: {restart.detail}", code="act.no-unit")
-        return f"{restart.unit}: {restart.detail}"
+        return restart.detail
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
         """As kvtierctl l3 does."""

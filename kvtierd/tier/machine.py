@@ -22,6 +22,9 @@ UNKNOWN_ROLE_SECONDS = 2.0  # a role report that has not come by then is lost
 CUT_PAUSE_SECONDS = 5.0
 MOST_CUTS = 5
 PURGE_PAUSE_SECONDS = 2.0
+LOST_ROLE_REMEDY = (
+    "running engines go on, new ones cannot join: kvtierctl restart meta has all report their roles again"
+)
 
 Action = Literal["recover", "serve", "admit-all", "cut", "purge"]
 State = Literal["down", "meta_up", "pool_ready", "joinable"]
@@ -228,12 +231,17 @@ class TierMachine:
             return []
         if self._unknown_since_seconds is None:
             self._unknown_since_seconds = seen.now_seconds
-        lasting = seen.now_seconds - self._unknown_since_seconds >= UNKNOWN_ROLE_SECONDS
-        if not lasting or seen.now_seconds < self._next_cut_seconds or self._cuts >= MOST_CUTS:
+        if seen.endpoint_mode is None or not self._role_is_lost(seen):
+            return []
+        if seen.now_seconds < self._next_cut_seconds or self._cuts >= MOST_CUTS:
             return []
         self._cuts += 1
         self._next_cut_seconds = seen.now_seconds + CUT_PAUSE_SECONDS
         return ["cut"]
+
+    def _role_is_lost(self, seen: TierInputs) -> bool:
+        since = self._unknown_since_seconds
+        return since is not None and seen.now_seconds - since >= UNKNOWN_ROLE_SECONDS
 
     # -- the verdict
 
@@ -251,6 +259,9 @@ class TierMachine:
             reasons.append("survivors of the MetaService's restart are still coming back")
         if self._cuts >= MOST_CUTS:
             reasons.append(f"cutting the connections {MOST_CUTS} times did not bring the roles back")
+        no_cure = seen.endpoint_mode is None or self._cuts >= MOST_CUTS
+        if no_cure and self._phase == "serving" and self._role_is_lost(seen):
+            reasons.append(LOST_ROLE_REMEDY)
         if can_join and not reasons:
             gone = ", ".join(map(str, self._given_up))
             self.view = self._make_view(

@@ -11,7 +11,9 @@ import time
 import pytest
 from cluster_lab import Cluster, hits, wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+from kvtierd.tier.machine import LOST_ROLE_REMEDY
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(700)]
 
 CLIENTS = ("pool-0", "engine-ref")
 
@@ -29,9 +31,12 @@ def lab_without_endpoints() -> Cluster:
     return lab
 
 
-def wait_well(lab: Cluster, master: str, seconds: float = 120.0, *, but: tuple[str, ...] = ()) -> float:
+def wait_well(lab: Cluster, master: str, seconds: float = 240.0, *, but: tuple[str, ...] = ()) -> float:
     def well() -> bool:
         nodes = lab.living(but=but)
+        if LOST_ROLE_REMEDY in lab[master].status().tier_reasons:
+            print("MemCache lost an engine's role report: following the advice")
+            lab[master].client.control_unit("meta", "restart", 60.0)
         return all(
             s.tier_state == "joinable"
             and s.master == master

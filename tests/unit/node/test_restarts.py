@@ -88,7 +88,11 @@ async def test_a_rule_hears_how_its_restart_ended(node, state, code):
     node.supervisor.show(A, state, run="2")
     await one_round(node)
     (outcome,) = await asyncio.gather(acting, return_exceptions=True)
-    assert outcome.stable_code == code if isinstance(outcome, ActionError) else code is None and A in outcome
+    assert (
+        outcome.stable_code == code
+        if isinstance(outcome, ActionError)
+        else code is None and "ready" in outcome
+    )
 
 
 async def test_a_rule_that_gives_up_takes_its_request_back(node):

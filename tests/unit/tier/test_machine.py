@@ -221,6 +221,15 @@ def test_a_lost_role_is_cured_by_cutting_not_too_often_not_for_ever():
     assert story.state == "joinable"
 
 
+def test_without_an_endpoint_nothing_can_be_cut_and_the_remedy_is_named():
+    story = Story()
+    story.look(endpoint_mode=None, endpoint_admission=None)
+    story.look(pool=pool({0: "provider", 1: "unknown"}))
+    assert m.LOST_ROLE_REMEDY not in story.machine.view.reasons
+    assert not any(story.look() for _ in range(200))
+    assert story.machine.view.reasons[-1] == m.LOST_ROLE_REMEDY
+
+
 def test_a_role_that_comes_by_itself_is_left_alone():
     story = Story()
     story.look()
