@@ -101,7 +101,7 @@ def test_a_passphrase_is_taken_from_the_environment(
 
 def test_the_documented_command_reaches_the_build() -> None:
     text = (ROOT / "docs/install.md").read_text()
-    (command,) = re.findall(r"(?m)^\$ (make packages PACKAGES_ARGS=.*)$", text)
+    (command,) = re.findall(r"(?m)^\$ (make packages PACKAGES_ARGS=.*--sign-with.*)$", text)
     done = subprocess.run(
         [*shlex.split(command), "--dry-run", "--no-print-directory"],
         cwd=ROOT,
