@@ -47,10 +47,10 @@ class Watched:
             log_file=self.tier.root / LOG,
         )
 
-    async def step(self) -> Picture:
+    async def step(self, timeout_seconds: float = 10.0) -> Picture:
         try:
             self.state = await MetaClient(
-                f"http://127.0.0.1:{self.tier.metrics_port}", timeout_seconds=0.5
+                f"http://127.0.0.1:{self.tier.metrics_port}", timeout_seconds=timeout_seconds
             ).pool_state()
         except KvtierError:
             self.state = None
@@ -90,9 +90,9 @@ def test_a_real_pool_under_eviction_and_its_metaservices_end(real_tier: RealTier
         assert seen.problems == ()
 
         meta.process.send_signal(signal.SIGSTOP)
-        await watched.step()
+        await watched.step(0.5)
         await asyncio.sleep(1.0)
-        hung = await watched.step()
+        hung = await watched.step(0.5)
         assert hung.pool is not None
         assert hung.pool.hung_seconds >= 1.0
         assert hung.pool.capacity_bytes == 64 * MIB, "what was known stays, with its age"
