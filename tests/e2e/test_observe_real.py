@@ -118,15 +118,14 @@ def test_a_real_pool_under_eviction_and_its_metaservices_end(real_tier: RealTier
         assert after.pool is not None
         assert after.pool.totals["evicted_keys"] > evicted + 100
         # Its log is buffered, and was renamed at the start: what it told of both runs is there.
-        told = after.pool.log_evictions
-        assert told is not None
-        assert told >= 2
-        text = "".join(
-            p.read_text()
-            for p in (real_tier.root / LOG).parent.glob("mmc-meta*.log")
-            if "audit" not in p.name
-        )
-        assert told == text.count("] Evicted ")
+        for _ in range(50):  # it may be flushed between the observer's read and ours
+            told = (await watched.step()).pool.log_evictions
+            logs = [p for p in (real_tier.root / LOG).parent.glob("mmc-meta*.log") if "audit" not in p.name]
+            written = sum(p.read_text().count("] Evicted ") for p in logs)
+            if told == written:
+                break
+            await asyncio.sleep(0.1)
+        assert told == written >= 2
         await watched.observer.close()
 
         exporter = Exporter(lambda: Exported(after.now_seconds, 0.0, picture=after))
