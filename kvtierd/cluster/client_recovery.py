@@ -103,9 +103,8 @@ class ClientRecovery:
     awaited: frozenset[str] = frozenset()
     overdue: Mapping[str, str] = dataclasses.field(default_factory=dict)
     _missing_since: dict[tuple[str, str | None], float] = dataclasses.field(default_factory=dict)
-    _left: frozenset[tuple[str, str | None]] = (
-        frozenset()
-    )  # engines' runs that lost their link with no change
+    # Engine runs that had no link before the MetaService changed: they are not expected after it.
+    _already_unlinked: frozenset[tuple[str, str | None]] = frozenset()
 
     def connected(self, unit: str, instance: str | None) -> bool | None:
         """Whether this run is registered; ``None`` when that cannot be seen, or the pool cannot be joined."""
@@ -119,10 +118,8 @@ class ClientRecovery:
     def step(self, meta: MetaServiceState, clients: Mapping[str, PoolClient], now_seconds: float) -> None:
         """Takes a new sample into account."""
         before, self.meta, self.clients = self.meta, meta, clients
-        changed = not (meta.up and before.up) or (meta.epoch, meta.instance) != (
-            before.epoch,
-            before.instance,
-        )
+        replaced = (meta.epoch, meta.instance) != (before.epoch, before.instance)
+        changed = replaced or not (meta.up and before.up)
         # A new daemon in an epoch in which all were back: an engine that is away has left by itself since.
         expect_engines = changed and meta.epoch and (self.generation or meta.epoch != self.settled_epoch)
         self.generation += changed and meta.up
@@ -133,11 +130,13 @@ class ClientRecovery:
         for unit, client in clients.items():
             run = (unit, client.instance)
             expected = (
-                client.holder or run in self._missing_since or (expect_engines and run not in self._left)
+                client.holder
+                or run in self._missing_since
+                or (expect_engines and run not in self._already_unlinked)
             )
-            # Behind an endpoint the ranks say nothing before the pool opens, which a holder's deadline may not last.
-            blind = client.holder and meta.instance and not meta.open
-            why = why_disconnected(client, None if blind else meta.ranks)
+            # Behind an endpoint ranks are unknown until the pool opens, which can take longer than a holder's deadline.
+            ranks_unknown = client.holder and meta.instance and not meta.open
+            why = why_disconnected(client, None if ranks_unknown else meta.ranks)
             if not expected or (meta.up and not why):
                 continue
             missing[run] = now_seconds if changed else self._missing_since.get(run, now_seconds)
@@ -148,6 +147,8 @@ class ClientRecovery:
         self._missing_since, self.overdue = missing, overdue
         self.awaited = frozenset(unit for unit, _ in missing if unit not in overdue)
         if meta.up and not self.awaited:
-            self._left = frozenset((c.unit, c.instance) for c in clients.values() if c.linked is False)
+            self._already_unlinked = frozenset(
+                (c.unit, c.instance) for c in clients.values() if c.linked is False
+            )
         if meta.up and not missing:
             self.settled_epoch = meta.epoch

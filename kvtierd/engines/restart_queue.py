@@ -14,6 +14,7 @@ from kvtierd.units.views import UnitView
 
 Units = Mapping[str, UnitView]
 Requester = Literal["operator", "settings", "recovery", "policy"]
+AUTOMATIC = frozenset({"recovery", "policy"})
 
 RESTART_SECONDS = 1800.0  # until a restarted unit serves: large models load for many minutes
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
@@ -148,7 +149,7 @@ class RestartQueue:
         unit = units.get(restart.unit)
         if unit is None or restart.force:
             return ""
-        if constraints.paused and restart.requester in {"recovery", "policy"}:
+        if constraints.paused and restart.requester in AUTOMATIC:
             return "the node is paused; kvtierctl resume"
         why = self._not_helped(restart, units) if unit.serving else ""
         # One that was just adopted, or missed a probe, may serve all the same.

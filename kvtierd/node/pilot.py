@@ -137,7 +137,11 @@ class Pilot:
 
         def over_budget(unit: str) -> str:
             blocked = self.decider.limits.over_budget(_recovery(unit), boottime_seconds())
-            return f"{blocked.why}; kvtierctl restart {unit} needs none" if blocked is not None else ""
+            return (
+                f"{blocked.why}; kvtierctl restart {unit} restarts it outside the budget"
+                if blocked is not None
+                else ""
+            )
 
         return Constraints(self._node.paused is not None, self._busy_elsewhere(), over_budget)
 

@@ -60,11 +60,8 @@ class ClientWatcher:
         """Begins a sample when it is time; returns at once."""
         if self._sampling is not None and not self._sampling.done():
             return
-        recovery, meta, now = (
-            self._node.recovery,
-            meta_service_state(self._node, mastership),
-            time.monotonic(),
-        )
+        recovery, now = self._node.recovery, time.monotonic()
+        meta = meta_service_state(self._node, mastership)
         pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
         if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:
             self._sampled_seconds = now

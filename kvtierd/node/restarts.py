@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from kvtierd.engines.restart_queue import Constraints, Restart, others_in_group
+from kvtierd.engines.restart_queue import AUTOMATIC, Constraints, Restart, others_in_group
 from kvtierd.errors import KvtierError
 from kvtierd.node.pilot import Pilot
 from kvtierd.node.state import Node
@@ -13,7 +13,6 @@ from kvtierd.node.verbs import NodeVerbs
 
 DRAIN_SECONDS = 30.0
 NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
-AUTOMATIC = frozenset({"recovery", "policy"})
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
 
 
@@ -24,9 +23,8 @@ class Restarter:
         self._node = node
         self._verbs = verbs
         self._tasks: set[asyncio.Task[None]] = set()
-        self._in_order = (
-            asyncio.Lock()
-        )  # the endpoint must not go while the MetaService is quiesced through it
+        # The endpoint must not stop while the MetaService is quiesced through it.
+        self._in_order = asyncio.Lock()
 
     def cancel(self) -> None:
         """Engines that are being drained go on running."""

@@ -387,7 +387,7 @@ class Takeover:
         address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
         basis = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
         if node.keeper is not None and basis == self._keeper_basis:
-            # A new keeper would take holders that are stopped on purpose for lost ones, and restart the others.
+            # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
             node.keeper.expect(expected)
             return  # what it knows of the pool stays true
         if node.keeper is not None:

@@ -79,7 +79,7 @@ class EngineProcesses:
         table = procfs.process_table()
         if self._root is None or self._root not in table:
             return []
-        return [table[self._root], *procfs.descendants([self._root], table)]
+        return procfs.process_tree(self._root, table)
 
     def _python_stacks(self, pid: int, left_seconds: float) -> str:
         beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")

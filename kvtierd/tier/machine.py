@@ -23,7 +23,8 @@ CUT_PAUSE_SECONDS = 5.0
 MOST_CUTS = 5
 PURGE_PAUSE_SECONDS = 2.0
 LOST_ROLE_REMEDY = (
-    "running engines go on, new ones cannot join: kvtierctl restart meta has all report their roles again"
+    "running engines go on, new ones cannot join:"
+    " kvtierctl restart meta makes all clients report their roles again"
 )
 
 Action = Literal["recover", "serve", "admit-all", "cut", "purge"]

@@ -121,6 +121,11 @@ def process_table() -> ProcessTable:
     return {stat.pid: stat for stat in found if stat is not None}
 
 
+def process_tree(pid: int, table: Mapping[int, Stat]) -> list[Stat]:
+    """A process, if it still runs, and all that descend from it."""
+    return [*([table[pid]] if pid in table else []), *descendants([pid], table)]
+
+
 def descendants(root_pids: Iterable[int], table: Mapping[int, Stat]) -> list[Stat]:
     """Every live process below these ids (the ids themselves are not included)."""
     children: dict[int, list[Stat]] = {}
@@ -139,7 +144,7 @@ def descendants(root_pids: Iterable[int], table: Mapping[int, Stat]) -> list[Sta
 def usage(pid: int) -> tuple[float, int]:
     """Seconds of processor time and bytes of memory that a process and all below it have used; zeros when it has ended."""
     table = process_table()
-    tree = [*([table[pid]] if pid in table else []), *descendants([pid], table)]
+    tree = process_tree(pid, table)
     seconds = sum(stat.cpu_ticks for stat in tree) / os.sysconf("SC_CLK_TCK")
     return seconds, sum(stat.memory_pages for stat in tree) * os.sysconf("SC_PAGE_SIZE")
 

@@ -80,10 +80,6 @@ class World:
         return dataclasses.replace(facts, memory=HostMemory(1 if seen is not None else 0))
 
     @staticmethod
-    async def _nothing() -> None:
-        return None
-
-    @staticmethod
     def settings(**policy: Any) -> Settings:
         return Settings(pool={"dram": GIB}, policy=policy)
 

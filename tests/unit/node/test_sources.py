@@ -45,9 +45,6 @@ def unit(unit_id: str, kind: str, **more: Any) -> Any:
     )
 
 
-OPEN = {"clients": [], "mode": "serve", "admission": "all", "backend": {"reachable": True}}
-
-
 class World:
     """A node as its sources see it."""
 
@@ -68,7 +65,7 @@ class World:
         }
         self.node: Any = SimpleNamespace(
             plan=self.plan, settings=Settings(pool={"dram": 8 * GIB, "host_free": 4 * GIB}), adjusted=NOTHING,
-            keeper=SimpleNamespace(pool="the pool"), endpoint_status=OPEN, view=self.views.get,
+            keeper=SimpleNamespace(pool="the pool"), view=self.views.get,
             supervisor=SimpleNamespace(running_spec=lambda spec: spec),
             observer=SimpleNamespace(samples={}, problems={ENGINE: "no answer"}),
             lines=SimpleNamespace(readings={}), detached=SimpleNamespace(is_off=lambda unit, run: run == "off"),
