@@ -79,11 +79,11 @@ def _certificates(directory: Path, observers: int) -> None:
 
 
 async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
-    from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
-    from kvtierd.cluster.following import Following
-    from kvtierd.cluster.lease import LeaseCoordinator, elector_config
-    from kvtierd.cluster.network import PeerNetwork
-    from kvtierd.cluster.tls import PeerTls
+    from kvtierd.cluster.certificates.tls import PeerTls
+    from kvtierd.cluster.coordinators.following import Following
+    from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
+    from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+    from kvtierd.cluster.peers.network import PeerNetwork
 
     settings = _settings(directory, observers, port, node)
     network = PeerNetwork(settings, node, PeerTls(settings))
@@ -107,14 +107,14 @@ async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
 
 
 async def _observers(directory: Path, observers: int, port: int) -> None:
-    from kvtierd.cluster.greeter import Greeter, round_seconds
-    from kvtierd.cluster.hello import NodeFacts
-    from kvtierd.cluster.peer_link import PeerLink
-    from kvtierd.cluster.peer_wire import LARGE_CLUSTER_KEEPALIVE_SECONDS
-    from kvtierd.cluster.refusals import Refusals
-    from kvtierd.cluster.tls import PeerTls
-    from kvtierd.cluster.view_board import ViewBoard
-    from kvtierd.cluster.view_stream import ViewStream
+    from kvtierd.cluster.certificates.tls import PeerTls
+    from kvtierd.cluster.peers.facts import NodeFacts
+    from kvtierd.cluster.peers.heartbeat import Greeter, round_seconds
+    from kvtierd.cluster.peers.leader_cache import ViewBoard
+    from kvtierd.cluster.peers.link import PeerLink
+    from kvtierd.cluster.peers.refusals import Refusals
+    from kvtierd.cluster.peers.view_stream import ViewStream
+    from kvtierd.cluster.peers.wire import LARGE_CLUSTER_KEEPALIVE_SECONDS
 
     names = set(_names(observers))
     base = _settings(directory, observers, port, "o0")

@@ -20,7 +20,7 @@ import structlog
 
 from kvtierd import __version__
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
-from kvtierd.cluster.hello import NodeFacts
+from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.l3_switch import DetachedEngines

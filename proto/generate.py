@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 TARGETS = {
     "kvtierd/v1/control.proto": "kvtierd.control.v1",
     "kvtierd/v1/peers.proto": "kvtierd.cluster.v1",
-    "etcd/rpc.proto": "kvtierd.cluster.etcd_v3",
+    "etcd/rpc.proto": "kvtierd.cluster.etcd.v3",
 }
 
 

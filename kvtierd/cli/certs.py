@@ -12,7 +12,7 @@ from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, pri
 from kvtierd.errors import UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.cluster.certs import Authority, Description
+    from kvtierd.cluster.certificates.authority import Authority, Description
     from kvtierd.settings import ClusterSettings
 
 certs_app = typer.Typer(
@@ -40,7 +40,7 @@ def init(
 
     JSON: certificate, key (files), not_after, fingerprint_sha256.
     """
-    from kvtierd.cluster import certs
+    from kvtierd.cluster.certificates import authority as certs
 
     certs.make_authority(directory, days=days, force=force)
     (made,) = certs.describe(directory / certs.CA_CERTIFICATE)
@@ -86,7 +86,7 @@ def issue(
 
     JSON: authority, certificates [{node, certificate, key, dns_names, ip_addresses, not_after, written}].
     """
-    from kvtierd.cluster import certs
+    from kvtierd.cluster.certificates import authority as certs
 
     if every == (name is not None):
         raise UsageError("say for whom: a node's name, or --all")
@@ -130,7 +130,8 @@ def show(
     JSON: certificates [{file, subject, issuer, dns_names, ip_addresses, authority, not_before, not_after, days_left,
     valid, key, serial, fingerprint_sha256}], problems [{code, message, hint, fatal}].
     """
-    from kvtierd.cluster import certs, identity
+    from kvtierd.cluster.certificates import authority as certs
+    from kvtierd.cluster.certificates import identity
 
     problems: list[identity.IdentityProblem] = []
     if not files:
@@ -197,7 +198,7 @@ def _issue(
     force: bool,
     keep: bool,
 ) -> list[dict[str, Any]]:
-    from kvtierd.cluster import certs
+    from kvtierd.cluster.certificates import authority as certs
     from kvtierd.endpoint.names import certificate_names
 
     files = {node: (directory / f"{node}.pem", directory / f"{node}.key") for node in wanted}

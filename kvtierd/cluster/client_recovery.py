@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from kvtierd.cluster.standing import PoolRank
+from kvtierd.cluster.leadership import PoolRank
 from kvtierd.memcache.answers import PROVIDER
 
 # From when the MetaService answers. Clients take 2 s through an endpoint, 7.2 to 11 s without one.

@@ -6,8 +6,8 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 
-from kvtierd.cluster.network import PeerNetwork
-from kvtierd.cluster.peer_events import MOST_EVENTS
+from kvtierd.cluster.peers.events import MOST_EVENTS
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event, EventLog
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
-from kvtierd.cluster.hello import differences
+from kvtierd.cluster.peers.facts import differences
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.files import write_atomic

@@ -17,19 +17,19 @@ from pathlib import Path
 import psutil
 
 from kvtierd import __version__
-from kvtierd.cluster.announcer import Announcer
-from kvtierd.cluster.election_messages import HeldLease
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
-from kvtierd.cluster.etcd import etcd_coordinator
-from kvtierd.cluster.following import Following
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.lease import LeaseCoordinator, elector_config
-from kvtierd.cluster.master_store import MasterStore
-from kvtierd.cluster.network import PeerNetwork
-from kvtierd.cluster.observer import ObserverCoordinator
-from kvtierd.cluster.standing import Coordinator
-from kvtierd.cluster.static import StaticCoordinator
-from kvtierd.cluster.tls import PeerTls
+from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
+from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.observer import ObserverCoordinator
+from kvtierd.cluster.coordinators.static import StaticCoordinator
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.messages import HeldLease
+from kvtierd.cluster.etcd.announcer import Announcer
+from kvtierd.cluster.etcd.coordinator import etcd_coordinator
+from kvtierd.cluster.leadership import Coordinator
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import LEASE_FILE

@@ -1,6 +1,6 @@
 """Clients without endpoints in a cluster: leading this node's to the master.
 
-The decisions are in ``plan.direct`` (how each client follows) and ``cluster.duty`` (when). Here files are rewritten and the
+The decisions are in ``plan.direct`` (how each client follows) and ``cluster.reconcile`` (when). Here files are rewritten and the
 host name is led.
 """
 
@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kvtierd.cluster.duty import ClientsSeen
-from kvtierd.cluster.standing import PoolRank
+from kvtierd.cluster.leadership import PoolRank
+from kvtierd.cluster.reconcile import ClientsSeen
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias

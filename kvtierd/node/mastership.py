@@ -1,6 +1,6 @@
 """The cluster's part of the daemon's loop: what this node is, and what follows from it for units, endpoint and peers.
 
-The decisions are in ``cluster.duty``; here they are carried out. A node without a cluster has none of this.
+The decisions are in ``cluster.reconcile``; here they are carried out. A node without a cluster has none of this.
 """
 
 from __future__ import annotations
@@ -13,7 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.cluster.client_recovery import MetaServiceState
-from kvtierd.cluster.duty import (
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS
+from kvtierd.cluster.leadership import FOREVER, ClusterView, Standing
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.reconcile import (
     ArmGuard,
     Duty,
     EndpointSeen,
@@ -28,10 +32,6 @@ from kvtierd.cluster.duty import (
     WantMeta,
     duties,
 )
-from kvtierd.cluster.election_config import LONGEST_LEASE_SECONDS
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.lease import LeaseCoordinator
-from kvtierd.cluster.standing import FOREVER, ClusterView, Standing
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.files import write_atomic
 from kvtierd.node.coordination import LEASE_EPOCH_FILE, Coordination, facts_of

@@ -19,8 +19,8 @@ from kvtierd.act.executor import Executor, Outcome
 from kvtierd.act.holders import Holders, Requests
 from kvtierd.act.journal import ActionJournal
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.peer_server import HolderChange
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Circumstances
 from kvtierd.decide.policy import policy_from

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.hello import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node.coordination import HASH_SEED
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.mastership import Mastership

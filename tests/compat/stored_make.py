@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "e2e"))
 from cluster_lab import Cluster
 from test_policy_real import POLICY, Traffic, change, ctl, policy_events
 
-from kvtierd.cluster.master_store import MasterRecord, MasterStore
+from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.host.ledger import Entry, Intent, Ledger
 from kvtierd.node import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess

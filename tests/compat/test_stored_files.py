@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, PoolClient
-from kvtierd.cluster.duty import ClientsSeen
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import EpochState, HeldLease
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
-from kvtierd.cluster.master_store import MasterRecord, MasterStore
+from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.messages import EpochState, HeldLease
+from kvtierd.cluster.reconcile import ClientsSeen
 from kvtierd.decide.limits import Done
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import structlog
 
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
-from kvtierd.cluster.following import Following
-from kvtierd.cluster.lease import LeaseCoordinator, elector_config
-from kvtierd.cluster.master_store import MasterStore
-from kvtierd.cluster.network import PeerNetwork
-from kvtierd.cluster.observer import ObserverCoordinator
-from kvtierd.cluster.static import StaticCoordinator
-from kvtierd.cluster.tls import PeerTls
+from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
+from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.observer import ObserverCoordinator
+from kvtierd.cluster.coordinators.static import StaticCoordinator
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import KvtierError
 from kvtierd.settings.cluster import ClusterSettings
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from lab import RealTier, wait_until
 
-from kvtierd.cluster.certs import Authority, make_authority
+from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.errors import MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.http_get import TlsFiles

@@ -5,8 +5,8 @@ import asyncio
 from coordinator_suite import NODES, Cluster
 from etcd_lab import Etcd, Wire
 
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.etcd_config import EtcdConfig
+from kvtierd.cluster.etcd.config import EtcdConfig
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 
 LEASE_SECONDS = 3.0
 

@@ -16,10 +16,10 @@ from etcd_drivers import LEASE_SECONDS, serving
 from etcd_lab import Etcd
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.etcd_client import EtcdClient, EtcdError
-from kvtierd.cluster.etcd_config import EtcdConfig
-from kvtierd.cluster.etcd_keys import Keys
+from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
+from kvtierd.cluster.etcd.config import EtcdConfig
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
+from kvtierd.cluster.etcd.keys import Keys
 from kvtierd.settings.cluster import EtcdTlsSettings
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]

@@ -9,8 +9,8 @@ from etcd_drivers import LEASE_SECONDS, serving
 from etcd_lab import Etcd
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.etcd_config import EtcdConfig
+from kvtierd.cluster.etcd.config import EtcdConfig
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.errors import ClusterError
 from kvtierd.settings.cluster import EtcdTlsSettings
 

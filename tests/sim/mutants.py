@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
 
-from kvtierd.cluster.candidate import Candidate
-from kvtierd.cluster.election_config import LONGEST_LEASE_SECONDS, ElectorConfig
-from kvtierd.cluster.election_messages import EpochState, LeaseLost, Persist, Send
-from kvtierd.cluster.elector import Elector
-from kvtierd.cluster.recollection import Recollection
-from kvtierd.cluster.voter import Voter
+from kvtierd.cluster.election.candidate import Candidate
+from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS, ElectorConfig
+from kvtierd.cluster.election.elector import Elector
+from kvtierd.cluster.election.epoch_recovery import Recollection
+from kvtierd.cluster.election.messages import EpochState, LeaseLost, Persist, Send
+from kvtierd.cluster.election.voter import Voter
 
 from .scenario import Scenario
 from .world import Node, make_config

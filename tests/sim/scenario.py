@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Literal
 
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import EpochState
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.messages import EpochState
 
 from .world import Node, World, make_config
 

@@ -13,8 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import (
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.elector import Elector
+from kvtierd.cluster.election.messages import (
     AnyMessage,
     Effect,
     EpochRaised,
@@ -26,7 +27,6 @@ from kvtierd.cluster.election_messages import (
     Persist,
     Send,
 )
-from kvtierd.cluster.elector import Elector
 
 GAINS = (LeaseGained, EpochRaised)
 

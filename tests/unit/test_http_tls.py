@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.cluster.certs import Authority, make_authority
+from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.http_get import HttpError, TlsFiles, http_get
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe

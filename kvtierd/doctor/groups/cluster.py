@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.hello import WRONG_CLOCK_SECONDS
-from kvtierd.cluster.identity import check_identity
+from kvtierd.cluster.certificates.identity import check_identity
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.peers.facts import WRONG_CLOCK_SECONDS
 from kvtierd.doctor.looking import here, own_name, shown
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings

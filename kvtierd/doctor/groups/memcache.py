@@ -6,7 +6,7 @@ import re
 from urllib.parse import urlsplit
 
 from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.cluster.identity import EXPIRES_SOON_SECONDS, read_identity, validity
+from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
 from kvtierd.doctor.looking import (
     Process,
     all_processes,

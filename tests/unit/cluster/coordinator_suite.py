@@ -13,7 +13,7 @@ from typing import Protocol
 import pytest
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.standing import Coordinator, Standing
+from kvtierd.cluster.leadership import Coordinator, Standing
 from kvtierd.errors import ClusterError
 
 NODES = ["node-a", "node-b", "node-c"]

@@ -9,8 +9,8 @@ import asyncio
 import dataclasses
 import random
 
-from kvtierd.cluster.etcd_client import Contact, EtcdError
-from kvtierd.cluster.etcd_v3 import rpc_pb2 as pb
+from kvtierd.cluster.etcd.client import Contact, EtcdError
+from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
 
 ELECTION_SECONDS = 1.0
 REVOKE_EVERY_SECONDS = 0.5

@@ -3,10 +3,10 @@
 import asyncio
 import types
 
-from kvtierd.cluster.peer_server import Desk
-from kvtierd.cluster.refusals import Refusals
-from kvtierd.cluster.standing import PeerContact, Standing
-from kvtierd.cluster.view_board import ViewBoard
+from kvtierd.cluster.leadership import PeerContact, Standing
+from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.server import Desk
 from kvtierd.errors import ClusterError
 
 

@@ -11,8 +11,9 @@ import itertools
 import math
 from typing import Any
 
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import (
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.elector import Elector
+from kvtierd.cluster.election.messages import (
     AnyMessage,
     Effect,
     EpochAnswer,
@@ -30,7 +31,6 @@ from kvtierd.cluster.election_messages import (
     Request,
     Send,
 )
-from kvtierd.cluster.elector import Elector
 from kvtierd.errors import KvtierError
 
 DRAWS = {"a": 0.1, "b": 0.5, "c": 0.9, "d": 0.3, "e": 0.7}

@@ -4,9 +4,9 @@ import asyncio
 
 from fake_network import FakeNetwork
 
-from kvtierd.cluster.announcer import Announcer
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.standing import ClusterView, Standing
+from kvtierd.cluster.etcd.announcer import Announcer
+from kvtierd.cluster.leadership import ClusterView, Standing
 
 
 def master(epoch=7, left=5.0):

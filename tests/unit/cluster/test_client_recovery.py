@@ -13,7 +13,7 @@ from kvtierd.cluster.client_recovery import (
     PoolClient,
     why_disconnected,
 )
-from kvtierd.cluster.standing import PoolRank
+from kvtierd.cluster.leadership import PoolRank
 
 HOLDER = PoolClient("pool", "p1", holder=True, linked=True, ranks={0: True})
 ENGINE = PoolClient("engine", "e1", linked=True)

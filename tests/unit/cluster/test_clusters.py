@@ -7,7 +7,7 @@ import pytest
 from peer_lab import Lab, running
 from structlog.testing import capture_logs
 
-from kvtierd.cluster.standing import ClusterView
+from kvtierd.cluster.leadership import ClusterView
 from kvtierd.errors import ClusterError
 
 LEASE_SECONDS = 1.0
@@ -209,7 +209,7 @@ async def test_nodes_that_do_not_fit_together_are_found_by_their_greetings(tmp_p
 
 
 async def test_a_renewed_certificate_is_taken_up_without_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvtierd.cluster.tls.LOOK_EVERY_SECONDS", 0.0)
+    monkeypatch.setattr("kvtierd.cluster.certificates.tls.LOOK_EVERY_SECONDS", 0.0)
     lab = Lab(tmp_path, "abc", mode="static", secure=True)
     async with running(lab):
         await lab.master()

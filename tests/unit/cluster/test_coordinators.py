@@ -11,14 +11,14 @@ from coordinator_suite import CoordinatorSuite
 from fake_etcd import FakeClient, FakeEtcd
 from fake_network import JoinedNetwork
 
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.etcd_config import EtcdConfig
-from kvtierd.cluster.following import Following
-from kvtierd.cluster.lease import LeaseCoordinator
-from kvtierd.cluster.master_store import MasterStore
-from kvtierd.cluster.static import StaticCoordinator
+from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.static import StaticCoordinator
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.etcd.config import EtcdConfig
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 
 LEASE_SECONDS = 1.0
 

@@ -7,7 +7,8 @@ import dataclasses
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.cluster.duty import (
+from kvtierd.cluster.leadership import FOREVER, ClusterView, Standing
+from kvtierd.cluster.reconcile import (
     ArmGuard,
     ClientsSeen,
     EndpointSeen,
@@ -22,7 +23,6 @@ from kvtierd.cluster.duty import (
     WantMeta,
     duties,
 )
-from kvtierd.cluster.standing import FOREVER, ClusterView, Standing
 
 MASTER = Standing("master", epoch=5, master="a", until_seconds=106.0, serve_after_seconds=101.0)
 FOLLOWER = Standing("follower", epoch=5, master="b")

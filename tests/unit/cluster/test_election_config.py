@@ -2,7 +2,7 @@ import dataclasses
 
 import pytest
 
-from kvtierd.cluster.election_config import ElectorConfig
+from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.errors import ClusterError
 
 

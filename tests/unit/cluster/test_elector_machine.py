@@ -11,8 +11,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import (
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.elector import Elector
+from kvtierd.cluster.election.messages import (
     AnyMessage,
     Effect,
     EpochRaised,
@@ -27,7 +28,6 @@ from kvtierd.cluster.election_messages import (
     Request,
     Send,
 )
-from kvtierd.cluster.elector import Elector
 
 NAMES = ("a", "b", "c", "d", "e")
 names = st.sampled_from(NAMES)

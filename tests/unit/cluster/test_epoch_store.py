@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import EpochState
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.messages import EpochState
 from kvtierd.errors import ClusterError, StateError
 
 CONFIG = ElectorConfig("prod", "a", ("a", "b", "c"))
@@ -176,9 +176,9 @@ def test_it_is_synced_before_it_is_renamed_and_the_directory_after(path, monkeyp
 WRITER = """
 import sys
 from pathlib import Path
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import EpochState
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.messages import EpochState
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 
 path, start = Path(sys.argv[1]), int(sys.argv[2])
 store = EpochStore(path, ElectorConfig("prod", "a", ("a", "b", "c")))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from kvtierd.cluster.etcd_client import EtcdClient, EtcdError
-from kvtierd.cluster.etcd_v3 import rpc_pb2 as pb
-from kvtierd.cluster.etcd_v3 import rpc_pb2_grpc as stubs
+from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
+from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
+from kvtierd.cluster.etcd.v3 import rpc_pb2_grpc as stubs
 
 REACTIONS = [
     ("CANCELLED", "request canceled", "next"),

@@ -8,11 +8,11 @@ from certificates_lab import cluster_settings
 from fake_etcd import FakeClient, FakeEtcd
 from virtual_time import run_virtually
 
-from kvtierd.cluster.etcd import EtcdCoordinator, etcd_coordinator
-from kvtierd.cluster.etcd_client import EtcdError
-from kvtierd.cluster.etcd_config import EtcdConfig
-from kvtierd.cluster.etcd_keys import Keys
-from kvtierd.cluster.standing import FOREVER
+from kvtierd.cluster.etcd.client import EtcdError
+from kvtierd.cluster.etcd.config import EtcdConfig
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator, etcd_coordinator
+from kvtierd.cluster.etcd.keys import Keys
+from kvtierd.cluster.leadership import FOREVER
 from kvtierd.errors import ClusterError
 
 NAMES = ("a", "b", "c")

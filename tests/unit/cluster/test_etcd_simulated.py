@@ -14,9 +14,10 @@ import pytest
 from fake_etcd import FakeClient, FakeEtcd
 from virtual_time import run_virtually
 
-from kvtierd.cluster import etcd_keys, etcd_terms
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.etcd_config import EtcdConfig
+from kvtierd.cluster.etcd import keys as etcd_keys
+from kvtierd.cluster.etcd import terms as etcd_terms
+from kvtierd.cluster.etcd.config import EtcdConfig
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.errors import ClusterError
 
 NAMES = ("a", "b", "c")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.cluster.hello import ClockOffset, NodeFacts, differences
+from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, differences
 
 MINE = NodeFacts("a", "0.2.0", "1.3.0", "0", 16, "device_rdma", "abc")
 

@@ -7,10 +7,15 @@ import threading
 import pytest
 from fake_network import FakeNetwork
 
-from kvtierd.cluster import lease as module
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.election_config import ElectorConfig
-from kvtierd.cluster.election_messages import (
+from kvtierd.cluster.coordinators import lease as module
+from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.coordinators.outbox import MOST_SENDS
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.elector import Elector
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.messages import (
     EpochQuery,
     EpochRaised,
     EpochState,
@@ -23,13 +28,8 @@ from kvtierd.cluster.election_messages import (
     Request,
     Send,
 )
-from kvtierd.cluster.election_view import ElectorView
-from kvtierd.cluster.elector import Elector
-from kvtierd.cluster.epoch_store import EpochStore, SeenEpochStore
-from kvtierd.cluster.following import Following
-from kvtierd.cluster.lease import LeaseCoordinator
-from kvtierd.cluster.outbox import MOST_SENDS
-from kvtierd.cluster.standing import ClusterView
+from kvtierd.cluster.election.view import ElectorView
+from kvtierd.cluster.leadership import ClusterView
 from kvtierd.errors import ClusterError, StateError
 
 CONFIG = ElectorConfig("prod", "a", ("a", "b", "c"), lease_seconds=1.0)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.cluster.peer_events import MOST_EVENTS, events_from_wire, events_to_wire
-from kvtierd.cluster.peer_wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS
+from kvtierd.cluster.peers.events import MOST_EVENTS, events_from_wire, events_to_wire
+from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event

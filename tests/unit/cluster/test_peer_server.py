@@ -12,13 +12,13 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from peer_lab import free_port, settings
 from structlog.testing import capture_logs
 
-from kvtierd.cluster import peer_server as module
-from kvtierd.cluster.election_messages import EpochAnswer, EpochQuery, Refusal
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.network import PeerNetwork
-from kvtierd.cluster.peer_wire import MAX_MESSAGE_BYTES, election_to_wire
-from kvtierd.cluster.standing import ClusterView, Standing
-from kvtierd.cluster.tls import PeerTls
+from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, Refusal
+from kvtierd.cluster.leadership import ClusterView, Standing
+from kvtierd.cluster.peers import server as module
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, election_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError

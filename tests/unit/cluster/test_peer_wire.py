@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.cluster.election_messages import (
+from kvtierd.cluster.election.messages import (
     EpochAnswer,
     EpochQuery,
     Grant,
@@ -17,8 +17,9 @@ from kvtierd.cluster.election_messages import (
     Request,
     Willing,
 )
-from kvtierd.cluster.hello import EngineFacts, HostMemory, NodeFacts, OwnRank
-from kvtierd.cluster.peer_wire import (
+from kvtierd.cluster.leadership import ClusterView, PoolRank
+from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.wire import (
     MAX_EPOCH,
     election_from_wire,
     election_to_wire,
@@ -27,7 +28,6 @@ from kvtierd.cluster.peer_wire import (
     view_from_wire,
     view_to_wire,
 )
-from kvtierd.cluster.standing import ClusterView, PoolRank
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 

@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.lease import LeaseCoordinator
-from kvtierd.cluster.standing import Standing
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
+from kvtierd.cluster.leadership import Standing
 from kvtierd.errors import UnitError
 from kvtierd.node import mastership
 from kvtierd.node.coordination import held_lease

@@ -3,8 +3,8 @@
 import pytest
 from structlog.testing import capture_logs
 
-from kvtierd.cluster import refusals as module
-from kvtierd.cluster.refusals import OTHERS, Refusals
+from kvtierd.cluster.peers import refusals as module
+from kvtierd.cluster.peers.refusals import OTHERS, Refusals
 
 
 @pytest.fixture

@@ -7,11 +7,11 @@ import threading
 import pytest
 from fake_network import FakeNetwork
 
-from kvtierd.cluster import static as module
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.master_store import MasterRecord, MasterStore
-from kvtierd.cluster.standing import FOREVER, ClusterView
-from kvtierd.cluster.static import StaticCoordinator
+from kvtierd.cluster.coordinators import static as module
+from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
+from kvtierd.cluster.coordinators.static import StaticCoordinator
+from kvtierd.cluster.leadership import FOREVER, ClusterView
 from kvtierd.errors import ClusterError, StateError
 
 

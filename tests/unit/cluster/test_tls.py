@@ -7,8 +7,9 @@ import pytest
 import trustme
 from certificates_lab import cluster_settings, put, yesterday
 
-from kvtierd.cluster import certs, tls
-from kvtierd.cluster.tls import PeerTls
+from kvtierd.cluster.certificates import authority as certs
+from kvtierd.cluster.certificates import tls
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.errors import ClusterError
 
 METHOD = "/test/Who"

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from kvtierd.cluster.refusals import Refusals
-from kvtierd.cluster.standing import ClusterView
-from kvtierd.cluster.view_board import ViewBoard
+from kvtierd.cluster.leadership import ClusterView
+from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.refusals import Refusals
 
 
 @pytest.fixture

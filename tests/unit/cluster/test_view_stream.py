@@ -5,11 +5,11 @@ import contextlib
 
 import pytest
 
-from kvtierd.cluster.peer_link import Offer
-from kvtierd.cluster.refusals import Refusals
-from kvtierd.cluster.standing import ClusterView
-from kvtierd.cluster.view_board import ViewBoard
-from kvtierd.cluster.view_stream import ViewStream
+from kvtierd.cluster.leadership import ClusterView
+from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.link import Offer
+from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.view_stream import ViewStream
 from kvtierd.errors import ClusterError
 
 
@@ -88,9 +88,9 @@ async def running(*names, **more):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr("kvtierd.cluster.view_stream.FIRST_BACKOFF_SECONDS", 0.01)
-    monkeypatch.setattr("kvtierd.cluster.view_stream.LONGEST_BACKOFF_SECONDS", 0.1)
-    monkeypatch.setattr("kvtierd.cluster.view_stream.IGNORANT_SECONDS", 0.1)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.FIRST_BACKOFF_SECONDS", 0.01)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.LONGEST_BACKOFF_SECONDS", 0.1)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.IGNORANT_SECONDS", 0.1)
 
 
 async def test_it_finds_the_master_by_way_of_any_peer_and_then_watches_the_master():
@@ -144,8 +144,8 @@ async def test_a_master_that_comes_back_is_watched_again_but_not_tried_all_the_t
 
 
 async def test_a_sign_of_life_ends_the_back_off(monkeypatch):
-    monkeypatch.setattr("kvtierd.cluster.view_stream.FIRST_BACKOFF_SECONDS", 1000.0)
-    monkeypatch.setattr("kvtierd.cluster.view_stream.LONGEST_BACKOFF_SECONDS", 1000.0)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.FIRST_BACKOFF_SECONDS", 1000.0)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.LONGEST_BACKOFF_SECONDS", 1000.0)
     async with running("b", "c") as scene:
         scene["c"].say(ClusterView(3, "b"))
         scene["b"].say(ClusterView(3, "b"))

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.standing import ClusterView, PeerContact, Standing
+from kvtierd.cluster.leadership import ClusterView, PeerContact, Standing
+from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
 from kvtierd.node.cluster_verbs import ClusterVerbs
 from kvtierd.settings import Settings

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.cluster.epoch_store import SeenEpochStore
-from kvtierd.cluster.etcd import EtcdCoordinator
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.master_store import MasterRecord, MasterStore
-from kvtierd.cluster.standing import ClusterView, Standing
+from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
+from kvtierd.cluster.election.epoch_store import SeenEpochStore
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
+from kvtierd.cluster.leadership import ClusterView, Standing
+from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
 from kvtierd.node.coordination import make_coordination
 from kvtierd.settings import Settings

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState
-from kvtierd.cluster.duty import ClientsSeen
-from kvtierd.cluster.standing import PoolRank
+from kvtierd.cluster.leadership import PoolRank
+from kvtierd.cluster.reconcile import ClientsSeen
 from kvtierd.errors import HostError
 from kvtierd.host.hosts_file import address_of
 from kvtierd.memcache.answers import parse_cluster_status

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.client_recovery import MetaServiceState
-from kvtierd.cluster.duty import ClientsSeen
-from kvtierd.cluster.hello import NodeFacts
-from kvtierd.cluster.standing import ClusterView, PoolRank, Standing
+from kvtierd.cluster.leadership import ClusterView, PoolRank, Standing
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.reconcile import ClientsSeen
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.node.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
 from kvtierd.node.elsewhere import Elsewhere

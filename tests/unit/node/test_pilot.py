@@ -14,8 +14,8 @@ import pytest
 
 from kvtierd.act.hands import UnitNow
 from kvtierd.act.journal import FILE_NAME, ActionJournal
-from kvtierd.cluster.hello import HostMemory, NodeFacts
-from kvtierd.cluster.peer_server import HolderChange
+from kvtierd.cluster.peers.facts import HostMemory, NodeFacts
+from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.decide.limits import Flight
 from kvtierd.decide.proposals import DetachL3, Proposal, RestartUnit
 from kvtierd.engines.restart_queue import Restart, RestartQueue

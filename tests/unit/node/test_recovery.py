@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.client_recovery import MetaServiceState, PoolClient
-from kvtierd.cluster.standing import PoolRank
+from kvtierd.cluster.leadership import PoolRank
 from kvtierd.node.clients import find_clients
 from kvtierd.node.recovery import ClientWatcher, meta_service_state
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, PoolClient
-from kvtierd.cluster.hello import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node import sources as node_sources
 from kvtierd.node.sources import NodeSources
 from kvtierd.observe.picture import EngineIdentity, HostPicture

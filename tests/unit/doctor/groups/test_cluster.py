@@ -2,7 +2,7 @@ import datetime
 
 import pytest
 
-from kvtierd.cluster.certs import make_authority
+from kvtierd.cluster.certificates.authority import make_authority
 
 from .small_host import NOW, SmallHost
 

@@ -1,0 +1,1 @@
+"""The cluster's certificate authority, and mutual TLS between nodes."""

@@ -1,0 +1,1 @@
+"""Modes lease and static, and nodes that only follow."""

@@ -1,0 +1,1 @@
+"""Mode etcd: an etcd that the operator runs names the master."""

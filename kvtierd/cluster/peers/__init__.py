@@ -1,0 +1,1 @@
+"""gRPC between nodes: server, links, heartbeats and the cached view of the master."""
