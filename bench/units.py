@@ -18,9 +18,9 @@ from bench.report import Row, print_table
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.choice import systemd_problem
-from kvtierd.units.shim_backend import ShimBackend
+from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.supervisor import Supervisor
-from kvtierd.units.systemd_backend import SystemdBackend
+from kvtierd.units.systemd.backend import SystemdBackend
 
 ROUNDS = 20
 UNITS = 16

@@ -19,10 +19,10 @@ from kvtierd.errors import UnitError
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.owned import running_records
-from kvtierd.units.shim_backend import ShimBackend
-from kvtierd.units.systemd_backend import SystemdBackend
-from kvtierd.units.systemd_bus import MANAGER, MANAGER_PATH, SystemdBus, SystemdRefusedError
-from kvtierd.units.systemd_files import pids_under_systemd
+from kvtierd.units.shim.backend import ShimBackend
+from kvtierd.units.systemd.backend import SystemdBackend
+from kvtierd.units.systemd.bus import MANAGER, MANAGER_PATH, SystemdBus, SystemdRefusedError
+from kvtierd.units.systemd.files import pids_under_systemd
 
 Wanted = Literal["auto", "systemd", "shim"]
 Kind = Literal["systemd", "shim"]

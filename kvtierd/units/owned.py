@@ -11,8 +11,8 @@ import psutil
 from kvtierd.host.containers import container_pid
 from kvtierd.plan.docker import container_of
 from kvtierd.units import procfs
-from kvtierd.units.shim_record import read_record
-from kvtierd.units.systemd_files import is_in_service, pids_under_systemd
+from kvtierd.units.shim.record import read_record
+from kvtierd.units.systemd.files import is_in_service, pids_under_systemd
 
 
 def owned_pids(runtime: Path) -> frozenset[int]:

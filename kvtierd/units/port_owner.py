@@ -15,7 +15,7 @@ from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import HttpProbe, TcpProbe, UnitSpec
 from kvtierd.readable import readable
 from kvtierd.units import procfs
-from kvtierd.units.systemd_files import is_in_service
+from kvtierd.units.systemd.files import is_in_service
 
 
 class PortOwnerCheck:

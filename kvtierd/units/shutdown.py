@@ -6,7 +6,7 @@ import asyncio
 
 from kvtierd.errors import UnitError
 from kvtierd.units.choice import BOOTED
-from kvtierd.units.systemd_bus import MANAGER_PATH, SystemdBus, SystemdRefusedError
+from kvtierd.units.systemd.bus import MANAGER_PATH, SystemdBus, SystemdRefusedError
 
 TIMEOUT_SECONDS = 1.0
 

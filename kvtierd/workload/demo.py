@@ -25,8 +25,8 @@ from kvtierd.emulator.launch import cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.events import NO_PLAN_EVENT
 from kvtierd.units.backend import UnitBackend
-from kvtierd.units.shim_backend import ShimBackend
-from kvtierd.units.systemd_backend import SystemdBackend
+from kvtierd.units.shim.backend import ShimBackend
+from kvtierd.units.systemd.backend import SystemdBackend
 
 ENGINE = "ref"
 READY_SECONDS = 60.0

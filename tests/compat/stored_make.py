@@ -42,14 +42,14 @@ from kvtierd.host.ledger import Entry, Intent, Ledger
 from kvtierd.node import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.procfs import boot_id
-from kvtierd.units.systemd_record import UnitRecords
+from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
 
 CODE = Path(__file__).parents[2]
 ENGINE = 'plugin = "refengine"\nl3_switch = true\nargs = { preset = "tiny", l1 = "640KiB" }\n'
 EVENTS = re.compile(r'"kind": "(policy\.done|policy\.half-done|engine\.l3-detached|node\.paused)"')
-OUTLIVE = ("kvtierd.endpoint.__main__", "kvtierd.units.shim", "kvtierd.units.shim_start")
+OUTLIVE = ("kvtierd.endpoint.__main__", "kvtierd.units.shim.keeper", "kvtierd.units.shim.start")
 
 
 def main(sample: Path) -> None:

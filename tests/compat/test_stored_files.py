@@ -35,8 +35,8 @@ from kvtierd.settings import load_settings
 from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import TierMachine
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.shim_backend import ShimBackend
-from kvtierd.units.systemd_record import UnitRecords
+from kvtierd.units.shim.backend import ShimBackend
+from kvtierd.units.systemd.record import UnitRecords
 
 from ..unit.act.act_lab import FakeHands
 from .stored_sample import open_sample

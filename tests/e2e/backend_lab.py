@@ -15,8 +15,8 @@ from pathlib import Path
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.shim_backend import ShimBackend
-from kvtierd.units.systemd_backend import SystemdBackend
+from kvtierd.units.shim.backend import ShimBackend
+from kvtierd.units.systemd.backend import SystemdBackend
 
 Factory = Callable[[], UnitBackend]
 

@@ -29,9 +29,10 @@ from backend_lab import (
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import StopPolicy, UnitSpec
-from kvtierd.units import procfs, shim_record
+from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend
-from kvtierd.units.shim_backend import ShimBackend
+from kvtierd.units.shim import record as shim_record
+from kvtierd.units.shim.backend import ShimBackend
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.provision.carry_out import sync_files
 from kvtierd.settings import load_settings
-from kvtierd.units.shim_backend import ShimBackend
+from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.views import UnitView
 

@@ -136,7 +136,7 @@ def systemd_answers_over_d_bus_and_starts_a_unit() -> None:
 
 @probe
 def the_journal_of_a_unit_can_be_followed() -> None:
-    from kvtierd.units.journal import follow, of_service
+    from kvtierd.units.systemd.journal import follow, of_service
 
     async def first_line() -> None:
         async with asyncio.timeout(20):

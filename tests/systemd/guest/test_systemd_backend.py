@@ -18,9 +18,11 @@ import pytest
 from backend_lab import SLEEPER, Factory, is_alive, unit, wait_ended, wait_lines
 
 from kvtierd.errors import UnitError
-from kvtierd.units import choice, journal, systemd_backend
+from kvtierd.units import choice
 from kvtierd.units.owned import owned_pids
-from kvtierd.units.systemd_backend import SystemdBackend
+from kvtierd.units.systemd import backend as systemd_backend
+from kvtierd.units.systemd import journal
+from kvtierd.units.systemd.backend import SystemdBackend
 
 ID = "kvtier-engine-a"
 

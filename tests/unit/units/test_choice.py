@@ -8,8 +8,8 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.units import choice, procfs
-from kvtierd.units.systemd_files import pids_under_systemd
-from kvtierd.units.systemd_properties import Marker
+from kvtierd.units.systemd.files import pids_under_systemd
+from kvtierd.units.systemd.properties import Marker
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import UnitError
-from kvtierd.units import journal
+from kvtierd.units.systemd import journal
 
 
 def line(number: int, text: object = "text", instance: str = "run", series: str = "s1") -> bytes:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.units.log_reader import LogFollower, last_lines
-from kvtierd.units.shim_log import OutputLog
+from kvtierd.units.shim.log import OutputLog
+from kvtierd.units.shim.log_reader import LogFollower, last_lines
 
 
 @pytest.fixture

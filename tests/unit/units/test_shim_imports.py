@@ -32,11 +32,11 @@ def test_the_keeper_imports_only_what_it_needs() -> None:
         "logging",
         "pydantic",
     }
-    assert not heavy & modules_of("kvtierd.units.shim")
+    assert not heavy & modules_of("kvtierd.units.shim.keeper")
 
 
 def test_both_phases_need_the_standard_library_only() -> None:
-    for module in ("kvtierd.units.shim", "kvtierd.units.shim_start"):
+    for module in ("kvtierd.units.shim.keeper", "kvtierd.units.shim.start"):
         foreign = (
             {name.partition(".")[0] for name in modules_of(module)}
             - set(sys.stdlib_module_names)

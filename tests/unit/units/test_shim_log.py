@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtierd.units import shim_log
-from kvtierd.units.shim_log import LONGEST_LINE_BYTES, OutputLog
+from kvtierd.units.shim import log as shim_log
+from kvtierd.units.shim.log import LONGEST_LINE_BYTES, OutputLog
 
 
 class Clock:

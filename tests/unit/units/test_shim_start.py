@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from kvtierd.units import shim_record, shim_start
+from kvtierd.units.shim import record as shim_record
+from kvtierd.units.shim import start as shim_start
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units.systemd_backend import SystemdBackend
+from kvtierd.units.systemd.backend import SystemdBackend
 
 
 async def test_a_unit_that_may_print_a_secret_is_not_started_into_the_journal(tmp_path: Path) -> None:

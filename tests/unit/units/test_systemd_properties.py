@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import Resources, StopPolicy, UnitSpec
-from kvtierd.units import systemd_properties as sp
+from kvtierd.units.systemd import properties as sp
 
 MARKER = sp.Marker("/run/kvtierd", "0123456789abcdef", "aa00")
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.systemd_record import UnitRecords
+from kvtierd.units.systemd.record import UnitRecords
 
 ENDED = UnitProcess("u", "run1", 7, 1.0, "digest", ProcessExit(3, None, 2.0, False), "a note")
 

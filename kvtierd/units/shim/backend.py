@@ -1,4 +1,4 @@
-"""The backend without systemd: one shim process per unit (``kvtierd.units.shim``), found again by its directory.
+"""The backend without systemd: one shim process per unit (``kvtierd.units.shim.keeper``), found again by its directory.
 
 ``RUNTIME/units/<unit id>/`` holds a unit's lock, record and socket, ``LOG/<unit id>.log`` its output. Nothing about a
 unit lives only in this process, so any later daemon finds everything. Losing the shim itself (kill -9) is survived
@@ -23,10 +23,10 @@ from typing import Any
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, UnitSpec
 from kvtierd.quantities import parse_cpu_list
-from kvtierd.units import procfs, shim_record
+from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess, signal_number
-from kvtierd.units.log_reader import LogFollower, last_lines
-from kvtierd.units.shim_link import (
+from kvtierd.units.shim import record as shim_record
+from kvtierd.units.shim.link import (
     ANSWER_LIMIT_SECONDS,
     NoAnswerError,
     Record,
@@ -35,6 +35,7 @@ from kvtierd.units.shim_link import (
     launch,
     read_answer,
 )
+from kvtierd.units.shim.log_reader import LogFollower, last_lines
 
 KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the keeper gives up waiting after 10
 FOLLOW_POLL_SECONDS = 0.2

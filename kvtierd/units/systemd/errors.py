@@ -7,7 +7,7 @@ from typing import Any
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units.systemd_bus import SystemdRefusedError
+from kvtierd.units.systemd.bus import SystemdRefusedError
 
 _FATAL_REFUSALS = frozenset({"InvalidArgs", "PropertyReadOnly", "BadUnitSetting"})
 

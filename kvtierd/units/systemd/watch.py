@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.errors import UnitError
-from kvtierd.units.systemd_bus import MANAGER, SystemdBus, SystemdRefusedError
-from kvtierd.units.systemd_errors import stuck
-from kvtierd.units.systemd_files import TRANSIENT
-from kvtierd.units.systemd_properties import SUFFIX, has_ended, marker_of, object_path, service_name
+from kvtierd.units.systemd.bus import MANAGER, SystemdBus, SystemdRefusedError
+from kvtierd.units.systemd.errors import stuck
+from kvtierd.units.systemd.files import TRANSIENT
+from kvtierd.units.systemd.properties import SUFFIX, has_ended, marker_of, object_path, service_name
 
 START_LIMIT_SECONDS = 25.0
 UNLOAD_LIMIT_SECONDS = 5.0

@@ -11,15 +11,15 @@ from typing import Any
 
 import kvtierd
 from kvtierd.errors import UnitError
-from kvtierd.units import shim_record
+from kvtierd.units.shim import record as shim_record
 
 START_LIMIT_SECONDS = 20.0
 ANSWER_LIMIT_SECONDS = 3.0
 _LONGEST_ANSWER_BYTES = 1 << 20
-_BOOT_LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim_start import main; main()"
+_BOOT_LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.start import main; main()"
 _IMPORT_ROOT = str(Path(kvtierd.__file__).parent.parent)
 
-Record = dict[str, Any]  # see kvtierd.units.shim_record
+Record = dict[str, Any]  # see kvtierd.units.shim.record
 
 
 class NoAnswerError(Exception):
@@ -68,7 +68,7 @@ async def ask(directory: Path, request: dict[str, Any], limit_seconds: float) ->
 
 
 async def launch(python: str, directory: Path, request: dict[str, Any]) -> Record:
-    """Runs ``kvtierd.units.shim_start`` with this request and returns the new record.
+    """Runs ``kvtierd.units.shim.start`` with this request and returns the new record.
 
     Raises:
         UnitError: with the launcher's code, or ``unit.start`` (too slow) or ``unit.shim-died`` (no answer at all).

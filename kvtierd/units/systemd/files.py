@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvtierd.units.systemd_properties import SLICE, SUFFIX, read_marker
+from kvtierd.units.systemd.properties import SLICE, SUFFIX, read_marker
 
 TRANSIENT = Path("/run/systemd/transient")
 # Where a control group is: cgroup2 alone, beside the older one (hybrid), or the older one alone.

@@ -1,7 +1,7 @@
 """The keeper of one unit: a small process that outlives the daemon.
 
 It collects the unit's main process and everything below it, writes the output to the log, answers on a unix socket,
-and writes down how the unit ended. ``kvtierd.units.shim_start`` starts the unit and then becomes this by exec.
+and writes down how the unit ended. ``kvtierd.units.shim.start`` starts the unit and then becomes this by exec.
 
 Socket: newline JSON. ``{"do": "status"}``, ``{"do": "stop", "signal": 15, "timeout_seconds": 20}`` (answered when all is
 over), ``{"do": "kill", "signal": 9}``, ``{"do": "follow"}`` (the status now and after each change, until the end),
@@ -22,8 +22,9 @@ import sys
 import time
 
 from kvtierd.secret_files import read_secret
-from kvtierd.units import guard_file, procfs, shim_record
-from kvtierd.units.shim_log import OutputLog
+from kvtierd.units import guard_file, procfs
+from kvtierd.units.shim import record as shim_record
+from kvtierd.units.shim.log import OutputLog
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -20,11 +20,11 @@ from typing import Any
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units import journal
 from kvtierd.units.backend import UnitProcess, signal_number
-from kvtierd.units.systemd_bus import LostCallError, SystemdRefusedError
-from kvtierd.units.systemd_errors import foreign, journal_would_show_secrets, not_started, refused, stuck
-from kvtierd.units.systemd_properties import (
+from kvtierd.units.systemd import journal
+from kvtierd.units.systemd.bus import LostCallError, SystemdRefusedError
+from kvtierd.units.systemd.errors import foreign, journal_would_show_secrets, not_started, refused, stuck
+from kvtierd.units.systemd.properties import (
     SLICE,
     Marker,
     exit_of,
@@ -39,8 +39,8 @@ from kvtierd.units.systemd_properties import (
     setup_problem,
     transient_properties,
 )
-from kvtierd.units.systemd_record import UnitRecords
-from kvtierd.units.systemd_watch import (
+from kvtierd.units.systemd.record import UnitRecords
+from kvtierd.units.systemd.watch import (
     KILL_LIMIT_SECONDS,
     POLL_SECONDS,
     START_LIMIT_SECONDS,

@@ -6,7 +6,7 @@ stop_signal, stop_timeout_seconds}``.
 Answer: ``{"ok": true, "record": {...}}`` or ``{"ok": false, "code", "message", "hint"}``.
 
 Steps: take the unit's lock, leave the caller (fork, own session, fork), become the subreaper, start the unit's main
-process, write the record, answer, and turn into the keeper (``kvtierd.units.shim``) by exec. The keeper needs
+process, write the record, answer, and turn into the keeper (``kvtierd.units.shim.keeper``) by exec. The keeper needs
 neither ``subprocess`` nor ``ctypes``, which saves 1.5 MB for each unit; children and subreaper survive an exec.
 
 With ``adopt`` nothing is started: a keeper is put beside a unit whose own one was killed.
@@ -30,9 +30,10 @@ import time
 from kvtierd.accounts import find_account
 from kvtierd.errors import HostError
 from kvtierd.secret_files import read_secret
-from kvtierd.units import procfs, shim_record
+from kvtierd.units import procfs
 from kvtierd.units.guard_file import now_seconds, read_deadline
-from kvtierd.units.shim_log import OutputLog
+from kvtierd.units.shim import record as shim_record
+from kvtierd.units.shim.log import OutputLog
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
     Answer = dict[str, Any]
 
-BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim import main; main()"
+BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
 PR_SET_CHILD_SUBREAPER = 36
 PIPE_BYTES = 256 * 1024
 LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of the lock a moment later

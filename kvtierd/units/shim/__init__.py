@@ -1,0 +1,1 @@
+"""The backend without systemd: one small process keeps each unit."""

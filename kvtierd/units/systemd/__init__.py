@@ -1,0 +1,1 @@
+"""The backend that runs each unit as a transient systemd service."""
