@@ -24,7 +24,7 @@ from typing import Any
 import trustme
 
 from bench import report
-from kvtierd.endpoint.names import certificate_names
+from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.workload.demo import free_ports
 
 CALLS = 400

@@ -199,7 +199,7 @@ def _issue(
     keep: bool,
 ) -> list[dict[str, Any]]:
     from kvtierd.cluster.certificates import authority as certs
-    from kvtierd.endpoint.names import certificate_names
+    from kvtierd.endpoint.peers.names import certificate_names
 
     files = {node: (directory / f"{node}.pem", directory / f"{node}.key") for node in wanted}
     for node, pair in files.items():

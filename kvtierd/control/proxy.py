@@ -13,7 +13,7 @@ from pathlib import Path
 
 import structlog
 
-from kvtierd.endpoint.pump import ClientConnection, ServerConnection
+from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
 
 log = structlog.get_logger(__name__)
 

@@ -8,8 +8,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvtierd.endpoint.actions import Mode
-from kvtierd.endpoint.hop import MAX_EPOCH
+from kvtierd.endpoint.peers.hop import MAX_EPOCH
+from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.service import PENDING_TICK_SECONDS, EndpointService
 from kvtierd.endpoint.state import Admission
 from kvtierd.endpoint.status import status

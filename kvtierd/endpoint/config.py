@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from kvtierd.endpoint.names import certificate_names
+from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.endpoint.targets import (
     Address,
     AnyTarget,

@@ -14,11 +14,11 @@ import ssl
 from collections.abc import Callable
 from typing import Any, cast
 
-from kvtierd.endpoint import names
-from kvtierd.endpoint.certificates import Certificates, refusal_of
 from kvtierd.endpoint.config import EndpointConfig
-from kvtierd.endpoint.hop import ANSWER_BYTES, Answer, Hello, HopProtocolError, Port, Verdict
-from kvtierd.endpoint.pump import Receiver
+from kvtierd.endpoint.peers import names
+from kvtierd.endpoint.peers.certificates import Certificates, refusal_of
+from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Answer, Hello, HopProtocolError, Port, Verdict
+from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import Address, Peer, PeerTarget, Target
 from kvtierd.errors import EndpointError

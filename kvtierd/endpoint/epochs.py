@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from kvtierd.endpoint.hop import MAX_EPOCH
+from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.targets import AnyTarget, parse_target, target_dict
 from kvtierd.errors import EndpointError
 

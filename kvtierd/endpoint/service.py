@@ -11,18 +11,18 @@ import socket
 import time
 from pathlib import Path
 
-from kvtierd.endpoint.actions import LinkState, Mode
-from kvtierd.endpoint.certificates import Certificates
+from kvtierd.endpoint.admission import Doorman, Refused, Signal
 from kvtierd.endpoint.config import EndpointConfig, load_config
 from kvtierd.endpoint.control import ControlServer
 from kvtierd.endpoint.dial import Dialer
-from kvtierd.endpoint.door import Doorman, Refused, Signal
 from kvtierd.endpoint.identity import is_alive
-from kvtierd.endpoint.inbound import PeerGate
-from kvtierd.endpoint.link import Link
 from kvtierd.endpoint.listeners import BACKLOG
-from kvtierd.endpoint.pump import ClientConnection, StoreConnection
-from kvtierd.endpoint.relay import MetaConnection
+from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.peers.inbound import PeerGate
+from kvtierd.endpoint.relay.actions import LinkState, Mode
+from kvtierd.endpoint.relay.connection import MetaConnection
+from kvtierd.endpoint.relay.link import Link
+from kvtierd.endpoint.relay.pump import ClientConnection, StoreConnection
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import AnyTarget

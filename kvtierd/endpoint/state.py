@@ -21,9 +21,9 @@ import dataclasses
 import enum
 from typing import Any
 
-from kvtierd.endpoint.actions import Mode
 from kvtierd.endpoint.clients import ClientProcess, ClientTable, Identity
 from kvtierd.endpoint.epochs import Epochs
+from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.targets import AnyTarget, PeerTarget, parse_target, target_dict
 
 MAX_SAVED_SURVIVORS = 512

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from kvtierd.endpoint.actions import LinkState
 from kvtierd.endpoint.identity import is_alive
+from kvtierd.endpoint.relay.actions import LinkState
 from kvtierd.endpoint.targets import PeerTarget, target_dict
 
 if TYPE_CHECKING:

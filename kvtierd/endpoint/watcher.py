@@ -19,9 +19,9 @@ from typing import cast
 
 from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.dial import Dialer, HopError, MetaGoneError, NoRoute
-from kvtierd.endpoint.hop import Answer, Port
 from kvtierd.endpoint.identity import find_client
-from kvtierd.endpoint.pump import Receiver
+from kvtierd.endpoint.peers.hop import Answer, Port
+from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import PeerTarget
 from kvtierd.memcache import framing

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvtierd.endpoint.names import certificate_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, speaks_for
 from kvtierd.errors import ClusterError
 from kvtierd.files import write_atomic
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import psutil
 
-from kvtierd.endpoint.names import certificate_names, dns_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, dns_names, speaks_for
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import TlsSettings

@@ -1,7 +1,7 @@
 """gRPC between nodes over mutual TLS: this node's credentials, and whose call it is that comes in.
 
 Who a node is, its certificate says, not its message: a caller must be one of the peers of the settings, by the names
-in its certificate (``kvtierd.endpoint.names``). Certificate files that change are read again without a restart. With
+in its certificate (``kvtierd.endpoint.peers.names``). Certificate files that change are read again without a restart. With
 ``[cluster] insecure = true`` there is no TLS, and a caller is who it claims to be.
 """
 
@@ -17,7 +17,7 @@ from typing import Any
 import grpc
 
 from kvtierd.cluster.certificates.identity import read_identity
-from kvtierd.endpoint.names import certificate_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, speaks_for
 from kvtierd.errors import ClusterError, EndpointError, KvtierError
 from kvtierd.settings.cluster import ClusterSettings, TlsSettings
 

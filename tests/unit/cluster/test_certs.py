@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority as certs
 from kvtierd.cluster.certificates.identity import check_identity
-from kvtierd.endpoint.names import speaks_for
+from kvtierd.endpoint.peers.names import speaks_for
 from kvtierd.errors import ClusterError, EndpointError
 
 SETTINGS = """\

@@ -17,7 +17,7 @@ from typing import Any
 import trustme
 
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.endpoint.names import certificate_names
+from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtierd.endpoint.epochs import Epochs
-from kvtierd.endpoint.hop import MAX_EPOCH
+from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.targets import AnyTarget, PeerTarget
 from kvtierd.errors import EndpointError
 

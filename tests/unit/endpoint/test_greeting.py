@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.endpoint.greeting import StoreGreeting
+from kvtierd.endpoint.relay.greeting import StoreGreeting
 from kvtierd.memcache import framing
 
 # As recorded when rank 1 connected again: the question for its role, 67 bytes.

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.endpoint.hop import (
+from kvtierd.endpoint.peers.hop import (
     ANSWER_BYTES,
     HELLO_BYTES,
     Answer,

@@ -14,8 +14,8 @@ import pytest
 import trustme
 from endpoint_lab import CLUSTER, Client, EndpointCluster, Node, answer_of, exist
 
-from kvtierd.endpoint import hop
-from kvtierd.endpoint.hop import ANSWER_BYTES, Answer, Hello, Port, Verdict
+from kvtierd.endpoint.peers import hop
+from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Answer, Hello, Port, Verdict
 from kvtierd.memcache import framing
 
 

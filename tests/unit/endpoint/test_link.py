@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtierd.endpoint.clients import ClientProcess, Identity
-from kvtierd.endpoint.link import (
+from kvtierd.endpoint.relay.link import (
     Action,
     CloseClient,
     DropServer,

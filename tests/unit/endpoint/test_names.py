@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.endpoint.names import certificate_names, dns_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, dns_names, speaks_for
 from kvtierd.errors import EndpointError
 
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from kvtierd.endpoint.clients import Counters
-from kvtierd.endpoint.peers import MAX_REMEMBERED_REFUSALS, PeerRow, Refusals, row_dict
+from kvtierd.endpoint.peers.counters import MAX_REMEMBERED_REFUSALS, PeerRow, Refusals, row_dict
 
 
 def test_a_refusal_is_said_once_and_counted_always() -> None:

@@ -7,8 +7,8 @@ import contextlib
 
 import pytest
 
-from kvtierd.endpoint.actions import RetireServer
-from kvtierd.endpoint.retirement import MOST_ANSWERS, RETIREMENT_SECONDS, Retirement, retire
+from kvtierd.endpoint.relay.actions import RetireServer
+from kvtierd.endpoint.relay.retirement import MOST_ANSWERS, RETIREMENT_SECONDS, Retirement, retire
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.endpoint.actions import Mode
 from kvtierd.endpoint.clients import Identity
+from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.statefile import is_of_this_boot, save_state
 from kvtierd.endpoint.targets import Address, AnyTarget, PeerTarget, Target

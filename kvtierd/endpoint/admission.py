@@ -17,15 +17,15 @@ import logging
 import time
 from collections.abc import Iterator
 
-from kvtierd.endpoint.actions import LinkTimes, Mode
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import Dialer, HopRefused, MetaGoneError
-from kvtierd.endpoint.hop import Answer, Port, Verdict
 from kvtierd.endpoint.identity import HostPort, find_client
-from kvtierd.endpoint.link import Link
-from kvtierd.endpoint.pump import ClientConnection, ServerConnection
-from kvtierd.endpoint.relay import MetaConnection
+from kvtierd.endpoint.peers.hop import Answer, Port, Verdict
+from kvtierd.endpoint.relay.actions import LinkTimes, Mode
+from kvtierd.endpoint.relay.connection import MetaConnection
+from kvtierd.endpoint.relay.link import Link
+from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import PeerTarget
 from kvtierd.endpoint.watcher import BackendWatcher

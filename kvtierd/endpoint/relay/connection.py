@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import cast
 
-from kvtierd.endpoint.actions import (
+from kvtierd.endpoint.relay.actions import (
     Action,
     CloseClient,
     DropServer,
@@ -15,9 +15,9 @@ from kvtierd.endpoint.actions import (
     SendClient,
     SendServer,
 )
-from kvtierd.endpoint.link import Link
-from kvtierd.endpoint.pump import ClientConnection, ConnectionEvents, ServerConnection
-from kvtierd.endpoint.retirement import retire
+from kvtierd.endpoint.relay.link import Link
+from kvtierd.endpoint.relay.pump import ClientConnection, ConnectionEvents, ServerConnection
+from kvtierd.endpoint.relay.retirement import retire
 from kvtierd.memcache import framing
 
 

@@ -10,7 +10,7 @@ import asyncio
 from typing import Protocol, cast
 
 from kvtierd.endpoint.clients import ClientProcess
-from kvtierd.endpoint.greeting import StoreGreeting
+from kvtierd.endpoint.relay.greeting import StoreGreeting
 from kvtierd.memcache import framing
 
 EARLY_LIMIT_BYTES = 64 * 1024  # what a client may send before it is connected

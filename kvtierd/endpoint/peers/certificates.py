@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kvtierd.endpoint import hop
+from kvtierd.endpoint.peers import hop
 from kvtierd.endpoint.targets import TlsFiles
 from kvtierd.errors import EndpointError
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvtierd.endpoint.actions import RetireServer
+from kvtierd.endpoint.relay.actions import RetireServer
 from kvtierd.memcache import framing
 
 RETIREMENT_SECONDS = 0.25  # the config-store connection of the same client breaks within this

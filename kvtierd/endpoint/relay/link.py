@@ -25,7 +25,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvtierd.endpoint.actions import (
+from kvtierd.endpoint.clients import ClientProcess
+from kvtierd.endpoint.relay.actions import (
     Action,
     CloseClient,
     DropServer,
@@ -37,8 +38,7 @@ from kvtierd.endpoint.actions import (
     SendClient,
     SendServer,
 )
-from kvtierd.endpoint.clients import ClientProcess
-from kvtierd.endpoint.flight import MAX_IN_FLIGHT, URGENT_OPCODES, Flight, miss
+from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, URGENT_OPCODES, Flight, miss
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
 

@@ -19,20 +19,20 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from kvtierd.endpoint import names
-from kvtierd.endpoint.actions import LinkTimes, Mode
-from kvtierd.endpoint.certificates import Certificates, refusal_of
+from kvtierd.endpoint.admission import Refused, read_handshake
 from kvtierd.endpoint.clients import ClientProcess, Counters, Identity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import SHUTDOWN_SECONDS, connect, tune
-from kvtierd.endpoint.door import Refused, read_handshake
-from kvtierd.endpoint.hop import ALPN, HELLO_BYTES, Answer, Hello, HopProtocolError, Port, Verdict
 from kvtierd.endpoint.identity import is_alive
-from kvtierd.endpoint.link import Link
 from kvtierd.endpoint.listeners import bind
-from kvtierd.endpoint.peers import PeerRow, Refusals, row_dict
-from kvtierd.endpoint.pump import ClientConnection, Receiver, ServerConnection
-from kvtierd.endpoint.relay import MetaConnection
+from kvtierd.endpoint.peers import names
+from kvtierd.endpoint.peers.certificates import Certificates, refusal_of
+from kvtierd.endpoint.peers.counters import PeerRow, Refusals, row_dict
+from kvtierd.endpoint.peers.hop import ALPN, HELLO_BYTES, Answer, Hello, HopProtocolError, Port, Verdict
+from kvtierd.endpoint.relay.actions import LinkTimes, Mode
+from kvtierd.endpoint.relay.connection import MetaConnection
+from kvtierd.endpoint.relay.link import Link
+from kvtierd.endpoint.relay.pump import ClientConnection, Receiver, ServerConnection
 from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import Address, Target
 from kvtierd.endpoint.watcher import BackendWatcher

@@ -1,0 +1,1 @@
+"""Connections between the endpoints of different nodes."""

@@ -1,0 +1,1 @@
+"""The path of a client's frames to the MetaService and back."""
