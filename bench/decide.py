@@ -12,7 +12,7 @@ from kvtierd.act.journal import ActionJournal
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import AddHolder, Proposal
-from kvtierd.observe.picture import (
+from kvtierd.observe.snapshot import (
     EnginePicture,
     HostPicture,
     Picture,

@@ -22,14 +22,14 @@ from kvtierd.decide.policy import default_policy
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import Derivation, EngineLook, Look, PoolLook
-from kvtierd.observe.encode import encode
-from kvtierd.observe.families import metric_families
-from kvtierd.observe.log_follow import LogFollower
-from kvtierd.observe.meta_log import MetaLogCounts
+from kvtierd.observe.export.encode import encode
+from kvtierd.observe.export.families import metric_families
+from kvtierd.observe.export.status import History, status_json
+from kvtierd.observe.logs.follow import LogFollower
+from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import read_meta_metrics
 from kvtierd.observe.observer import Observer, PoolSource, Sources
-from kvtierd.observe.picture import HostPicture
-from kvtierd.observe.status import History, status_json
+from kvtierd.observe.snapshot import HostPicture
 from kvtierd.plan.engine import EngineObservation
 
 ROOT = Path(__file__).parent.parent

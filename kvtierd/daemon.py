@@ -44,7 +44,7 @@ from kvtierd.node.takeover import Takeover
 from kvtierd.node.tier_look import TierLook
 from kvtierd.node.verbs import NodeVerbs
 from kvtierd.observe.engines import EngineObserver, Target
-from kvtierd.observe.log_lines import LineObserver, watch_output
+from kvtierd.observe.logs.engine_lines import LineObserver, watch_output
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID

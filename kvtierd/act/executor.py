@@ -30,7 +30,7 @@ from kvtierd.decide.proposals import (
 )
 from kvtierd.engines.restart_queue import RESTART_SECONDS
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.observe.picture import Picture, PoolPicture
+from kvtierd.observe.snapshot import Picture, PoolPicture
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.quantities import format_size
 

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from kvtierd.decide.proposals import Proposal
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.adjustments import Adjustments
 
 

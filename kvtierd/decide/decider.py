@@ -29,7 +29,7 @@ from kvtierd.decide.proposals import (
 )
 from kvtierd.decide.rules import REGISTRY
 from kvtierd.errors import StateError
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.quantities import format_duration
 from kvtierd.state_file import from_stored
 

@@ -21,7 +21,7 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     Severity,
 )
-from kvtierd.observe.picture import EnginePicture, Picture
+from kvtierd.observe.snapshot import EnginePicture, Picture
 from kvtierd.quantities import format_duration
 
 MOST_WAIT_SECONDS = 86400.0

@@ -13,7 +13,7 @@ from typing import Literal
 
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import AddHolder, Proposal, RemoveHolder
-from kvtierd.observe.picture import (
+from kvtierd.observe.snapshot import (
     EnginePicture,
     HostPicture,
     Picture,

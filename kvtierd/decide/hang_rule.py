@@ -1,4 +1,4 @@
-"""PURE: a hung engine is restarted. ``observe.hang_detector`` says which engines hang."""
+"""PURE: a hung engine is restarted. ``observe.hangs.detector`` says which engines hang."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from kvtierd.decide.finding import Finding, Memory, unit_group
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Proposal, RestartUnit
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 
 
 def engine_hung(picture: Picture, _policy: Policy, _memory: Memory) -> Iterator[Finding]:

@@ -21,7 +21,7 @@ from kvtierd.decide.finding import (
 )
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Advise, Proposal
-from kvtierd.observe.picture import EnginePicture, Picture
+from kvtierd.observe.snapshot import EnginePicture, Picture
 from kvtierd.quantities import GIB, format_size
 
 

@@ -12,7 +12,7 @@ from kvtierd.decide.finding import Finding, Memory, known, share, watched_pool
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import POOL, Advise, Proposal, RestartUnit
 from kvtierd.decide.threshold_rules import LEAST_ALLOCATIONS
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.units import META_ID
 from kvtierd.quantities import format_duration
 

@@ -34,7 +34,7 @@ from kvtierd.decide.proposals import (
     Severity,
     direction_of,
 )
-from kvtierd.observe.picture import HostPicture, Picture, PoolPicture
+from kvtierd.observe.snapshot import HostPicture, Picture, PoolPicture
 from kvtierd.quantities import format_size
 
 CLEAR_HIT_RATE = 0.05  # so much above grow_hit_rate it is over

@@ -15,7 +15,7 @@ import typing
 from typing import Any
 
 from kvtierd.errors import StateError
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 
 
 def picture_to_json(picture: Picture) -> dict[str, Any]:

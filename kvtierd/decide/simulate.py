@@ -15,7 +15,7 @@ from kvtierd.decide.limits import Circumstances
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Proposal, action_to_json
 from kvtierd.decide.recorded import read_line
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from kvtierd.decide.finding import (
 )
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import POOL, Action, Advise, Proposal, SetThresholds, Severity, direction_of
-from kvtierd.observe.picture import Picture, PoolPicture, PoolWindow
+from kvtierd.observe.snapshot import Picture, PoolPicture, PoolWindow
 from kvtierd.quantities import format_size
 
 RULE = "thresholds"

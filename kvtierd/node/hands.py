@@ -16,7 +16,7 @@ from kvtierd.node.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.node.takeover import Takeover
 from kvtierd.node.verbs import NodeVerbs
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.adjustments import Adjustments
 
 STOP_SECONDS = 60.0

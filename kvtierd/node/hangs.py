@@ -18,9 +18,9 @@ from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.foreign import told_of
 from kvtierd.node.state import Node
-from kvtierd.observe.engine_processes import EngineProcesses
-from kvtierd.observe.hang_detector import Activity, HangDetector, HangLimits
-from kvtierd.observe.probe_filter import ProbeFilter
+from kvtierd.observe.hangs.detector import Activity, HangDetector, HangLimits
+from kvtierd.observe.hangs.probe_filter import ProbeFilter
+from kvtierd.observe.hangs.processes import EngineProcesses
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import HttpCall, NodePlan, UnitSpec
 

@@ -33,7 +33,7 @@ from kvtierd.node.mastership import Mastership
 from kvtierd.node.sources import NodeSources
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.units import pool_id
 from kvtierd.quantities import format_size
 from kvtierd.state_file import StateFile

@@ -17,7 +17,7 @@ from kvtierd.decide.proposals import POOL
 from kvtierd.decide.recorded import picture_line
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.node.state import Node
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.units import META_ID, pool_id
 
 MOST_ENTRIES = 500

@@ -13,9 +13,9 @@ from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.errors import KvtierError
 from kvtierd.node.pilot import Pilot
 from kvtierd.node.state import Node
-from kvtierd.observe.exporter import Exporter, ListenAddress
-from kvtierd.observe.families import ClusterFacts, Exported
-from kvtierd.observe.tls import ServerFiles
+from kvtierd.observe.export.exporter import Exporter, ListenAddress
+from kvtierd.observe.export.families import ClusterFacts, Exported
+from kvtierd.observe.export.tls import ServerFiles
 
 log = structlog.get_logger(__name__)
 

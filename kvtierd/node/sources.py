@@ -14,7 +14,7 @@ from kvtierd.node.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineLook
 from kvtierd.observe.observer import PoolSource, Sources, engine_look
-from kvtierd.observe.picture import EngineIdentity, HostPicture, Picture
+from kvtierd.observe.snapshot import EngineIdentity, HostPicture, Picture
 from kvtierd.plan.adjustments import ADDED, room_for_holder
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id

@@ -15,7 +15,7 @@ from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.events import EventLog
 from kvtierd.node.report import ClusterState, NodeState, unit_problems
 from kvtierd.observe.engines import EngineObserver
-from kvtierd.observe.log_lines import LineObserver, merged
+from kvtierd.observe.logs.engine_lines import LineObserver, merged
 from kvtierd.observe.tiers import Sample, tier_lines
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.model import NodePlan

@@ -13,7 +13,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from kvtierd.observe.picture import WINDOWS_SECONDS
+from kvtierd.observe.snapshot import WINDOWS_SECONDS
 
 MOST_COUNT = 2.0**53
 """Beyond it a float does not count by ones any more: no counter of ours gets there honestly."""

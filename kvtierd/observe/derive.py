@@ -13,9 +13,10 @@ from typing import Final
 
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.counters import Change, Counters
-from kvtierd.observe.meta_log import MetaLogCounts
+from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import COUNTERS, MetaMetrics
-from kvtierd.observe.picture import (
+from kvtierd.observe.quantiles import quantile
+from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
     EngineIdentity,
     EnginePicture,
@@ -27,7 +28,6 @@ from kvtierd.observe.picture import (
     Tier,
     TierWindow,
 )
-from kvtierd.observe.quantiles import quantile
 from kvtierd.plan.engine import EngineObservation
 
 TIERS: Final[tuple[Tier, ...]] = ("L1", "L2", "L3")

@@ -15,7 +15,7 @@ from typing import Final
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.memory import SHM, parse_meminfo, read_nodes, read_pools
 from kvtierd.host.view import HostView
-from kvtierd.observe.picture import HostPicture, NpuPicture, NumaPicture
+from kvtierd.observe.snapshot import HostPicture, NpuPicture, NumaPicture
 
 NPU_SECONDS: Final = 60.0
 NPU_MOST_SECONDS: Final = 3600.0

@@ -24,10 +24,10 @@ from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.derive import Derivation, EngineLook, Look, PoolLook
 from kvtierd.observe.host import NpuWatch, read_host
-from kvtierd.observe.log_follow import LogFollower, PositionStore
-from kvtierd.observe.meta_log import MetaLogCounts
+from kvtierd.observe.logs.follow import LogFollower, PositionStore
+from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
-from kvtierd.observe.picture import EngineIdentity, HostPicture, Picture
+from kvtierd.observe.snapshot import EngineIdentity, HostPicture, Picture
 from kvtierd.observe.tiers import Sample
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.units.views import UnitView

@@ -12,7 +12,7 @@ from kvtierd_refengine.options import options
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.http_get import http_get
-from kvtierd.observe.exporter import Exporter, ListenAddress
+from kvtierd.observe.export.exporter import Exporter, ListenAddress
 
 from ..unit.observe.full import full
 from .json_fields import json_fields

@@ -29,7 +29,7 @@ from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node import coordination, pilot
 from kvtierd.node.direct import DirectClients
 from kvtierd.node.recovery import ClientWatcher
-from kvtierd.observe.log_follow import Position, PositionStore
+from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.settings import load_settings
 from kvtierd.tier.keeper import TierKeeper

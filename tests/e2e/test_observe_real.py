@@ -13,10 +13,10 @@ from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.observe.exporter import Exporter
-from kvtierd.observe.families import Exported
+from kvtierd.observe.export.exporter import Exporter
+from kvtierd.observe.export.families import Exported
 from kvtierd.observe.observer import Observer, PoolSource, Sources
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 
 pytestmark = pytest.mark.real
 

@@ -18,7 +18,7 @@ import psutil
 from kvtierd_sglang.plugin import SglangCpuDriver
 
 from kvtierd.engines.proof import GenerationProof
-from kvtierd.observe.log_lines import LineObserver, watch_output
+from kvtierd.observe.logs.engine_lines import LineObserver, watch_output
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HttpCall, UnitSpec
 from kvtierd.plan.planner import make_plan

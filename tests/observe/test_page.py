@@ -15,8 +15,8 @@ import pytest
 
 from kvtierd.events import Event
 from kvtierd.http_get import http_get
-from kvtierd.observe.exporter import Exporter, ListenAddress
-from kvtierd.observe.picture import PoolWindow, TierWindow
+from kvtierd.observe.export.exporter import Exporter, ListenAddress
+from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports
 

@@ -17,11 +17,11 @@ import pytest
 import trustme
 
 from kvtierd.http_get import fetch_text, http_get
-from kvtierd.observe.declared import DECLARED
-from kvtierd.observe.exporter import Exporter, ListenAddress
-from kvtierd.observe.families import Exported
-from kvtierd.observe.picture import TierWindow
-from kvtierd.observe.tls import ServerFiles
+from kvtierd.observe.export.declared import DECLARED
+from kvtierd.observe.export.exporter import Exporter, ListenAddress
+from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.tls import ServerFiles
+from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports
 
 from ..unit.observe.full import crowded, engine, full, picture, pool, unit

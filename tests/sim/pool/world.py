@@ -24,7 +24,7 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     SetThresholds,
 )
-from kvtierd.observe.picture import (
+from kvtierd.observe.snapshot import (
     EnginePicture,
     HostPicture,
     Picture,

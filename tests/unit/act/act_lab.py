@@ -14,7 +14,7 @@ from kvtierd.act import executor, holders
 from kvtierd.act.hands import UnitNow
 from kvtierd.decide.proposals import Action, Proposal
 from kvtierd.errors import KvtierError, UnitError
-from kvtierd.observe.picture import Picture, PoolPicture
+from kvtierd.observe.snapshot import Picture, PoolPicture
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.units import pool_id
 

@@ -6,7 +6,7 @@ from kvtierd.decide.decider import Decider
 from kvtierd.decide.finding import Memory
 from kvtierd.decide.policy import default_policy
 from kvtierd.decide.rules import REGISTRY
-from kvtierd.observe.picture import (
+from kvtierd.observe.snapshot import (
     EnginePicture,
     HostPicture,
     Picture,

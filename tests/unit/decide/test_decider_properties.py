@@ -15,7 +15,7 @@ from kvtierd.decide.limits import Blocked, Circumstances, Limits
 from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
 from kvtierd.decide.recorded import picture_from_json, picture_line
-from kvtierd.observe.picture import SegmentPicture, TierWindow
+from kvtierd.observe.snapshot import SegmentPicture, TierWindow
 
 from .scenes import GIB, NOW, PRESSED, engine, host, picture, pool
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.decide.finding import Detached, Memory
 from kvtierd.decide.proposals import Advise, AttachL3, DetachL3, Purge, RestartUnit
-from kvtierd.observe.picture import EngineIdentity, TierWindow
+from kvtierd.observe.snapshot import EngineIdentity, TierWindow
 
 from .scenes import GIB, HITS, NOW, engine, findings, picture, policy, pool
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.decide.finding import Memory
 from kvtierd.decide.proposals import AddHolder, Advise, Rebalance, RemoveHolder
-from kvtierd.observe.picture import SegmentPicture
+from kvtierd.observe.snapshot import SegmentPicture
 
 from .scenes import GIB, NOW, PRESSED, QUIET, findings, host, picture, policy, pool
 

@@ -5,7 +5,7 @@ import pytest
 from kvtierd.decide.recorded import picture_from_json, picture_line, picture_to_json, read_line
 from kvtierd.decide.simulate import pictures_of, replay
 from kvtierd.errors import StateError
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 
 from .scenes import GIB, NOW, PRESSED, QUIET, at, picture, policy, pool
 

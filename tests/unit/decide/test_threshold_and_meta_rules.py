@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.decide.finding import Memory
 from kvtierd.decide.proposals import Advise, RestartUnit, SetThresholds
-from kvtierd.observe.picture import SegmentPicture
+from kvtierd.observe.snapshot import SegmentPicture
 from kvtierd.plan.units import META_ID
 
 from .scenes import GIB, MIB, PRESSED, QUIET, findings, picture, policy, pool

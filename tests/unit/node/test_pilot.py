@@ -24,7 +24,7 @@ from kvtierd.events import EventLog
 from kvtierd.node import pilot as pilot_module
 from kvtierd.node.pilot import Pilot
 from kvtierd.observe.observer import Sources
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 from kvtierd.settings import Settings
 from kvtierd.state_formats import DECIDER

@@ -13,7 +13,7 @@ from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, Po
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node import sources as node_sources
 from kvtierd.node.sources import NodeSources
-from kvtierd.observe.picture import EngineIdentity, HostPicture
+from kvtierd.observe.snapshot import EngineIdentity, HostPicture
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.units import META_ID
 from kvtierd.settings import Settings

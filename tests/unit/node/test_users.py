@@ -21,7 +21,7 @@ from kvtierd.events import EventLog
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.observe.log_follow import LogFollower
+from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
 from kvtierd.provision.assembly import inventory_of_this_host

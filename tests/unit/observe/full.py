@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.events import Event
-from kvtierd.observe.families import ClusterFacts, Exported
-from kvtierd.observe.meta_log import ERROR_KINDS
+from kvtierd.observe.export.families import ClusterFacts, Exported
+from kvtierd.observe.logs.meta_log import ERROR_KINDS
 from kvtierd.observe.meta_metrics import COUNTERS
-from kvtierd.observe.picture import (
+from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
     EnginePicture,
     HostPicture,

@@ -6,7 +6,7 @@ import pytest
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import Derivation, EngineLook, Look, PoolLook
-from kvtierd.observe.meta_log import MetaLogCounts
+from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, Room
 from kvtierd.plan.engine import EngineObservation
 

@@ -9,10 +9,10 @@ import pytest
 import trustme
 
 from kvtierd.http_get import HttpError, TlsFiles, http_get
-from kvtierd.observe import http_server
-from kvtierd.observe.exporter import Exporter, ExporterError, ListenAddress
-from kvtierd.observe.page import load_page
-from kvtierd.observe.tls import ServerFiles
+from kvtierd.observe.export import http_server
+from kvtierd.observe.export.exporter import Exporter, ExporterError, ListenAddress
+from kvtierd.observe.export.page import load_page
+from kvtierd.observe.export.tls import ServerFiles
 
 from .full import full, picture
 

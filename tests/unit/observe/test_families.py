@@ -8,10 +8,10 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.openmetrics import exposition, parser
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvtierd.observe.declared import DECLARED
-from kvtierd.observe.encode import encode
-from kvtierd.observe.families import MOST, MOST_LABEL_CHARS, ClusterFacts, Exported, metric_families
-from kvtierd.observe.picture import Picture
+from kvtierd.observe.export.declared import DECLARED
+from kvtierd.observe.export.encode import encode
+from kvtierd.observe.export.families import MOST, MOST_LABEL_CHARS, ClusterFacts, Exported, metric_families
+from kvtierd.observe.snapshot import Picture
 from kvtierd.units.unit_state import UnitState
 
 from ..hostile_text import FEW, HOSTILE

@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.observe.host import NPU_MOST_SECONDS, NpuWatch, read_host
-from kvtierd.observe.picture import NumaPicture
+from kvtierd.observe.snapshot import NumaPicture
 
 SMI = Path(__file__).parents[2] / "fixtures" / "host" / "npu-smi"
 MIB, GIB = 1024**2, 1024**3

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtierd.observe.log_follow import (
+from kvtierd.observe.logs.follow import (
     BLOCK_BYTES,
     MOST_LINE_BYTES,
     LogFollower,

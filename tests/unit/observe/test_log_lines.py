@@ -3,8 +3,8 @@ import threading
 
 import pytest
 
-from kvtierd.observe import log_lines as module
-from kvtierd.observe.log_lines import LineObserver, merged
+from kvtierd.observe.logs import engine_lines as module
+from kvtierd.observe.logs.engine_lines import LineObserver, merged
 from kvtierd.plan.engine import EngineObservation
 
 

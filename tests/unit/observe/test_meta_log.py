@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.observe.meta_log import ERROR_KINDS, MetaLogCounts
+from kvtierd.observe.logs.meta_log import ERROR_KINDS, MetaLogCounts
 
 REAL = (Path(__file__).parents[2] / "fixtures" / "memcache" / "mmc-meta.log").read_bytes()
 FILE = "2026-11-29 16:10:43.856478 8 {} [MMC mmc_x.cpp:294 Function] {}\n"

@@ -4,8 +4,8 @@ import json
 from hypothesis import given
 
 from kvtierd.events import Event
-from kvtierd.observe.picture import TierWindow
-from kvtierd.observe.status import HISTORY_POINTS, MOST_EVENTS, History, status_json
+from kvtierd.observe.export.status import HISTORY_POINTS, MOST_EVENTS, History, status_json
+from kvtierd.observe.snapshot import TierWindow
 
 from ..hostile_text import FEW, HOSTILE, assert_fit_for_people
 from .full import NOW, engine, full, picture, unit

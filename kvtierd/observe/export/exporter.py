@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Self
 
 from kvtierd.errors import KvtierError
-from kvtierd.observe.encode import encode
-from kvtierd.observe.families import Exported, metric_families
-from kvtierd.observe.http_server import HttpServer, Request, Response
-from kvtierd.observe.page import load_page
-from kvtierd.observe.status import History, status_json
-from kvtierd.observe.tls import ServerFiles, ServerTls
+from kvtierd.observe.export.encode import encode
+from kvtierd.observe.export.families import Exported, metric_families
+from kvtierd.observe.export.http_server import HttpServer, Request, Response
+from kvtierd.observe.export.page import load_page
+from kvtierd.observe.export.status import History, status_json
+from kvtierd.observe.export.tls import ServerFiles, ServerTls
 
 OFF: Final = "off"
 KEPT_SECONDS: Final = 0.5

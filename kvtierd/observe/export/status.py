@@ -6,9 +6,9 @@ import collections
 import json
 from typing import Any, Final
 
-from kvtierd.observe.declared import WINDOW_NAMES
-from kvtierd.observe.families import Exported
-from kvtierd.observe.picture import EnginePicture, Picture, PoolPicture, Tier
+from kvtierd.observe.export.declared import WINDOW_NAMES
+from kvtierd.observe.export.families import Exported
+from kvtierd.observe.snapshot import EnginePicture, Picture, PoolPicture, Tier
 from kvtierd.readable import readable
 
 HISTORY_SECONDS: Final = 3600.0

@@ -17,7 +17,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.files import write_atomic
 from kvtierd.host.containers import container_pid
-from kvtierd.observe.hang_detector import Activity
+from kvtierd.observe.hangs.detector import Activity
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.readable import readable, readable_lines

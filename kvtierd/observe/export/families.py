@@ -15,8 +15,8 @@ from typing import Final, Literal, NamedTuple, TypeVar
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from kvtierd.events import Event
-from kvtierd.observe.declared import DECLARED, WINDOW_NAMES
-from kvtierd.observe.picture import EnginePicture, HostPicture, Picture, PoolPicture, Tier, TierWindow
+from kvtierd.observe.export.declared import DECLARED, WINDOW_NAMES
+from kvtierd.observe.snapshot import EnginePicture, HostPicture, Picture, PoolPicture, Tier, TierWindow
 from kvtierd.tier.machine import TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView

@@ -1,0 +1,1 @@
+"""Prometheus metrics and the status page, served over HTTP."""

@@ -1,0 +1,1 @@
+"""Detection of engines that answer /health and make no progress."""

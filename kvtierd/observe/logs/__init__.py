@@ -1,0 +1,1 @@
+"""Following and reading the logs of engines and of the MetaService."""
