@@ -15,8 +15,8 @@ from typing import Literal, Protocol
 
 import structlog
 
-from kvtierd.act.hands import HalfDoneError, Hands, UndoneError, told
 from kvtierd.act.holders import Holders
+from kvtierd.act.interface import HalfDoneError, Hands, UndoneError, told
 from kvtierd.decide.proposals import (
     AddHolder,
     AttachL3,

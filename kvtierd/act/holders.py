@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from kvtierd.act.hands import HalfDoneError, Hands, told
+from kvtierd.act.interface import HalfDoneError, Hands, told
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import ADDED, AddedHolder, Adjustments
 from kvtierd.plan.units import pool_id

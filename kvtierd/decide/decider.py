@@ -27,7 +27,7 @@ from kvtierd.decide.proposals import (
     proposal_from_json,
     proposal_to_json,
 )
-from kvtierd.decide.rules import REGISTRY
+from kvtierd.decide.rules.registry import REGISTRY
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Picture
 from kvtierd.quantities import format_duration

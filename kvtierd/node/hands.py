@@ -7,7 +7,7 @@ import secrets
 import time
 from collections.abc import Callable
 
-from kvtierd.act.hands import HalfDoneError, UnitNow
+from kvtierd.act.interface import HalfDoneError, UnitNow
 from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.l3_switch import POLICY
 from kvtierd.engines.restart_queue import Restart
@@ -32,7 +32,7 @@ def restart_of(proposal: Proposal) -> Restart:
 
 
 class NodeHands:
-    """``kvtierd.act.hands.Hands`` over a running node.
+    """``kvtierd.act.interface.Hands`` over a running node.
 
     Attributes:
         mastership: This node's part in its cluster, once it has one.

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvtierd.act import executor, holders
-from kvtierd.act.hands import UnitNow
+from kvtierd.act.interface import UnitNow
 from kvtierd.decide.proposals import Action, Proposal
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.observe.snapshot import Picture, PoolPicture

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvtierd.act.executor import Executor, Outcome
-from kvtierd.act.hands import HalfDoneError, UnitNow
 from kvtierd.act.holders import Holders
+from kvtierd.act.interface import HalfDoneError, UnitNow
 from kvtierd.decide.proposals import (
     Action,
     AddHolder,

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from kvtierd.act.hands import HalfDoneError, UnitNow
 from kvtierd.act.holders import Holders, Requests
+from kvtierd.act.interface import HalfDoneError, UnitNow
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 

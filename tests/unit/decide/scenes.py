@@ -5,7 +5,7 @@ import dataclasses
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.finding import Memory
 from kvtierd.decide.policy import default_policy
-from kvtierd.decide.rules import REGISTRY
+from kvtierd.decide.rules.registry import REGISTRY
 from kvtierd.observe.snapshot import (
     EnginePicture,
     HostPicture,

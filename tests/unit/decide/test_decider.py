@@ -24,7 +24,7 @@ from kvtierd.decide.proposals import (
     proposal_from_json,
     proposal_to_json,
 )
-from kvtierd.decide.rules import REGISTRY
+from kvtierd.decide.rules.registry import REGISTRY
 from kvtierd.errors import StateError
 
 from .scenes import GIB, NOW, PRESSED, at, engine, host, picture, play, policy, pool, verdict

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.act.hands import UnitNow
+from kvtierd.act.interface import UnitNow
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node import hands as node_hands
 from kvtierd.node.hands import NodeHands

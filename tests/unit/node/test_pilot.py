@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.act.hands import UnitNow
+from kvtierd.act.interface import UnitNow
 from kvtierd.act.journal import FILE_NAME, ActionJournal
 from kvtierd.cluster.peers.facts import HostMemory, NodeFacts
 from kvtierd.cluster.peers.server import HolderChange

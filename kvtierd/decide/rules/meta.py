@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from kvtierd.decide.finding import Finding, Memory, known, share, watched_pool
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import POOL, Advise, Proposal, RestartUnit
-from kvtierd.decide.threshold_rules import LEAST_ALLOCATIONS
+from kvtierd.decide.rules.thresholds import LEAST_ALLOCATIONS
 from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.units import META_ID
 from kvtierd.quantities import format_duration

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvtierd.decide import engine_rules, hang_rule, hit_rules, meta_rules, pool_rules, threshold_rules
 from kvtierd.decide.finding import Rule
+from kvtierd.decide.rules import engines as engine_rules
+from kvtierd.decide.rules import hangs as hang_rule
+from kvtierd.decide.rules import hits as hit_rules
+from kvtierd.decide.rules import meta as meta_rules
+from kvtierd.decide.rules import pool as pool_rules
+from kvtierd.decide.rules import thresholds as threshold_rules
 from kvtierd.settings.policy import RuleName
 
 REGISTRY: Mapping[RuleName, Rule] = {

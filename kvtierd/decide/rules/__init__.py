@@ -1,0 +1,1 @@
+"""The policy's rules, by subject; ``registry`` lists them all."""
