@@ -29,20 +29,20 @@ from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.events import EventLog
 from kvtierd.files import DirectoryLock
 from kvtierd.http_get import fetch_text
-from kvtierd.node.coordination import facts_of, make_coordination, name_of_witness
+from kvtierd.node.apply import Takeover
+from kvtierd.node.cluster.coordination import facts_of, make_coordination, name_of_witness
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.gating import Gates, make_start_checks
-from kvtierd.node.hands import NodeHands
-from kvtierd.node.mastership import Mastership
-from kvtierd.node.pilot import Pilot
+from kvtierd.node.metrics_server import Showing
+from kvtierd.node.policy.actions import NodeHands
+from kvtierd.node.policy.controller import Pilot
+from kvtierd.node.policy.sources import NodeSources
 from kvtierd.node.recovery import ClientWatcher
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restarts import Restarter
-from kvtierd.node.showing import Showing
-from kvtierd.node.sources import NodeSources
 from kvtierd.node.state import Node
-from kvtierd.node.takeover import Takeover
-from kvtierd.node.tier_look import TierLook
-from kvtierd.node.verbs import NodeVerbs
+from kvtierd.node.tier_monitor import TierLook
+from kvtierd.node.verbs.service import NodeVerbs
 from kvtierd.observe.engines import EngineObserver, Target
 from kvtierd.observe.logs.engine_lines import LineObserver, watch_output
 from kvtierd.plan.engine import EngineDriver

@@ -9,7 +9,7 @@ from kvtierd.checks import COMMAND_SECONDS, CannotTellError, Patient
 from kvtierd.doctor.registry import all_checks
 from kvtierd.doctor.starting import StartChecks
 from kvtierd.host.view import HostView
-from kvtierd.node.mastership import Mastership
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory

@@ -11,8 +11,8 @@ from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.engines.restart_queue import DISCONNECTED, Restart
 from kvtierd.errors import KvtierError
 from kvtierd.node.clients import find_clients
-from kvtierd.node.direct import pool_ranks
-from kvtierd.node.mastership import Mastership
+from kvtierd.node.cluster.direct import pool_ranks
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.state_file import StateFile

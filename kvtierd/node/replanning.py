@@ -11,8 +11,8 @@ import structlog
 
 from kvtierd.errors import KvtierError
 from kvtierd.events import NO_PLAN_EVENT
+from kvtierd.node.apply import Takeover
 from kvtierd.node.state import Node
-from kvtierd.node.takeover import Takeover
 
 log = structlog.get_logger(__name__)
 

@@ -7,9 +7,9 @@ import time
 
 from kvtierd.engines.restart_queue import AUTOMATIC, Constraints, Restart, others_in_group
 from kvtierd.errors import KvtierError
-from kvtierd.node.pilot import Pilot
+from kvtierd.node.policy.controller import Pilot
 from kvtierd.node.state import Node
-from kvtierd.node.verbs import NodeVerbs
+from kvtierd.node.verbs.service import NodeVerbs
 
 DRAIN_SECONDS = 30.0
 NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")

@@ -26,8 +26,9 @@ from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Entry, Ledger
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node import coordination, pilot
-from kvtierd.node.direct import DirectClients
+from kvtierd.node.cluster import coordination
+from kvtierd.node.cluster.direct import DirectClients
+from kvtierd.node.policy import controller as pilot
 from kvtierd.node.recovery import ClientWatcher
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.provision.carry_out import last_plan

@@ -11,7 +11,7 @@ import pytest
 from kvtierd.cluster.leadership import ClusterView, PeerContact, Standing
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
-from kvtierd.node.cluster_verbs import ClusterVerbs
+from kvtierd.node.verbs.cluster import ClusterVerbs
 from kvtierd.settings import Settings
 
 PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]

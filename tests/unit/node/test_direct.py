@@ -22,7 +22,7 @@ from kvtierd.host.hosts_file import address_of
 from kvtierd.memcache.answers import parse_cluster_status
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.clients import find_clients
-from kvtierd.node.direct import DirectClients, pool_ranks
+from kvtierd.node.cluster.direct import DirectClients, pool_ranks
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.toolchain import Toolchain

@@ -10,8 +10,8 @@ import pytest
 
 from kvtierd.act.interface import UnitNow
 from kvtierd.errors import ActionError, ClusterError, UnitError
-from kvtierd.node import hands as node_hands
-from kvtierd.node.hands import NodeHands
+from kvtierd.node.policy import actions as node_hands
+from kvtierd.node.policy.actions import NodeHands
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 
 GIB = 1024**3

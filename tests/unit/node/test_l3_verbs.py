@@ -10,9 +10,9 @@ from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.events import EventLog
-from kvtierd.node import l3_verbs as module
-from kvtierd.node.l3_verbs import L3Verbs
 from kvtierd.node.state import Node
+from kvtierd.node.verbs import l3 as module
+from kvtierd.node.verbs.l3 import L3Verbs
 from kvtierd.plan.model import EngineTalk, HttpCall, NodePlan, PoolPlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView

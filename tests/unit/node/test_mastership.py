@@ -15,9 +15,9 @@ from kvtierd.cluster.leadership import ClusterView, PoolRank, Standing
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.reconcile import ClientsSeen
 from kvtierd.errors import ClusterError, EndpointError
-from kvtierd.node.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
-from kvtierd.node.elsewhere import Elsewhere
-from kvtierd.node.mastership import Mastership
+from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
+from kvtierd.node.cluster.mastership import Mastership
+from kvtierd.node.cluster.remote_clients import Elsewhere
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
@@ -321,7 +321,7 @@ async def test_the_target_of_a_switchover_has_its_meta_service_up_first(tmp_path
 async def test_a_permit_ends_when_the_meta_service_does_not_come_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtierd.node.mastership.PERMIT_REST_SECONDS", 29.9)
+    monkeypatch.setattr("kvtierd.node.cluster.mastership.PERMIT_REST_SECONDS", 29.9)
     world = World(tmp_path, Standing("follower", 3, "b"))
     world.told.newest = ClusterView(3, "b")
     world.meta = SimpleNamespace(pid=9, instance="i", state="starting", reason="port 5001 is taken")

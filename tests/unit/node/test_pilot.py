@@ -21,8 +21,8 @@ from kvtierd.decide.proposals import DetachL3, Proposal, RestartUnit
 from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.errors import ActionError
 from kvtierd.events import EventLog
-from kvtierd.node import pilot as pilot_module
-from kvtierd.node.pilot import Pilot
+from kvtierd.node.policy import controller as pilot_module
+from kvtierd.node.policy.controller import Pilot
 from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments

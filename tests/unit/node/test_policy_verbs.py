@@ -16,8 +16,8 @@ from kvtierd.decide.proposals import DetachL3, RestartUnit
 from kvtierd.decide.recorded import read_line
 from kvtierd.errors import ActionError, UsageError
 from kvtierd.events import EventLog
-from kvtierd.node import policy_verbs
-from kvtierd.node.policy_verbs import PolicyVerbs
+from kvtierd.node.verbs import policy as policy_verbs
+from kvtierd.node.verbs.policy import PolicyVerbs
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 from kvtierd.plan.units import resolve_unit
 from kvtierd.settings import Settings

@@ -10,7 +10,7 @@ import pytest
 from kvtierd.cli.hugepages import Action, hugepages
 from kvtierd.errors import KvtierError
 from kvtierd.events import EventLog
-from kvtierd.node import takeover
+from kvtierd.node import apply as takeover
 from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
 from kvtierd.node.state import Node
 from kvtierd.plugins import load_plugins

@@ -9,7 +9,7 @@ from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.drain import Drained
 from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import ActionError, UnitError
-from kvtierd.node.hands import NodeHands
+from kvtierd.node.policy.actions import NodeHands
 from kvtierd.node.restarts import Restarter
 
 from .node_lab import event_kinds, make_node

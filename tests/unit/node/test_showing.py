@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from kvtierd.events import EventLog
-from kvtierd.node import showing as showing_module
-from kvtierd.node.showing import Showing
+from kvtierd.node import metrics_server as showing_module
+from kvtierd.node.metrics_server import Showing
 from kvtierd.settings import Settings
 
 GIB = 1024**3

@@ -11,8 +11,8 @@ import pytest
 
 from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
-from kvtierd.node import sources as node_sources
-from kvtierd.node.sources import NodeSources
+from kvtierd.node.policy import sources as node_sources
+from kvtierd.node.policy.sources import NodeSources
 from kvtierd.observe.snapshot import EngineIdentity, HostPicture
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.units import META_ID

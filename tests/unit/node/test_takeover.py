@@ -11,9 +11,9 @@ import pytest
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.events import EventLog
-from kvtierd.node import takeover as takeover_module
+from kvtierd.node import apply as takeover_module
+from kvtierd.node.apply import Takeover
 from kvtierd.node.state import Node
-from kvtierd.node.takeover import Takeover
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings

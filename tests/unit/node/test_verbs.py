@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from kvtierd.node.verbs import _is_news
+from kvtierd.node.verbs.service import _is_news
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 

@@ -28,9 +28,9 @@ from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.events import Severity
-from kvtierd.node.hands import NodeHands, restart_of
-from kvtierd.node.mastership import Mastership
-from kvtierd.node.sources import NodeSources
+from kvtierd.node.cluster.mastership import Mastership
+from kvtierd.node.policy.actions import NodeHands, restart_of
+from kvtierd.node.policy.sources import NodeSources
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Picture

@@ -11,7 +11,7 @@ import structlog
 from kvtierd import __version__
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.errors import KvtierError
-from kvtierd.node.pilot import Pilot
+from kvtierd.node.policy.controller import Pilot
 from kvtierd.node.state import Node
 from kvtierd.observe.export.exporter import Exporter, ListenAddress
 from kvtierd.observe.export.families import ClusterFacts, Exported

@@ -10,8 +10,8 @@ from typing import Any
 from kvtierd.cluster.client_recovery import DEADLINE_SECONDS
 from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.errors import KvtierError
-from kvtierd.node.elsewhere import missing_survivors
-from kvtierd.node.mastership import Mastership
+from kvtierd.node.cluster.mastership import Mastership
+from kvtierd.node.cluster.remote_clients import missing_survivors
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.tier.machine import SURVIVORS_SECONDS, TierInputs

@@ -10,9 +10,9 @@ from kvtierd.cluster.peers.facts import differences
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.files import write_atomic
-from kvtierd.node.cluster_events import ClusterEvents
-from kvtierd.node.coordination import Coordination
-from kvtierd.node.mastership import Mastership
+from kvtierd.node.cluster.coordination import Coordination
+from kvtierd.node.cluster.events import ClusterEvents
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.units.guard_file import now_seconds

@@ -12,10 +12,10 @@ from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.l3_switch import POLICY
 from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import ActionError, ClusterError, UnitError
-from kvtierd.node.mastership import Mastership
+from kvtierd.node.apply import Takeover
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
-from kvtierd.node.takeover import Takeover
-from kvtierd.node.verbs import NodeVerbs
+from kvtierd.node.verbs.service import NodeVerbs
 from kvtierd.observe.snapshot import Picture
 from kvtierd.plan.adjustments import Adjustments
 

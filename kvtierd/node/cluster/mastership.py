@@ -34,9 +34,9 @@ from kvtierd.cluster.reconcile import (
 )
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.files import write_atomic
-from kvtierd.node.coordination import LEASE_EPOCH_FILE, Coordination, facts_of
-from kvtierd.node.direct import DirectClients, pool_ranks
-from kvtierd.node.elsewhere import Elsewhere, missing_survivors
+from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, Coordination, facts_of
+from kvtierd.node.cluster.direct import DirectClients, pool_ranks
+from kvtierd.node.cluster.remote_clients import Elsewhere, missing_survivors
 from kvtierd.node.state import Node
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.tier.machine import TierView

@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from kvtierd.node.coordination import Coordination
-from kvtierd.node.direct import DirectClients
+from kvtierd.node.cluster.coordination import Coordination
+from kvtierd.node.cluster.direct import DirectClients
 from kvtierd.node.state import Node
 
 # While survivors of other nodes are waited for: all of them are asked again after so long, and a node.

@@ -16,12 +16,12 @@ from kvtierd.engines.l3_switch import OPERATOR
 from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import PlanError, UnitError
 from kvtierd.events import Event
-from kvtierd.node.cluster_verbs import ClusterVerbs
-from kvtierd.node.l3_verbs import L3Verbs
-from kvtierd.node.policy_verbs import PolicyVerbs
+from kvtierd.node.apply import STOP_ORDER
 from kvtierd.node.report import status_message, unit_message
 from kvtierd.node.state import Node
-from kvtierd.node.takeover import STOP_ORDER
+from kvtierd.node.verbs.cluster import ClusterVerbs
+from kvtierd.node.verbs.l3 import L3Verbs
+from kvtierd.node.verbs.policy import PolicyVerbs
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.provision.assembly import emulation_root
 from kvtierd.units.views import UnitView

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
-from kvtierd.node.coordination import HASH_SEED
+from kvtierd.node.cluster.coordination import HASH_SEED
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.hangs import HangWatch
-from kvtierd.node.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineLook
 from kvtierd.observe.observer import PoolSource, Sources, engine_look

@@ -1,0 +1,1 @@
+"""The policy controller, with its inputs and actions."""

@@ -1,0 +1,1 @@
+"""The control service: what operators can ask of the running node."""
