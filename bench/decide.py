@@ -13,12 +13,12 @@ from kvtierd.decide.decider import Decider
 from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import AddHolder, Proposal
 from kvtierd.observe.snapshot import (
-    EnginePicture,
-    HostPicture,
-    Picture,
-    PoolPicture,
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
     PoolWindow,
-    SegmentPicture,
+    SegmentSnapshot,
+    Snapshot,
     TierWindow,
 )
 
@@ -27,12 +27,12 @@ STEPS = 300
 EVENTS = 5000
 
 
-def large_picture(now: float) -> Picture:
+def large_snapshot(now: float) -> Snapshot:
     """8 engines, 256 segments of 32 nodes, under pressure."""
     window = PoolWindow(20.0, 4e8, 3.0, 10, 1000, 10_000, 4_000)
     tier = TierWindow(1_000_000, 300_000)
     engines = tuple(
-        EnginePicture(
+        EngineSnapshot(
             f"kvtier-engine-{i}", group="chat", instance="1", ready=True, at_seconds=now, registered=True,
             failed_loads_windows={60: 0, 300: 0, 3600: 0}, windows={3600: {"L1": tier, "L2": tier, "L3": tier}},
             l2_capacity_bytes=GIB,
@@ -40,16 +40,16 @@ def large_picture(now: float) -> Picture:
         for i in range(8)
     )  # fmt: skip
     segments = tuple(
-        SegmentPicture(f"rank-{i}-dram", "cpu", i, 40 * GIB, 30 * GIB, f"n{i // 8}", f"kvtier-pool-{i % 8}")
+        SegmentSnapshot(f"rank-{i}-dram", "cpu", i, 40 * GIB, 30 * GIB, f"n{i // 8}", f"kvtier-pool-{i % 8}")
         for i in range(256)
     )
-    pool = PoolPicture(
+    pool = PoolSnapshot(
         now, "1", 10_240 * GIB, 7_680 * GIB, segments, 4_000_000, 2e6, 90, 80, {60: window, 300: window, 3600: window}
     )  # fmt: skip
     hosts = [
-        HostPicture(f"n{i}", now, 90 * GIB, 1024 * GIB, 16 * GIB, room_bytes=50 * GIB) for i in range(32)
+        HostSnapshot(f"n{i}", now, 90 * GIB, 1024 * GIB, 16 * GIB, room_bytes=50 * GIB) for i in range(32)
     ]
-    return Picture(
+    return Snapshot(
         now, "n0", "n0", is_master=True, pool=pool, engines=engines, host=hosts[0], peers=tuple(hosts[1:]),
         tiers={3600: {"L3": tier}},
     )  # fmt: skip
@@ -58,10 +58,10 @@ def large_picture(now: float) -> Picture:
 def decide_time() -> list[Row]:
     decider, taken = Decider(default_policy()), []
     for i in range(STEPS):
-        picture = large_picture(100.0 + i)
+        snapshot = large_snapshot(100.0 + i)
         started = time.process_time()
-        for proposal in decider.step(picture):
-            decider.outcome(proposal.id, ok=True, text="", now_seconds=picture.now_seconds)
+        for proposal in decider.step(snapshot):
+            decider.outcome(proposal.id, ok=True, text="", now_seconds=snapshot.now_seconds)
         taken.append(time.process_time() - started)
     median, most = statistics.median(taken), max(taken)
     return [

@@ -1,4 +1,4 @@
-"""What observing costs: one picture, one scrape, and following a log.
+"""What observing costs: one snapshot, one scrape, and following a log.
 
 ``python -m bench.observe``. CPU time of one core, medians; the sources' answers are recorded ones, so that neither
 network nor engines are in it; the whole cycle of observing and deciding asks over HTTP.
@@ -21,7 +21,7 @@ from kvtierd.decide.decider import Decider
 from kvtierd.decide.policy import default_policy
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.derive import Derivation, EngineLook, Look, PoolLook
+from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
 from kvtierd.observe.export.encode import encode
 from kvtierd.observe.export.families import metric_families
 from kvtierd.observe.export.status import History, status_json
@@ -29,13 +29,13 @@ from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import read_meta_metrics
 from kvtierd.observe.observer import Observer, PoolSource, Sources
-from kvtierd.observe.snapshot import HostPicture
+from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.engine import EngineObservation
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tests" / "unit"))
 
-from observe.full import crowded  # noqa: E402 - the unit tests' full picture
+from observe.full import crowded  # noqa: E402 - the unit tests' full snapshot
 
 FIXTURES = ROOT / "tests" / "fixtures" / "memcache"
 ENGINES, SEGMENTS = 8, 256
@@ -65,14 +65,14 @@ def _pool_state() -> PoolState:
     return PoolState(Capacity(cpu=usage, npu=none), segments, ClusterStatus())
 
 
-def _engine(number: int, second: int) -> EngineLook:
+def _engine(number: int, second: int) -> EngineSample:
     tokens = 1000 * second
     observation = EngineObservation(
         l1_query_tokens=tokens, l1_hit_tokens=tokens // 4, l2_query_tokens=tokens, l2_hit_tokens=tokens // 5,
         l3_query_tokens=tokens, l3_hit_tokens=tokens // 2, failed_loads=0, waiting=1, running=1,
         ttft_buckets={bound / 10: second * bound for bound in range(1, 24)},
     )  # fmt: skip
-    return EngineLook(
+    return EngineSample(
         f"kvtier-engine-e{number}",
         instance="1",
         ready=True,
@@ -81,8 +81,8 @@ def _engine(number: int, second: int) -> EngineLook:
     )
 
 
-def picture() -> list[Row]:
-    """From answers that are there to a picture, with an hour of history behind it."""
+def snapshot() -> list[Row]:
+    """From answers that are there to a snapshot, with an hour of history behind it."""
     text, state, derivation = _metrics_text(), _pool_state(), Derivation()
     log = MetaLogCounts()
     taken: list[float] = []
@@ -94,13 +94,13 @@ def picture() -> list[Row]:
         started = time.process_time()
         metrics = read_meta_metrics(text)
         at = float(second)
-        pool = PoolLook("1", state, at, metrics, at, log=log)
-        derivation.take(Look(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
+        pool = PoolSample("1", state, at, metrics, at, log=log)
+        derivation.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
         if measured:
             taken.append(time.process_time() - started)
     median = 1000 * statistics.median(taken)
     worst = 1000 * sorted(taken)[int(0.99 * len(taken))]
-    what = f"one picture, {ENGINES} engines, {SEGMENTS} segments (p99 {worst:.1f} ms)"
+    what = f"one snapshot, {ENGINES} engines, {SEGMENTS} segments (p99 {worst:.1f} ms)"
     return [Row(what, f"{median:.1f} ms CPU", "<= 30 ms", median <= 30)]
 
 
@@ -157,9 +157,9 @@ async def _cycles(url: str) -> list[float]:
             fresh = dataclasses.replace(state)  # another answer, with the same in it
             return PoolSource("1", fresh, url, None, log, 90, 80, owners)
 
-        def peers() -> list[HostPicture]:
+        def peers() -> list[HostSnapshot]:
             seen = float(second)
-            return [HostPicture(f"n{n}", seen, 2**36, 2**40, 2**34, room_bytes=2**35) for n in range(1, 32)]
+            return [HostSnapshot(f"n{n}", seen, 2**36, 2**40, 2**34, room_bytes=2**35) for n in range(1, 32)]
 
         sources = Sources(
             node=lambda: "n0",
@@ -249,7 +249,7 @@ def follow_log() -> list[Row]:
 
 
 def rows() -> list[Row]:
-    return [*picture(), *cycle(), *scrape(), *follow_log()]
+    return [*snapshot(), *cycle(), *scrape(), *follow_log()]
 
 
 if __name__ == "__main__":

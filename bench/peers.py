@@ -88,7 +88,7 @@ async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
     settings = _settings(directory, observers, port, node)
     network = PeerNetwork(settings, node, PeerTls(settings))
     following = Following(
-        network.board, SeenEpochStore(directory / f"{node}-seen", "bench"), network.refusals
+        network.leader_cache, SeenEpochStore(directory / f"{node}-seen", "bench"), network.refusals
     )
     config = elector_config(settings, node)
     store = EpochStore(directory / f"{node}-epoch", config)
@@ -97,7 +97,7 @@ async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
     async def report() -> None:
         while True:
             await asyncio.sleep(1.0)
-            state = {"role": coordinator.standing.role, "streams": network.server.streams}
+            state = {"role": coordinator.leadership.role, "streams": network.server.streams}
             (directory / f"{node}.state").write_text(json.dumps(state))
 
     async with asyncio.TaskGroup() as tasks:
@@ -109,8 +109,8 @@ async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
 async def _observers(directory: Path, observers: int, port: int) -> None:
     from kvtierd.cluster.certificates.tls import PeerTls
     from kvtierd.cluster.peers.facts import NodeFacts
-    from kvtierd.cluster.peers.heartbeat import Greeter, round_seconds
-    from kvtierd.cluster.peers.leader_cache import ViewBoard
+    from kvtierd.cluster.peers.heartbeat import Heartbeat, round_seconds
+    from kvtierd.cluster.peers.leader_cache import LeaderCache
     from kvtierd.cluster.peers.link import PeerLink
     from kvtierd.cluster.peers.refusals import Refusals
     from kvtierd.cluster.peers.view_stream import ViewStream
@@ -129,14 +129,14 @@ async def _observers(directory: Path, observers: int, port: int) -> None:
                 )
                 for name in VOTERS
             }
-            board = ViewBoard(node, names, refusals)
+            leader_cache = LeaderCache(node, names, refusals)
             facts = NodeFacts(node, "0.2.0", "1.3.0", "0", 16, "device_rdma", "0123456789abcdef")
-            greeter = Greeter(
-                "bench", links, board, lambda facts=facts: facts,  # type: ignore[misc]
+            heartbeat = Heartbeat(
+                "bench", links, leader_cache, lambda facts=facts: facts,  # type: ignore[misc]
                 round_seconds=round_seconds(len(names)),
             )  # fmt: skip
-            tasks.create_task(ViewStream(node, links, board, first=VOTERS).run())
-            tasks.create_task(greeter.run())
+            tasks.create_task(ViewStream(node, links, leader_cache, first=VOTERS).run())
+            tasks.create_task(heartbeat.run())
             await asyncio.sleep(0.02)
 
 

@@ -17,8 +17,8 @@ from bench.report import Row, print_table
 REQUESTS = 1_000_000
 BLOCKS = 30
 BLOCK_TOKENS = 512
-MOST_SECONDS = 60
-MOST_BYTES = 10**9
+MAX_SECONDS = 60
+MAX_BYTES = 10**9
 SAMPLE = 0.1
 
 
@@ -80,10 +80,10 @@ def rows() -> list[Row]:
         Row(
             f"{name}: time",
             f"{seconds:.0f} s ({cpu_seconds:.0f} s CPU)",
-            f"<= {MOST_SECONDS} s",
-            seconds <= MOST_SECONDS,
+            f"<= {MAX_SECONDS} s",
+            seconds <= MAX_SECONDS,
         ),
-        Row(f"{name}: peak memory", f"{peak / 1e6:.0f} MB", "<= 1 GB", peak <= MOST_BYTES),
+        Row(f"{name}: peak memory", f"{peak / 1e6:.0f} MB", "<= 1 GB", peak <= MAX_BYTES),
         Row(
             "  hit rate at the knee, of an endless pool",
             f"{exact['knee']['hit_rate']:.1%}, {exact['max_hit_rate']:.1%}",

@@ -88,7 +88,7 @@ class Daemon(Protocol):
     peers: Mapping[str, Any]
 
 
-class Patient:
+class CheckContext:
     """The host, the settings and the files that are looked at. Everything is asked for once and kept.
 
     Args:
@@ -198,8 +198,8 @@ class Patient:
         return await asyncio.shield(self._asked[key])
 
 
-Examine = Callable[[Patient], Outcome | Awaitable[Outcome]]
-Unless = Callable[[Patient], str]
+Examine = Callable[[CheckContext], Outcome | Awaitable[Outcome]]
+Unless = Callable[[CheckContext], str]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -260,3 +260,6 @@ class Group:
             return examine
 
         return add
+
+
+Patient = CheckContext  # its name in the released plugin API

@@ -29,21 +29,21 @@ from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.events import EventLog
 from kvtierd.files import DirectoryLock
 from kvtierd.http_get import fetch_text
-from kvtierd.node.apply import Takeover
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.cluster.coordination import facts_of, make_coordination, name_of_witness
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.gating import Gates, make_start_checks
-from kvtierd.node.metrics_server import Showing
-from kvtierd.node.policy.actions import NodeHands
-from kvtierd.node.policy.controller import Pilot
+from kvtierd.node.metrics_server import MetricsServer
+from kvtierd.node.policy.actions import NodeActions
+from kvtierd.node.policy.controller import PolicyController
 from kvtierd.node.policy.sources import NodeSources
 from kvtierd.node.recovery import ClientWatcher
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restarts import Restarter
 from kvtierd.node.state import Node
-from kvtierd.node.tier_monitor import TierLook
+from kvtierd.node.tier_monitor import TierMonitor
 from kvtierd.node.verbs.service import NodeVerbs
-from kvtierd.observe.engines import EngineObserver, Target
+from kvtierd.observe.engines import EngineObserver, ScrapeTarget
 from kvtierd.observe.logs.engine_lines import LineObserver, watch_output
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -69,7 +69,7 @@ RESTING = frozenset({"ready", "stopped", "failed"})
 STOP_ALL_SECONDS = 60.0
 
 
-class Daemon:
+class NodeDaemon:
     """The stages and the loop of one node."""
 
     def __init__(
@@ -102,23 +102,23 @@ class Daemon:
             adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
             witness=witness,
         )
-        self._takeover = Takeover(self.node)
-        self._replanner = Replanner(self.node, self._takeover, self._join_cluster)
-        self._verbs = NodeVerbs(self.node, self._reload, self._takeover.preview)
+        self._applier = SettingsApplier(self.node)
+        self._replanner = Replanner(self.node, self._applier, self._join_cluster)
+        self._verbs = NodeVerbs(self.node, self._reload, self._applier.preview)
         self._stopping = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._observing: asyncio.Task[None] | None = None
         self._next_observation = 0.0
         self._gates = Gates(self.node)
         self._gates.start_checks = make_start_checks(self.node)
-        self._tier = TierLook(self.node)
+        self._tier = TierMonitor(self.node)
         self._restarter = Restarter(self.node, self._verbs)
         self._clients = ClientWatcher(self.node)
         self._sources = NodeSources(self.node)
         self.node.observer.adjust = self._sources.hangs.without_probes
-        self._hands = NodeHands(self.node, self._takeover, self._verbs)
-        self._pilot: Pilot | None = None
-        self._showing: Showing | None = None
+        self._actions = NodeActions(self.node, self._applier, self._verbs)
+        self._controller: PolicyController | None = None
+        self._metrics_server: MetricsServer | None = None
         self._mastership: Mastership | None = None
 
     # -- life
@@ -135,7 +135,7 @@ class Daemon:
             adopted = await node.supervisor.adopt()
             node.plan = last_plan(node.settings, node.events.damaged)
             if node.plan is not None:
-                await self._takeover.connect_tier(node.settings, node.plan)
+                await self._applier.connect_tier(node.settings, node.plan)
                 self._join_cluster()  # at once: a lease that an earlier daemon held goes on
             await server.start()
             self._watch_signals(service)
@@ -194,17 +194,17 @@ class Daemon:
         )
         self._mastership = Mastership(node, part)
         self._gates.mastership = self._tier.mastership = self._mastership
-        if self._pilot is not None:
-            self._pilot.join(self._mastership)
+        if self._controller is not None:
+            self._controller.join(self._mastership)
         self._mastership.judge_fitness()  # before an election can begin
         self._verbs.cluster.join(part, self._mastership)
         # Whatever the master says anew is acted on at once, not in the next round.
-        part.network.board.listeners.append(node.supervisor.poke)
+        part.network.leader_cache.listeners.append(node.supervisor.wake)
         self._spawn(self._keep_running("network", part.network.run))
         if (fence := part.fence) is not None:
-            self._spawn(self._keep_running("fence", lambda: fence.run(node.supervisor.poke)))
+            self._spawn(self._keep_running("fence", lambda: fence.run(node.supervisor.wake)))
         self._spawn(
-            self._keep_running("coordinator", lambda: part.coordinator.run(lambda _: node.supervisor.poke()))
+            self._keep_running("coordinator", lambda: part.coordinator.run(lambda _: node.supervisor.wake()))
         )
 
     def _facts(self) -> NodeFacts:
@@ -227,7 +227,7 @@ class Daemon:
             await asyncio.sleep(CLUSTER_AGAIN_SECONDS)
 
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
-        reply = await self._takeover.reload(restart_changed)
+        reply = await self._applier.reload(restart_changed)
         self._replanner.stop_waiting()
         if self.node.planned:
             self._join_cluster()  # when the first plan of this start failed, or there was no cluster in it
@@ -254,10 +254,10 @@ class Daemon:
         for task in (*self._tasks, self._observing):
             if task is not None:
                 task.cancel()
-        if self._showing is not None:
-            await self._showing.close()
-        if self._pilot is not None:
-            await self._pilot.close()
+        if self._metrics_server is not None:
+            await self._metrics_server.close()
+        if self._controller is not None:
+            await self._controller.close()
         if self._mastership is not None:
             await self._mastership.part.coordinator.close()
             await self._mastership.part.network.close()
@@ -313,22 +313,22 @@ class Daemon:
         self._sources.hangs.round(plan)
         self._observe(plan)
         self._clients.round(plan, self._mastership)
-        self._steer()
-        self._restarter.round(self._pilot)
+        self._run_policy()
+        self._restarter.round(self._controller)
 
-    def _steer(self) -> None:
+    def _run_policy(self) -> None:
         """What the policy makes of what is seen, and showing it; from the first plan of this start on."""
         if not self.node.planned or self._stopping.is_set():  # units that are being stopped need no help
             return
-        if self._pilot is None:
-            self._pilot = Pilot(self.node, self._sources, self._hands)
-            self._verbs.policy.fly(self._pilot)
+        if self._controller is None:
+            self._controller = PolicyController(self.node, self._sources, self._actions)
+            self._verbs.policy.attach(self._controller)
             if self._mastership is not None:
-                self._pilot.join(self._mastership)
-            self._showing = Showing(self.node, self._pilot)
-        self._pilot.round()
-        if self._showing is not None:
-            self._showing.round()
+                self._controller.join(self._mastership)
+            self._metrics_server = MetricsServer(self.node, self._controller)
+        self._controller.round()
+        if self._metrics_server is not None:
+            self._metrics_server.round()
 
     def _pause_seconds(self) -> float:
         if self._at_rest():
@@ -360,7 +360,7 @@ class Daemon:
             view = self.node.view(unit.id)
             driver = self.node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.state in {"ready", "degraded"}:
-                targets[unit.id] = Target(unit.id, unit.metrics_url, driver)
+                targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
         self._observing = asyncio.create_task(self.node.observer.look(targets))
         watch_output(self.node.lines, self.node.supervisor, units, self._driver)
 
@@ -382,7 +382,7 @@ async def _run(
 ) -> None:
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
-    await Daemon(settings_file, settings, choice, witness=witness).run(service)
+    await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
 
 
 def is_witness(settings: Settings, *, required: bool = False) -> bool:

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 
 from kvtierd.errors import KvtierError
 
-MOST_BODY_BYTES = 8 * 1024**2
-MOST_HEAD_BYTES = 16 * 1024
+MAX_BODY_BYTES = 8 * 1024**2
+MAX_HEAD_BYTES = 16 * 1024
 
 
 class HttpError(KvtierError):
@@ -52,7 +52,7 @@ async def http_get(
     url: str,
     *,
     timeout_seconds: float = 2.0,
-    most_body_bytes: int = MOST_BODY_BYTES,
+    most_body_bytes: int = MAX_BODY_BYTES,
     body_of_status: int | None = None,
     method: str = "GET",
     json_body: Any = None,
@@ -77,7 +77,7 @@ async def http_get(
         secured = {"ssl": _context(url, tls), "server_hostname": tls.server_name}
     try:
         async with asyncio.timeout(timeout_seconds):
-            reader, writer = await asyncio.open_connection(host, port, limit=MOST_HEAD_BYTES, **secured)
+            reader, writer = await asyncio.open_connection(host, port, limit=MAX_HEAD_BYTES, **secured)
             try:
                 writer.write(_request(method, path, authority, json_body, bearer))
                 await writer.drain()

@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MOST_LINKS = 40  # as the kernel has it
+MAX_LINKS = 40  # as the kernel has it
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -129,7 +129,7 @@ def _walk(path: str, way: list[os.stat_result], *, follow: bool = True, make: bo
                     here, status = enter(part, _PATH & ~os.O_NOFOLLOW, here)
                     continue
                 links += 1
-                if links > MOST_LINKS:
+                if links > MAX_LINKS:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
                 if os.geteuid() == 0:
                     leaders |= {status.st_uid, kind.st_uid} - {0}

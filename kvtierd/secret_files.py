@@ -11,7 +11,7 @@ import stat
 from kvtierd.openat import strict_opener
 
 MASK = "***"
-MOST_BYTES = 4096
+MAX_BYTES = 4096
 SHORTEST_SECRET_CHARS = 16
 # What may stand in "Authorization: Bearer".
 _LETTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~+/=")
@@ -63,7 +63,7 @@ def _read(path: str) -> str:
         mode = stat.S_IMODE(os.fstat(stream.fileno()).st_mode)
         if mode & 0o077:
             raise ValueError(f"its mode {mode:04o} lets others use it")
-        data = stream.read(MOST_BYTES + 1)
-    if len(data) > MOST_BYTES:
-        raise ValueError(f"it is longer than {MOST_BYTES} bytes")
+        data = stream.read(MAX_BYTES + 1)
+    if len(data) > MAX_BYTES:
+        raise ValueError(f"it is longer than {MAX_BYTES} bytes")
     return data.decode("ascii", errors="replace")

@@ -1,6 +1,6 @@
 """Carries proposals out: a precondition, a bounded time, a look whether it worked, and the way back when it did not.
 
-Every action is written down before it begins and when it has ended. What verifies it is the next pictures, not the answer
+Every action is written down before it begins and when it has ended. What verifies it is the next snapshots, not the answer
 of the call: a pool that did not grow has not grown, whatever was answered.
 """
 
@@ -16,7 +16,7 @@ from typing import Literal, Protocol
 import structlog
 
 from kvtierd.act.holders import Holders
-from kvtierd.act.interface import HalfDoneError, Hands, UndoneError, told
+from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, UndoneError, told
 from kvtierd.decide.proposals import (
     AddHolder,
     AttachL3,
@@ -30,7 +30,7 @@ from kvtierd.decide.proposals import (
 )
 from kvtierd.engines.restart_queue import RESTART_SECONDS
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.observe.snapshot import Picture, PoolPicture
+from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.quantities import format_size
 
@@ -47,7 +47,7 @@ EMPTY_KEYS = 0.1  # of the keys before, which may be there again after a purge
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class ActionOutcome:
     """How an action ended. ``done``: and seen to work; ``undone``: all is as before; ``half done``: see the text."""
 
     state: State
@@ -59,7 +59,7 @@ class Outcome:
         return self.state == "done"
 
 
-class Record(Protocol):
+class ActionLog(Protocol):
     """What is written down of an action; the journal does."""
 
     def begin(self, proposal: Proposal, *, precondition: str = "") -> int:
@@ -75,23 +75,28 @@ class Executor:
     """One node's. ``carry_out`` never raises for an action that did not work.
 
     Args:
-        hands: The node.
+        actions: The node.
         holders: Its added pool holders.
         record: Where it is written down.
         deadline_seconds: Of one action; the restart of a unit has at least ``RESTART_SECONDS``.
     """
 
     def __init__(
-        self, hands: Hands, holders: Holders, record: Record, *, deadline_seconds: float = 900.0
+        self,
+        actions: ActionInterface,
+        holders: Holders,
+        record: ActionLog,
+        *,
+        deadline_seconds: float = 900.0,
     ) -> None:
-        self._hands = hands
+        self._actions = actions
         self._holders = holders
         self._record = record
         self.deadline_seconds = deadline_seconds
 
-    async def carry_out(self, proposal: Proposal) -> Outcome:
+    async def carry_out(self, proposal: Proposal) -> ActionOutcome:
         """Does it and looks whether it worked."""
-        precondition = _precondition(self._hands.picture(), self._hands.adjustments())
+        precondition = _precondition(self._actions.snapshot(), self._actions.adjustments())
         # In a thread: a disk that hangs must not hang the daemon's loop.
         entry = await asyncio.to_thread(self._record.begin, proposal, precondition=precondition)
         seconds = self.deadline_seconds
@@ -100,21 +105,21 @@ class Executor:
         try:
             async with asyncio.timeout(seconds):
                 text = await self._do(proposal)
-            outcome = Outcome("done", text)
+            outcome = ActionOutcome("done", text)
         except UndoneError as error:
-            outcome = Outcome("undone", told(error))
-        except HalfDoneError as error:
-            outcome = Outcome("half done", told(error))
+            outcome = ActionOutcome("undone", told(error))
+        except PartiallyAppliedError as error:
+            outcome = ActionOutcome("half done", told(error))
         except TimeoutError:  # before OSError, of which it is one
-            outcome = Outcome("half done", f"it did not end within {seconds:.0f} s")
+            outcome = ActionOutcome("half done", f"it did not end within {seconds:.0f} s")
         except (KvtierError, OSError) as error:
-            outcome = Outcome("failed", told(error))
+            outcome = ActionOutcome("failed", told(error))
         except asyncio.CancelledError:
             self._record.end(entry, "half done", "kvtierd was stopped meanwhile")
             raise
         except Exception as error:  # a fault of ours: how far it came is not known
             log.exception("act.failed", action=proposal.action.text)
-            outcome = Outcome("half done", f"internal error: {type(error).__name__}: {error}")
+            outcome = ActionOutcome("half done", f"internal error: {type(error).__name__}: {error}")
         await asyncio.to_thread(self._record.end, entry, outcome.state, outcome.text)
         return outcome
 
@@ -130,11 +135,11 @@ class Executor:
             case Rebalance():
                 return await self._rebalance(action, proposal)
             case RestartUnit():
-                return await self._hands.restart_unit(proposal)
+                return await self._actions.restart_unit(proposal)
             case DetachL3():
-                return await self._hands.switch_l3(action.engine, on=False)
+                return await self._actions.switch_l3(action.engine, on=False)
             case AttachL3():
-                return await self._hands.switch_l3(action.engine, on=True)
+                return await self._actions.switch_l3(action.engine, on=True)
             case Purge():
                 return await self._purge()
             case _:
@@ -143,12 +148,12 @@ class Executor:
     # -- thresholds
 
     async def _set_thresholds(self, wanted: SetThresholds) -> str:
-        before = self._hands.adjustments()
+        before = self._actions.adjustments()
         high, low = wanted.high_percent, wanted.low_percent
         if not 0 < low < high < 100:
             raise ActionError(f"{high}/{low} are no thresholds", code="act.thresholds")
         seen = self._pool()
-        await self._hands.adjust(lambda a: a.model_copy(update={"evict_high": high, "evict_low": low}))
+        await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": high, "evict_low": low}))
         # What it said before may be of a run before this one, and proves nothing.
         told_before = seen is not None and seen.told_thresholds == (high, low)
         # It says in its log what it took, and what it did not take, which would also kill its next start.
@@ -179,9 +184,11 @@ class Executor:
 
     async def _take_back(self, before: dict[str, int | None], problem: str) -> None:
         try:
-            await self._hands.adjust(lambda a: a.model_copy(update=before))
+            await self._actions.adjust(lambda a: a.model_copy(update=before))
         except (KvtierError, OSError) as error:
-            raise HalfDoneError(f"{problem}, and they could not be taken back: {told(error)}") from error
+            raise PartiallyAppliedError(
+                f"{problem}, and they could not be taken back: {told(error)}"
+            ) from error
 
     # -- pool holders
 
@@ -199,7 +206,9 @@ class Executor:
             try:
                 await self._remove_on(RemoveHolder(action.node, unit, memory_bytes), proposal)
             except (KvtierError, OSError) as error:
-                raise HalfDoneError(f"{problem}, and it could not be removed: {told(error)}") from error
+                raise PartiallyAppliedError(
+                    f"{problem}, and it could not be removed: {told(error)}"
+                ) from error
             raise UndoneError(f"{problem}; it was removed")
         return f"{unit} on {action.node} holds {format_size(memory_bytes)}; the pool has {_size(grown)}"
 
@@ -215,7 +224,7 @@ class Executor:
             after=before,
         )
         if smaller is None:
-            raise HalfDoneError(f"{unit} is gone, but the MetaService still counts its memory")
+            raise PartiallyAppliedError(f"{unit} is gone, but the MetaService still counts its memory")
         return f"{unit} on {action.node} is gone; the pool has {_size(smaller)}"
 
     async def _rebalance(self, action: Rebalance, proposal: Proposal) -> str:
@@ -223,33 +232,35 @@ class Executor:
         try:
             removed = await self._remove(action.remove, proposal)
         except (KvtierError, OSError) as error:
-            raise HalfDoneError(f"{added}; but {action.remove.unit} is not gone: {told(error)}") from error
+            raise PartiallyAppliedError(
+                f"{added}; but {action.remove.unit} is not gone: {told(error)}"
+            ) from error
         return f"{added}; {removed}"
 
     async def _add_on(self, action: AddHolder, proposal: Proposal) -> tuple[str, int]:
-        if action.node == self._hands.node:
+        if action.node == self._actions.node:
             try:
                 return await self._holders.add(action.bytes)
-            except HalfDoneError:
+            except PartiallyAppliedError:
                 raise
             except KvtierError as error:
                 raise UndoneError(told(error)) from error
         with _asked_of(action.node):
-            return await self._hands.holder_elsewhere(
+            return await self._actions.holder_elsewhere(
                 action.node, f"add-{proposal.id}", proposal.reason, add_bytes=action.bytes
             )
 
     async def _remove_on(self, action: RemoveHolder, proposal: Proposal) -> tuple[str, int]:
-        if action.node == self._hands.node:
+        if action.node == self._actions.node:
             return await self._holders.remove(action.unit)
         with _asked_of(action.node):
-            return await self._hands.holder_elsewhere(
+            return await self._actions.holder_elsewhere(
                 action.node, f"remove-{proposal.id}-{action.unit}", proposal.reason, remove_unit=action.unit
             )
 
     async def _purge(self) -> str:
         before = self._pool()
-        seconds = await self._hands.purge()
+        seconds = await self._actions.purge()
         if before is None or before.stored_keys is None:
             return f"the pool was emptied ({seconds:.1f} s)"
         most = int(before.stored_keys * EMPTY_KEYS)
@@ -259,18 +270,18 @@ class Executor:
             after=before,
         )
         if empty is None:
-            raise HalfDoneError("the purge ended, but most keys are there again")
+            raise PartiallyAppliedError("the purge ended, but most keys are there again")
         return f"the pool was emptied ({seconds:.1f} s); {before.stored_keys} keys before"
 
     # -- looking
 
-    def _pool(self) -> PoolPicture | None:
-        picture = self._hands.picture()
-        return picture.pool if picture is not None else None
+    def _pool(self) -> PoolSnapshot | None:
+        snapshot = self._actions.snapshot()
+        return snapshot.pool if snapshot is not None else None
 
     async def _until(
-        self, condition: Callable[[PoolPicture], bool], seconds: float, *, after: PoolPicture | None
-    ) -> PoolPicture | None:
+        self, condition: Callable[[PoolSnapshot], bool], seconds: float, *, after: PoolSnapshot | None
+    ) -> PoolSnapshot | None:
         """A look at the pool, later than ``after``, at which this holds; ``None``: none within the time."""
         deadline = time.monotonic() + seconds
         since = after.at_seconds if after is not None else float("-inf")
@@ -283,9 +294,9 @@ class Executor:
             await asyncio.sleep(POLL_SECONDS)
 
 
-def _precondition(picture: Picture | None, adjustments: Adjustments) -> str:
+def _precondition(snapshot: Snapshot | None, adjustments: Adjustments) -> str:
     """What was the case before, for whoever reads the journal and wants to take something back."""
-    pool = picture.pool if picture is not None else None
+    pool = snapshot.pool if snapshot is not None else None
     parts = []
     if pool is not None:
         use = _use_percent(pool)
@@ -307,23 +318,23 @@ def _asked_of(node: str) -> Iterator[None]:
     try:
         yield
     except KvtierError as error:
-        if error.stable_code == HalfDoneError.code:
-            raise HalfDoneError(f"on {node}: {told(error)}") from error
+        if error.stable_code == PartiallyAppliedError.code:
+            raise PartiallyAppliedError(f"on {node}: {told(error)}") from error
         if error.stable_code in ANSWER_LOST:
-            raise HalfDoneError(f"what became of it on {node} is not known: {told(error)}") from error
+            raise PartiallyAppliedError(f"what became of it on {node} is not known: {told(error)}") from error
         raise
 
 
-def _size(pool: PoolPicture) -> str:
+def _size(pool: PoolSnapshot) -> str:
     return format_size(pool.capacity_bytes) if pool.capacity_bytes is not None else "an unknown capacity"
 
 
-def _use_percent(pool: PoolPicture | None) -> float | None:
+def _use_percent(pool: PoolSnapshot | None) -> float | None:
     if pool is None or not pool.capacity_bytes or pool.used_bytes is None:
         return None
     return 100.0 * pool.used_bytes / pool.capacity_bytes
 
 
-def _refusals(pool: PoolPicture | None) -> int:
+def _refusals(pool: PoolSnapshot | None) -> int:
     """How many values of its configuration the MetaService has refused, by its log."""
     return pool.log_errors.get("config", 0) if pool is not None else 0

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from kvtierd.act.interface import HalfDoneError, Hands, told
+from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, told
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import ADDED, AddedHolder, Adjustments
 from kvtierd.plan.units import pool_id
@@ -24,8 +24,8 @@ POLL_SECONDS = 0.1
 class Holders:
     """This node's added pool holders; one change at a time."""
 
-    def __init__(self, hands: Hands, *, join_seconds: float = JOIN_SECONDS) -> None:
-        self._hands = hands
+    def __init__(self, actions: ActionInterface, *, join_seconds: float = JOIN_SECONDS) -> None:
+        self._actions = actions
         self._join_seconds = join_seconds
         self._lock = asyncio.Lock()
         self.closing = False  # the daemon ends: no unit would stop any more, so what is half there is left to the next one
@@ -34,7 +34,7 @@ class Holders:
         """One more holder, ready; its unit and its memory.
 
         Raises:
-            HalfDoneError: it did not work, and could not be undone.
+            PartiallyAppliedError: it did not work, and could not be undone.
             KvtierError: it did not work; all is as before.
         """
         async with self._lock:
@@ -45,17 +45,17 @@ class Holders:
                 added[:] = [holder]
                 return after
 
-            adjusting = asyncio.ensure_future(self._hands.adjust(more))
+            adjusting = asyncio.ensure_future(self._actions.adjust(more))
             try:
                 await asyncio.shield(adjusting)
                 unit = pool_id(added[0].name)
-                memory_bytes = self._hands.planned_bytes(unit)
+                memory_bytes = self._actions.planned_bytes(unit)
                 if memory_bytes is None:
                     raise ActionError(
                         "the plan of this node has no room for one more pool holder",
                         hint="kvtierctl plan says why", code="act.no-room",
                     )  # fmt: skip
-                if shortage := self._hands.shortage():
+                if shortage := self._actions.shortage():
                     raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
                 await self._until_ready(unit)
             except BaseException as error:
@@ -70,15 +70,15 @@ class Holders:
     ) -> None:
         done, _ = await asyncio.wait([adjusting], timeout=ADJUST_SECONDS)
         if not done:
-            raise HalfDoneError(
+            raise PartiallyAppliedError(
                 "the plan with one more pool holder is still being taken over", why=told(error)
             )
-        if not added or added[0] not in self._hands.adjustments().holders:
+        if not added or added[0] not in self._actions.adjustments().holders:
             return  # it never became part of the plan
         try:
             await self._take_away(added[0].name)
         except (KvtierError, OSError) as stays:
-            raise HalfDoneError(
+            raise PartiallyAppliedError(
                 f"{pool_id(added[0].name)} could not be undone: {told(stays)}",
                 why=f"it was to go because {told(error)}" if isinstance(error, KvtierError) else "",
             ) from stays
@@ -88,32 +88,34 @@ class Holders:
 
         Raises:
             ActionError: ``act.not-added``: it is none of those that were added.
-            HalfDoneError: it was told to stop, and has not ended or is still part of the plan.
+            PartiallyAppliedError: it was told to stop, and has not ended or is still part of the plan.
         """
         async with self._lock:
-            holder = next((h for h in self._hands.adjustments().holders if pool_id(h.name) == unit), None)
+            holder = next((h for h in self._actions.adjustments().holders if pool_id(h.name) == unit), None)
             if holder is None:
                 raise ActionError(
                     f"{unit} is no pool holder that kvtierd has added",
                     hint=f"only units named {pool_id(ADDED)}N are; the others are in the settings",
                     code="act.not-added",
                 )
-            memory_bytes = self._hands.planned_bytes(unit) or holder.dram_bytes
+            memory_bytes = self._actions.planned_bytes(unit) or holder.dram_bytes
             try:
                 await self._take_away(holder.name)
             except (KvtierError, OSError) as error:
-                raise HalfDoneError(f"{unit} was told to stop, but it is not gone: {told(error)}") from error
+                raise PartiallyAppliedError(
+                    f"{unit} was told to stop, but it is not gone: {told(error)}"
+                ) from error
             return unit, memory_bytes
 
     async def _take_away(self, name: str) -> None:
         unit = pool_id(name)
-        if self._hands.unit(unit) is not None:
-            await self._hands.stop_unit(unit)  # first: hugepages that are in use cannot be given back
-        await self._hands.adjust(lambda before: before.without_holder(name))
+        if self._actions.unit(unit) is not None:
+            await self._actions.stop_unit(unit)  # first: hugepages that are in use cannot be given back
+        await self._actions.adjust(lambda before: before.without_holder(name))
 
     async def _until_ready(self, unit: str) -> None:
         deadline = time.monotonic() + self._join_seconds
-        while (now := self._hands.unit(unit)) is None or now.state != "ready":
+        while (now := self._actions.unit(unit)) is None or now.state != "ready":
             if now is not None and now.state == "failed":
                 raise ActionError(f"{unit} has failed", why=now.reason, code="act.holder-failed")
             if time.monotonic() >= deadline:
@@ -127,7 +129,7 @@ class Holders:
 class Requests:
     """Changes that a master asks for, each once: one that is repeated gets the answer of the first."""
 
-    MOST_KEPT = 32
+    MAX_KEPT = 32
 
     def __init__(self, holders: Holders) -> None:
         self._holders = holders
@@ -139,7 +141,7 @@ class Requests:
         """Does it, or waits for the one under way. Raises ``KvtierError``."""
         task = self._answers.get(token)
         if task is None:
-            while len(self._answers) >= self.MOST_KEPT:
+            while len(self._answers) >= self.MAX_KEPT:
                 done = next((t for t, w in self._answers.items() if w.done()), None)
                 if done is None:
                     raise ActionError("too many changes are under way", code="act.busy")
@@ -157,7 +159,7 @@ class Requests:
                 unit, memory_bytes = await self._holders.add(add_bytes)
                 say(f"{unit} was added ({format_size(memory_bytes)})")
         except KvtierError as error:
-            half = isinstance(error, HalfDoneError)
+            half = isinstance(error, PartiallyAppliedError)
             say(f"that did not work and {'is half done' if half else 'has changed nothing'}: {told(error)}")
             raise
         return unit, memory_bytes

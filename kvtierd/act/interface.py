@@ -8,11 +8,11 @@ from typing import Protocol
 
 from kvtierd.decide.proposals import Proposal
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
 
 
-class HalfDoneError(ActionError):
+class PartiallyAppliedError(ActionError):
     """Part of it is done and stays so."""
 
     code = "act.half-done"
@@ -32,7 +32,7 @@ def told(error: BaseException) -> str:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class UnitNow:
+class UnitCondition:
     """A unit as the supervisor sees it. ``instance``: its run; ``None`` when it does not run."""
 
     state: str
@@ -40,7 +40,7 @@ class UnitNow:
     reason: str = ""
 
 
-class Hands(Protocol):
+class ActionInterface(Protocol):
     """One node. Every call has a deadline of its own and raises ``KvtierError`` when it did not work."""
 
     @property
@@ -48,7 +48,7 @@ class Hands(Protocol):
         """Its name."""
         ...
 
-    def picture(self) -> Picture | None:
+    def snapshot(self) -> Snapshot | None:
         """The newest."""
         ...
 
@@ -68,7 +68,7 @@ class Hands(Protocol):
         """The memory that an added holder brings by the plan; ``None``: the plan has no such unit."""
         ...
 
-    def unit(self, unit: str) -> UnitNow | None:
+    def unit(self, unit: str) -> UnitCondition | None:
         """A unit now; ``None``: there is none."""
         ...
 

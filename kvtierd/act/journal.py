@@ -33,7 +33,7 @@ VERSION = 1
 KEPT_ROWS = 10_000
 _PRUNE_EVERY = 500
 _BUSY_SECONDS = 1.0
-_MOST_TEXT = 4000  # characters of a text; a longer one is cut
+_MAX_TEXT = 4000  # characters of a text; a longer one is cut
 _REOPEN_SECONDS = 30.0
 
 State = Literal["under way", "done", "failed", "undone", "half done", "dry run", "said"]
@@ -62,7 +62,7 @@ CREATE INDEX IF NOT EXISTS actions_target ON actions (target, id);
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Entry:
+class JournaledAction:
     """One action.
 
     Attributes:
@@ -98,7 +98,7 @@ class Entry:
     undo: str
 
 
-_COLUMNS = ", ".join(field.name for field in dataclasses.fields(Entry))
+_COLUMNS = ", ".join(field.name for field in dataclasses.fields(JournaledAction))
 
 
 class ActionJournal:
@@ -128,7 +128,7 @@ class ActionJournal:
         """Entries and changes of entries that were lost."""
         self.set_aside: Path | None = None
         """Where a damaged file went at the opening."""
-        self.cut_off: tuple[Entry, ...] = ()
+        self.cut_off: tuple[JournaledAction, ...] = ()
         """What was under way when the process before this one ended, as found at the opening."""
         self._node = node
         self._kept_rows = kept_rows
@@ -167,16 +167,16 @@ class ActionJournal:
 
     # -- reading
 
-    def last(self, count: int = 100, *, target: str = "") -> list[Entry]:
+    def last(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
         """The newest entries, oldest first; of one target when given. Empty when the file cannot be read."""
         where, values = ("WHERE target = ?", (target,)) if target else ("", ())
         return self._read(f"{where} ORDER BY id DESC LIMIT ?", (*values, count))[::-1]
 
-    def open_entries(self) -> list[Entry]:
+    def open_entries(self) -> list[JournaledAction]:
         """What is under way or half done, oldest first."""
         return self._read("WHERE state IN (?, ?) ORDER BY id", OPEN)
 
-    def get(self, entry_id: int) -> Entry | None:
+    def get(self, entry_id: int) -> JournaledAction | None:
         """One entry."""
         return next(iter(self._read("WHERE id = ?", (entry_id,))), None)
 
@@ -246,7 +246,7 @@ class ActionJournal:
                 self.problem = ""
             return cursor
 
-    def _read(self, rest: str, values: tuple[Any, ...]) -> list[Entry]:
+    def _read(self, rest: str, values: tuple[Any, ...]) -> list[JournaledAction]:
         with self._lock:
             if self._db is None:
                 return []
@@ -385,14 +385,14 @@ def _damaged(error: Exception) -> bool:
 
 
 def _cut(name: str, value: Any) -> Any:
-    long = isinstance(value, str) and name != "proposal" and len(value) > _MOST_TEXT
-    return f"{value[:_MOST_TEXT]}..." if long else value
+    long = isinstance(value, str) and name != "proposal" and len(value) > _MAX_TEXT
+    return f"{value[:_MAX_TEXT]}..." if long else value
 
 
-def _entry(row: tuple[Any, ...]) -> Entry:
-    values = dict(zip((field.name for field in dataclasses.fields(Entry)), row, strict=True))
+def _entry(row: tuple[Any, ...]) -> JournaledAction:
+    values = dict(zip((field.name for field in dataclasses.fields(JournaledAction)), row, strict=True))
     try:
         proposal = json.loads(values["proposal"])
     except ValueError:
         proposal = {}
-    return Entry(**{**values, "proposal": MappingProxyType(proposal)})
+    return JournaledAction(**{**values, "proposal": MappingProxyType(proposal)})

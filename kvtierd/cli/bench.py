@@ -15,7 +15,7 @@ from kvtierd.errors import UsageError
 if TYPE_CHECKING:
     from kvtierd.workload.load.runner import LoadSettings
     from kvtierd.workload.load.start import RunRequest
-    from kvtierd.workload.load.target import Target
+    from kvtierd.workload.load.target import LoadTarget
 
 bench_app = typer.Typer(
     help="Send a workload to an engine, measure it by tier, compare and report.", no_args_is_help=True
@@ -207,7 +207,7 @@ def _fields(text: str) -> dict[str, Any]:
 def _target(
     url: str | None, engine: str | None, metrics_url: str | None, kind: str | None,
     settings: Path | None, socket: Path | None,
-) -> Target:  # fmt: skip
+) -> LoadTarget:  # fmt: skip
     from kvtierd.workload.load.target import address_target, engine_target
 
     if (url is None) == (engine is None):

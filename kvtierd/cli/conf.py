@@ -19,7 +19,7 @@ conf_app = typer.Typer(help="Check configuration files.", no_args_is_help=True)
 DEFAULT_MEMCACHE_VERSION = "1.3.0"
 
 
-class Kind(enum.StrEnum):
+class ConfKind(enum.StrEnum):
     """What kind of file it is."""
 
     SETTINGS = "settings"
@@ -36,7 +36,7 @@ def _conf() -> None:
 @conf_app.command()
 def check(
     file: Annotated[Path, typer.Argument(help="The file to check.")],
-    kind: Annotated[Kind | None, typer.Option("--kind", help="What it is; default: by its name.")] = None,
+    kind: Annotated[ConfKind | None, typer.Option("--kind", help="What it is; default: by its name.")] = None,
     memcache_version: Annotated[
         str, typer.Option(help="MemCache version the file is for.")
     ] = DEFAULT_MEMCACHE_VERSION,
@@ -47,7 +47,7 @@ def check(
     JSON: ok, problems [{file, line, key, code, message, hint, severity}].
     """
     which = kind or _guess(file)
-    problems = _settings(file) if which is Kind.SETTINGS else _memcache(file, which, memcache_version)
+    problems = _settings(file) if which is ConfKind.SETTINGS else _memcache(file, which, memcache_version)
     ok = not any(p["severity"] == "error" for p in problems)
     if as_json:
         print_json({"ok": ok, "problems": problems})
@@ -64,7 +64,7 @@ def check(
         raise typer.Exit(1)
 
 
-def _guess(file: Path) -> Kind:
+def _guess(file: Path) -> ConfKind:
     from kvtierd.memcache.conf_files import kind_of
 
     kind = kind_of(file.name)
@@ -72,7 +72,7 @@ def _guess(file: Path) -> Kind:
         raise UsageError(
             f"{file}: the name does not tell what it is", hint="write --kind meta or --kind local"
         )
-    return Kind(kind) if kind else Kind.SETTINGS
+    return ConfKind(kind) if kind else ConfKind.SETTINGS
 
 
 def _settings(file: Path) -> list[dict[str, Any]]:
@@ -111,7 +111,7 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     return list(found.values())
 
 
-def _memcache(file: Path, kind: Kind, version: str) -> list[dict[str, Any]]:
+def _memcache(file: Path, kind: ConfKind, version: str) -> list[dict[str, Any]]:
     from kvtierd.memcache.conf_files import check_conf_file
 
     return [

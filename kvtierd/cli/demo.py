@@ -33,7 +33,7 @@ MAX_TOKENS = 16
 PERSIST_SECONDS = 5.0
 
 
-class Counters(NamedTuple):
+class HitTokens(NamedTuple):
     """Hit tokens of L1 and L3."""
 
     l1: int
@@ -46,7 +46,7 @@ class Pass:
 
     name: str
     answers: tuple[Completion, ...]
-    counted: Counters
+    counted: HitTokens
 
     def tokens(self, field: str) -> int:
         """Tokens of all prompts by where they came from: l1_tokens, l3_tokens, computed_tokens.
@@ -204,15 +204,15 @@ def _send(node: DemoNode, name: str, texts: list[str], model: str, say: Callable
             complete("127.0.0.1", node.engine_port, model=model, prompt=text, max_tokens=MAX_TOKENS)
         )
     if all("kvtier" in a.usage for a in answers):
-        return Pass(name, tuple(answers), Counters(0, 0))
+        return Pass(name, tuple(answers), HitTokens(0, 0))
     time.sleep(METRICS_SECONDS)
     after = _counters(node)
-    return Pass(name, tuple(answers), Counters(after.l1 - before.l1, after.l3 - before.l3))
+    return Pass(name, tuple(answers), HitTokens(after.l1 - before.l1, after.l3 - before.l3))
 
 
-def _counters(node: DemoNode) -> Counters:
+def _counters(node: DemoNode) -> HitTokens:
     hits = {t.name: t.hit_tokens for t in node.status().tiers if t.HasField("hit_tokens")}
-    return Counters(hits.get("L1", 0), hits.get("L3", 0))
+    return HitTokens(hits.get("L1", 0), hits.get("L3", 0))
 
 
 def _wait_persisted(node: DemoNode) -> None:

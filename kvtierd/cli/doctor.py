@@ -71,7 +71,7 @@ def doctor(
     plugins = load_plugins()
     checks = chosen(all_checks(plugins), only or ())
     file, named = settings_path(settings)
-    patient = admit(
+    context = admit(
         plugins,
         root=root.absolute(),
         settings_file=file if named or (root == Path("/") and file.exists()) else None,
@@ -79,7 +79,7 @@ def doctor(
         engine_argv=tuple(engine or ()),
         daemon=_ask_daemon(settings) if root == Path("/") else None,
     )
-    examined = asyncio.run(examine(patient, checks))
+    examined = asyncio.run(examine(context, checks))
     bad = any(e.severity == "fail" for e in examined)
     if as_json:
         print_json({"ok": not bad, "checks": [e.as_dict() for e in examined]})

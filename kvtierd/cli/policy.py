@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
     from kvtierd.decide.simulate import Replay
 
-MOST_FILE_BYTES = 256 * 1024 * 1024
+MAX_FILE_BYTES = 256 * 1024 * 1024
 policy_app = typer.Typer(
     help="What kvtierd may change by itself, what it has changed, and what another policy would do.",
     no_args_is_help=True,
@@ -170,11 +170,11 @@ def record(
     settings: SettingsOption = None,
     socket: SocketOption = None,
 ) -> None:
-    """Write what this node saw in the last hour, one picture a line: for kvtierctl policy simulate."""
+    """Write what this node saw in the last hour, one snapshot a line: for kvtierctl policy simulate."""
     count = 0
     try:
         with connect(settings, socket) as client:
-            lines = client.pictures()
+            lines = client.snapshots()
             first = next(lines, None)  # before the file: without a daemon an earlier recording stays
             with file.open("w", encoding="utf-8") as out:
                 for line in chain(() if first is None else (first,), lines):
@@ -182,7 +182,7 @@ def record(
                     count += 1
     except OSError as error:
         raise StateError(f"{file} cannot be written: {error.strerror}") from None
-    print_text(f"{count} pictures in {file}")
+    print_text(f"{count} snapshots in {file}")
 
 
 @policy_app.command()
@@ -196,23 +196,23 @@ def simulate(
     The recording does not react: what would have come of an action is not in it.
 
     JSON: pictures, first_seconds, last_seconds; decided [{at_seconds, rule, target, severity, disruptive, action, text,
-    reason, numbers}]; kept_back {rule: {why: pictures}}.
+    reason, numbers}]; kept_back {rule: {why: snapshots}}.
     """
     from kvtierd.decide.policy import policy_from
-    from kvtierd.decide.simulate import pictures_of, replay
+    from kvtierd.decide.simulate import replay, snapshots_of
 
     try:
-        if file.stat().st_size > MOST_FILE_BYTES:
-            raise UsageError(f"{file} is larger than {format_size(MOST_FILE_BYTES)}")
+        if file.stat().st_size > MAX_FILE_BYTES:
+            raise UsageError(f"{file} is larger than {format_size(MAX_FILE_BYTES)}")
         lines = file.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError as error:
         raise UsageError(f"{file} cannot be read: {error.strerror}") from None
     policy = policy_from(load(settings).policy)
-    played = replay(pictures_of(lines), policy)
+    played = replay(snapshots_of(lines), policy)
     if as_json:
         print_json(
             {
-                "pictures": played.pictures,
+                "pictures": played.snapshots,
                 "first_seconds": played.first_seconds,
                 "last_seconds": played.last_seconds,
                 "decided": [d.as_dict() for d in played.decided],
@@ -226,14 +226,14 @@ def simulate(
 def replay_lines(played: Replay) -> list[str]:
     """The text of ``kvtierctl policy simulate``."""
     first = played.first_seconds or 0.0
-    lines = [f"{played.pictures} pictures over {format_duration((played.last_seconds or 0.0) - first)}"]
+    lines = [f"{played.snapshots} snapshots over {format_duration((played.last_seconds or 0.0) - first)}"]
     for decided in played.decided:
         lines.append(f"after {format_duration(decided.at_seconds - first)}: {decided.proposal.action.text}")
         lines.append(f"    because {decided.proposal.rule}: {decided.proposal.reason}")
     if not played.decided:
         lines.append("nothing would have been done")
     for rule, reasons in sorted(played.kept_back.items()):
-        told = "; ".join(f"{why} ({count} pictures)" for why, count in Counter(reasons).most_common(3))
+        told = "; ".join(f"{why} ({count} snapshots)" for why, count in Counter(reasons).most_common(3))
         lines.append(f"kept back: {rule}: {told}")
     return lines
 

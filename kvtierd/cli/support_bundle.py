@@ -41,10 +41,10 @@ def support_bundle(
 
     plugins = load_plugins()
     file, named = settings_path(settings)
-    patient = admit(plugins, settings_file=file if named or file.exists() else None)
+    context = admit(plugins, settings_file=file if named or file.exists() else None)
     where = output or Path(time.strftime("kvtierd-support-%Y%m%d-%H%M%S.tar.gz"))
     with connect(settings, socket) as client:
-        bundle = asyncio.run(write_bundle(where, patient, all_checks(plugins), client))
+        bundle = asyncio.run(write_bundle(where, context, all_checks(plugins), client))
     if as_json:
         print_json(
             {

@@ -17,7 +17,7 @@ from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
     from kvtierd.workload.verify.proof import Proof
-    from kvtierd.workload.verify.subject import Subject
+    from kvtierd.workload.verify.subject import EngineUnderTest
 
 _STEPS = {
     "cold": "first: computed",
@@ -113,7 +113,7 @@ def verify(
         raise typer.Exit(1)
 
 
-def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds: float) -> Subject:
+def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds: float) -> EngineUnderTest:
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.subject import managed
@@ -142,7 +142,7 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
     return dataclasses.replace(subject, detached=unit.remark if unit else "")
 
 
-def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> Subject:
+def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> EngineUnderTest:
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.subject import foreign
 

@@ -56,7 +56,7 @@ class ClusterView:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Standing:
+class LeadershipState:
     """Where this node stands, as its coordinator sees it. Seconds are of CLOCK_BOOTTIME.
 
     Attributes:
@@ -92,11 +92,11 @@ class Coordinator(Protocol):
     mode: str
 
     @property
-    def standing(self) -> Standing:
+    def leadership(self) -> LeadershipState:
         """Where this node stands now."""
         ...
 
-    async def run(self, changed: Callable[[Standing], None]) -> None:
+    async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """Works until it is cancelled; ``changed`` is called with every new standing, a renewed lease included.
 
         Losing what it depends on (peers, etcd) is not an error: the standing says so.

@@ -1,6 +1,6 @@
 """PURE: what a node has to do, given where it stands, what the master says and what runs here. No I/O, no clock.
 
-The daemon calls ``duties`` in every round of its loop and whenever something changed, and carries out the answer in
+The daemon calls ``reconcile`` in every round of its loop and whenever something changed, and carries out the answer in
 order. Nothing is remembered in here: the same values give the same duties.
 
 The rules, and why:
@@ -18,13 +18,13 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.cluster.leadership import ClusterView, Standing
+from kvtierd.cluster.leadership import ClusterView, LeadershipState
 
 START_MARGIN_SECONDS = 0.5  # a MetaService is not started into a lease that is about to end
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class MetaSeen:
+class MetaSample:
     """The MetaService's unit on this node. ``ready``: it answers."""
 
     running: bool = False
@@ -32,7 +32,7 @@ class MetaSeen:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class EndpointSeen:
+class EndpointSample:
     """What the local endpoint says.
 
     Attributes:
@@ -51,7 +51,7 @@ class EndpointSeen:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class ClientsSeen:
+class ClientsTarget:
     """Where clients without an endpoint were led last on this node: to ``master``, under this epoch; "" for nowhere."""
 
     epoch: int = 0
@@ -59,13 +59,13 @@ class ClientsSeen:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Seen:
+class ReconcileInput:
     """Everything that counts, at one moment.
 
     Attributes:
         now_seconds: CLOCK_BOOTTIME.
         node: This node.
-        standing: What its coordinator says.
+        leadership: What its coordinator says.
         view: The newest view that another master has published; ``None`` for none.
         meta: The MetaService here.
         endpoint: The endpoint here; ``None`` when there is none or it does not answer.
@@ -80,11 +80,11 @@ class Seen:
 
     now_seconds: float
     node: str
-    standing: Standing
+    leadership: LeadershipState
     view: ClusterView | None = None
-    meta: MetaSeen = MetaSeen()
-    endpoint: EndpointSeen | None = None
-    clients: ClientsSeen | None = None
+    meta: MetaSample = MetaSample()
+    endpoint: EndpointSample | None = None
+    clients: ClientsTarget | None = None
     tier_state: str = "down"
     tier_serving: bool = False
     armed_until_seconds: float = 0.0
@@ -112,7 +112,7 @@ class WantMeta:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class RestMeta:
+class SuspendMeta:
     """It is not, and why."""
 
     why: str
@@ -148,46 +148,48 @@ class Publish:
     served_life: str
 
 
-Duty = ArmGuard | KillMeta | WantMeta | RestMeta | PointEndpoint | PointClients | OpenEndpoint | Publish
+ReconcileAction = (
+    ArmGuard | KillMeta | WantMeta | SuspendMeta | PointEndpoint | PointClients | OpenEndpoint | Publish
+)
 
 
-def duties(seen: Seen) -> tuple[Duty, ...]:
+def reconcile(seen: ReconcileInput) -> tuple[ReconcileAction, ...]:
     """What has to be done, in order."""
     if _is_master(seen):
         return tuple(_of_the_master(seen))
     return tuple(_of_the_others(seen))
 
 
-def _is_master(seen: Seen) -> bool:
-    return seen.standing.role == "master" and seen.now_seconds < seen.standing.until_seconds
+def _is_master(seen: ReconcileInput) -> bool:
+    return seen.leadership.role == "master" and seen.now_seconds < seen.leadership.until_seconds
 
 
-def _of_the_master(seen: Seen) -> list[Duty]:
-    standing, endpoint = seen.standing, seen.endpoint
-    found: list[Duty] = []
-    if standing.until_seconds != seen.armed_until_seconds:
-        found.append(ArmGuard(standing.until_seconds))
-    early = standing.serve_after_seconds - seen.now_seconds
-    ends = standing.until_seconds - seen.now_seconds < START_MARGIN_SECONDS
+def _of_the_master(seen: ReconcileInput) -> list[ReconcileAction]:
+    leadership, endpoint = seen.leadership, seen.endpoint
+    found: list[ReconcileAction] = []
+    if leadership.until_seconds != seen.armed_until_seconds:
+        found.append(ArmGuard(leadership.until_seconds))
+    early = leadership.serve_after_seconds - seen.now_seconds
+    ends = leadership.until_seconds - seen.now_seconds < START_MARGIN_SECONDS
     if seen.handing_over:
-        found.append(RestMeta("mastership is being handed over"))
+        found.append(SuspendMeta("mastership is being handed over"))
     elif seen.meta.running or (early <= 0 and not ends):
         found.append(WantMeta())
     elif early > 0:
-        found.append(RestMeta(f"the master before must have ended first: {early:.1f}s more"))
+        found.append(SuspendMeta(f"the master before must have ended first: {early:.1f}s more"))
     if endpoint is not None and early <= 0 and not seen.handing_over:
         # Not before the MetaService of the master before has ended: it would tell those that stay with it that the
         # others have left. Under the same epoch: the endpoint has been started anew.
-        later = standing.epoch > endpoint.epoch
-        if later or (standing.epoch == endpoint.epoch and endpoint.target != seen.node):
-            found.append(PointEndpoint(standing.epoch, seen.node))
+        later = leadership.epoch > endpoint.epoch
+        if later or (leadership.epoch == endpoint.epoch and endpoint.target != seen.node):
+            found.append(PointEndpoint(leadership.epoch, seen.node))
     if not seen.handing_over:
-        found += _lead(seen, standing.epoch, seen.node)
-    found.append(Publish(standing.epoch, _tier_state(seen), _served_life(seen)))
+        found += _lead(seen, leadership.epoch, seen.node)
+    found.append(Publish(leadership.epoch, _tier_state(seen), _served_life(seen)))
     return found
 
 
-def _lead(seen: Seen, epoch: int, master: str) -> list[Duty]:
+def _lead(seen: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
     """Forward only. At once: a client leaves its MetaService when that ends and not before, whatever it is told."""
     clients = seen.clients
     if clients is None or epoch < clients.epoch or (epoch, master) == (clients.epoch, clients.master):
@@ -195,38 +197,38 @@ def _lead(seen: Seen, epoch: int, master: str) -> list[Duty]:
     return [PointClients(epoch, master)]
 
 
-def _tier_state(seen: Seen) -> str:
+def _tier_state(seen: ReconcileInput) -> str:
     """For the others a MetaService that answers is up: they may come back to it while it still has to prove itself."""
     endpoint = seen.endpoint
-    if seen.now_seconds < seen.standing.serve_after_seconds and not seen.meta.running:
+    if seen.now_seconds < seen.leadership.serve_after_seconds and not seen.meta.running:
         return "down"  # the keeper's state may be left from an earlier term of this node
     if seen.clients is not None:
         up = seen.meta.ready and seen.tier_state == "down" and not seen.handing_over
         return "meta_up" if up else seen.tier_state
-    pointed = endpoint is not None and (endpoint.epoch, endpoint.target) == (seen.standing.epoch, seen.node)
+    pointed = endpoint is not None and (endpoint.epoch, endpoint.target) == (seen.leadership.epoch, seen.node)
     answers = pointed and endpoint is not None and (endpoint.life or seen.meta.ready)
     return "meta_up" if answers and seen.tier_state == "down" and not seen.handing_over else seen.tier_state
 
 
-def _served_life(seen: Seen) -> str:
+def _served_life(seen: ReconcileInput) -> str:
     """The MetaService process that the keeper has opened; the keeper looks through the endpoint's eyes too."""
     endpoint = seen.endpoint
     if seen.clients is not None:
-        return f"epoch {seen.standing.epoch}" if seen.tier_serving and seen.meta.running else ""
+        return f"epoch {seen.leadership.epoch}" if seen.tier_serving and seen.meta.running else ""
     opened = (
         seen.tier_serving
         and endpoint is not None
-        and endpoint.epoch == seen.standing.epoch
+        and endpoint.epoch == seen.leadership.epoch
         and endpoint.mode == "serve"
         and endpoint.admission == "all"
     )
     return endpoint.life if opened and endpoint is not None else ""
 
 
-def _of_the_others(seen: Seen) -> list[Duty]:
-    standing, view, endpoint = seen.standing, seen.view, seen.endpoint
-    found: list[Duty] = []
-    known = standing.role != "unknown"
+def _of_the_others(seen: ReconcileInput) -> list[ReconcileAction]:
+    leadership, view, endpoint = seen.leadership, seen.view, seen.endpoint
+    found: list[ReconcileAction] = []
+    known = leadership.role != "unknown"
     if known and seen.now_seconds < seen.permit_until_seconds:
         if seen.permit_until_seconds != seen.armed_until_seconds:
             found.append(ArmGuard(seen.permit_until_seconds))
@@ -235,7 +237,7 @@ def _of_the_others(seen: Seen) -> list[Duty]:
         if seen.meta.running and known:
             found.append(KillMeta(_why_not_here(seen)))
         if known or not seen.meta.running:
-            found.append(RestMeta(_why_not_here(seen)))
+            found.append(SuspendMeta(_why_not_here(seen)))
     if view is None or view.master == seen.node:
         return found
     found += _lead(seen, view.epoch, view.master)
@@ -254,11 +256,15 @@ def _of_the_others(seen: Seen) -> list[Duty]:
     return found
 
 
-def _why_not_here(seen: Seen) -> str:
-    standing, view = seen.standing, seen.view
-    if standing.role == "master":
+def _why_not_here(seen: ReconcileInput) -> str:
+    leadership, view = seen.leadership, seen.view
+    if leadership.role == "master":
         return "its lease has ended"
-    if standing.role == "unknown":
-        return f"who is the master is not known: {standing.why}" if standing.why else "no master is known yet"
-    master = view.master if view is not None and view.epoch >= standing.epoch else standing.master
-    return f"standby: {master} is the master" if master else f"standby: there is no master ({standing.why})"
+    if leadership.role == "unknown":
+        return (
+            f"who is the master is not known: {leadership.why}"
+            if leadership.why
+            else "no master is known yet"
+        )
+    master = view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
+    return f"standby: {master} is the master" if master else f"standby: there is no master ({leadership.why})"

@@ -102,7 +102,7 @@ class NodeApi(Protocol):
         """Takes back what it has changed."""
         ...
 
-    def pictures(self) -> Iterator[str]:
+    def snapshots(self) -> Iterator[str]:
         """What was seen in the last hour, lines of JSON."""
         ...
 

@@ -146,10 +146,10 @@ class ControlClient:
         """Takes back what the policy has changed."""
         return self._call(self._stub.ResetPolicy, pb.ResetPolicyRequest(), pb.PolicyReply, seconds=300)
 
-    def pictures(self) -> Iterator[str]:
+    def snapshots(self) -> Iterator[str]:
         """What was seen in the last hour, lines of JSON."""
-        for picture in self._stream(self._stub.Pictures, pb.PicturesRequest(), follow=False):
-            yield picture.line
+        for snapshot in self._stream(self._stub.Pictures, pb.PicturesRequest(), follow=False):
+            yield snapshot.line
 
     def plugins(self) -> list[pb.Plugin]:
         """The plugins the daemon has loaded."""

@@ -167,7 +167,7 @@ class _Servicer(control_pb2_grpc.ControlServicer):
 
     async def Pictures(self, request: pb.PicturesRequest, context: Context) -> AsyncIterator[pb.Picture]:  # noqa: N802
         try:
-            for line in self._node.pictures():
+            for line in self._node.snapshots():
                 yield pb.Picture(line=line)
         except KvtierError as error:
             await _abort(context, error)

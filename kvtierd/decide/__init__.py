@@ -1,1 +1,1 @@
-"""PURE: from pictures to proposed actions with reasons, within budgets. No I/O, no clock."""
+"""PURE: from snapshots to proposed actions with reasons, within budgets. No I/O, no clock."""

@@ -1,4 +1,4 @@
-"""PURE: the decider: pictures in, proposals out. No I/O, no clock: the picture's time is the time.
+"""PURE: the decider: snapshots in, proposals out. No I/O, no clock: the snapshot's time is the time.
 
 In every step each rule says what it finds. A finding leads to its proposal when it has held long enough (it ends at
 another level than it began at), and when the limits allow it: cool-downs, budgets, one thing at a time on a target, one
@@ -29,7 +29,7 @@ from kvtierd.decide.proposals import (
 )
 from kvtierd.decide.rules.registry import REGISTRY
 from kvtierd.errors import StateError
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.quantities import format_duration
 from kvtierd.state_file import from_stored
 
@@ -101,10 +101,10 @@ class Decider:
 
     # -- in
 
-    def step(self, picture: Picture, around: Circumstances | None = None) -> tuple[Proposal, ...]:
+    def step(self, snapshot: Snapshot, around: Circumstances | None = None) -> tuple[Proposal, ...]:
         """What is to be done now, advice included; the most urgent first."""
         around = around or Circumstances()
-        now = picture.now_seconds
+        now = snapshot.now_seconds
         if not math.isfinite(now):
             self._since.clear()
             return ()
@@ -114,7 +114,7 @@ class Decider:
                 continue  # to begin something else beside it would be worse than to wait
             waited = format_duration(self.policy.deadline_seconds)
             self.outcome(late.id, ok=False, text=f"no word of it within {waited}", now_seconds=now)
-        self._judge_growth(picture)
+        self._judge_growth(snapshot)
         self._forget(now)
         fired: list[Proposal] = []
         told: list[Explanation] = []
@@ -131,9 +131,9 @@ class Decider:
             if rule in self.policy.off:
                 told.append(Explanation(rule, "", "off", "switched off by [policy] off", "off"))
                 continue
-            for finding in REGISTRY[rule](picture, self.policy, memory):
+            for finding in REGISTRY[rule](snapshot, self.policy, memory):
                 seen.add(finding.name)
-                explanation = self._weigh(finding, picture, around)
+                explanation = self._weigh(finding, snapshot, around)
                 told.append(explanation)
                 if explanation.verdict == "fires" and explanation.proposal is not None:
                     fired.append(self._fire(finding, explanation.proposal, now))
@@ -218,16 +218,16 @@ class Decider:
             if not kept.attached or now - kept.at_seconds < FORGET_DETACHED_SECONDS
         }
 
-    def _judge_growth(self, picture: Picture) -> None:
+    def _judge_growth(self, snapshot: Snapshot) -> None:
         """Whether the last growth was of use. Two in a row that were not end the growing for a while."""
         trial = self._trial
         if trial is None:
             return
         wait = trial.wait_seconds
-        age = picture.now_seconds - trial.at_seconds
+        age = snapshot.now_seconds - trial.at_seconds
         if age < wait:
             return
-        pool = pool_of(picture, self.policy)
+        pool = pool_of(snapshot, self.policy)
         rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window))
         if rate is None:
             if age > wait * _TRIAL_PATIENCE:
@@ -240,7 +240,7 @@ class Decider:
         self._futile_in_a_row += 1
         if self._futile_in_a_row >= FUTILE_IN_A_ROW:
             self._futile_in_a_row = 0
-            self._futile_until_seconds = picture.now_seconds + self.policy.futile_seconds
+            self._futile_until_seconds = snapshot.now_seconds + self.policy.futile_seconds
 
     def _time_to_show(self, proposal: Proposal, action: AddHolder) -> float:
         """New memory is of use when it has been filled, and that takes as long as the pool's turnover says."""
@@ -250,8 +250,8 @@ class Decider:
         fill = action.bytes / capacity / turnovers * HOUR_SECONDS if capacity and turnovers else 0.0
         return max(policy.settle_seconds, min(FILL_MARGIN * fill, HOUR_SECONDS)) + policy.window_seconds
 
-    def _weigh(self, finding: Finding, picture: Picture, around: Circumstances) -> Explanation:
-        now, name = picture.now_seconds, finding.name
+    def _weigh(self, finding: Finding, snapshot: Snapshot, around: Circumstances) -> Explanation:
+        now, name = snapshot.now_seconds, finding.name
         if finding.state in {"unknown", "clear"}:
             self._since.pop(name, None)
             if finding.state == "clear" and name in self.limits.advice:
@@ -267,7 +267,7 @@ class Decider:
         if finding.proposal is None:
             return self._told(finding, finding.waiting or "nothing can be done", finding.until_seconds)
         hold = self.policy.hold_seconds(finding.rule)
-        blocked = self._blocked(finding, finding.proposal, picture, around)
+        blocked = self._blocked(finding, finding.proposal, snapshot, around)
         due = since + hold
         if now < due:
             told = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
@@ -278,12 +278,12 @@ class Decider:
         return self._told(finding, "fires", now)
 
     def _blocked(
-        self, finding: Finding, proposal: Proposal, picture: Picture, around: Circumstances
+        self, finding: Finding, proposal: Proposal, snapshot: Snapshot, around: Circumstances
     ) -> Blocked | None:
-        now = picture.now_seconds
+        now = snapshot.now_seconds
         if proposal.is_advice:
             return self.limits.why_no_advice(finding.name, now)
-        return self.limits.why_not(proposal, now, around, picture.master)
+        return self.limits.why_not(proposal, now, around, snapshot.master)
 
     @staticmethod
     def _told(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
@@ -307,12 +307,12 @@ class Decider:
 
     # -- over a restart of the daemon
 
-    def remember(self, boot: str) -> dict[str, Any]:
+    def save(self, boot: str) -> dict[str, Any]:
         """The state as JSON values. ``boot``: which boot of the host its times are of."""
         last = self.last
         return {
             "boot": boot,
-            "limits": self.limits.remember(),
+            "limits": self.limits.save(),
             "detached": {unit: dataclasses.asdict(kept) for unit, kept in self._detached.items()},
             "trial": None if self._trial is None else dataclasses.astuple(self._trial),
             "short": dict(self._short),
@@ -323,15 +323,15 @@ class Decider:
             else [last.at_seconds, proposal_to_json(last.proposal), last.outcome, last.text],
         }
 
-    def recall(self, kept: Mapping[str, Any], boot: str, now_seconds: float) -> str:
-        """Takes up what ``remember`` gave; how long conditions have held is counted anew.
+    def restore(self, kept: Mapping[str, Any], boot: str, now_seconds: float) -> str:
+        """Takes up what ``save`` gave; how long conditions have held is counted anew.
 
         Returns:
             "" or why it cannot be read; then nothing is done for the length of a cool-down.
         """
         fresh = Decider(self.policy)
         try:
-            fresh.limits.recall(kept["limits"])
+            fresh.limits.restore(kept["limits"])
             fresh._detached = {unit: from_stored(Detached, d) for unit, d in kept["detached"].items()}
             if kept["trial"] is not None:
                 fresh._trial = _Trial(*map(float, kept["trial"]))

@@ -1,4 +1,4 @@
-"""PURE: what a rule finds in a picture, and what rules share: freshness, doubtful numbers, hosts and holders.
+"""PURE: what a rule finds in a snapshot, and what rules share: freshness, doubtful numbers, hosts and holders.
 
 A number that is not known, not finite or negative is unknown, and what is unknown or older than the policy allows never
 leads to an action: the rule says ``unknown`` and why.
@@ -14,11 +14,11 @@ from typing import Literal
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import AddHolder, Proposal, RemoveHolder
 from kvtierd.observe.snapshot import (
-    EnginePicture,
-    HostPicture,
-    Picture,
-    PoolPicture,
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
     PoolWindow,
+    Snapshot,
     Tier,
     TierWindow,
 )
@@ -89,7 +89,7 @@ class Memory:
     short_nodes: Set[str] = frozenset()
 
 
-Rule = Callable[[Picture, Policy, Memory], Iterator[Finding]]
+Rule = Callable[[Snapshot, Policy, Memory], Iterator[Finding]]
 
 
 def known(value: float | None) -> float | None:
@@ -107,11 +107,11 @@ def share(part: float | None, whole: float | None) -> float | None:
     return min(part / whole, 1.0)
 
 
-def age_problem(what: str, at_seconds: float | None, picture: Picture, policy: Policy) -> str:
+def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy: Policy) -> str:
     """Why figures are too old to be acted on; "" when they are not."""
     if at_seconds is None or not math.isfinite(at_seconds):
         return f"{what} has not been seen yet"
-    age = picture.now_seconds - at_seconds
+    age = snapshot.now_seconds - at_seconds
     if age < -_FUTURE_SECONDS:
         return f"{what} was seen {format_duration(-age)} in the future"
     if age > policy.stale_seconds:
@@ -119,27 +119,27 @@ def age_problem(what: str, at_seconds: float | None, picture: Picture, policy: P
     return ""
 
 
-def pool_of(picture: Picture, policy: Policy) -> PoolPicture | str:
+def pool_of(snapshot: Snapshot, policy: Policy) -> PoolSnapshot | str:
     """The pool as it is now, or why it is not known."""
-    pool = picture.pool
-    if not picture.is_master:
+    pool = snapshot.pool
+    if not snapshot.is_master:
         return "the master decides about the pool"
     if pool is None:
         return "the MetaService has not answered yet"
     if known(pool.hung_seconds) != 0:
         return "the MetaService does not answer"
-    return age_problem("the pool", pool.at_seconds, picture, policy) or pool
+    return age_problem("the pool", pool.at_seconds, snapshot, policy) or pool
 
 
-def window_of(pool: PoolPicture, seconds: int) -> PoolWindow | str:
+def window_of(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
     """The pool's figures over a window, or why there are none."""
     window = pool.windows.get(seconds)
     return window if window is not None else f"it has not been watched for {format_duration(seconds)} yet"
 
 
-def watched_pool(picture: Picture, policy: Policy, seconds: int) -> tuple[PoolPicture, PoolWindow] | str:
+def watched_pool(snapshot: Snapshot, policy: Policy, seconds: int) -> tuple[PoolSnapshot, PoolWindow] | str:
     """The pool as it is now and its figures over a window, or why either is not known."""
-    pool = pool_of(picture, policy)
+    pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
         return pool
     window = window_of(pool, seconds)
@@ -151,7 +151,7 @@ def hit_rate(window: PoolWindow | None) -> float | None:
     return None if window is None else share(window.hit_keys, window.query_keys)
 
 
-def engine_problem(engine: EnginePicture, picture: Picture, policy: Policy) -> str:
+def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: Policy) -> str:
     """Why an engine's figures say nothing now; "" when they do."""
     if engine.instance is None:
         return "it does not run"
@@ -159,10 +159,10 @@ def engine_problem(engine: EnginePicture, picture: Picture, policy: Policy) -> s
         return "it is not ready"
     if engine.problem:
         return f"its metrics cannot be read: {engine.problem}"
-    return age_problem("it", engine.at_seconds, picture, policy)
+    return age_problem("it", engine.at_seconds, snapshot, policy)
 
 
-def tier_of(engine: EnginePicture, seconds: int, tier: Tier) -> TierWindow | None:
+def tier_of(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
     """One tier of one engine over a window."""
     return engine.windows.get(seconds, {}).get(tier)
 
@@ -174,14 +174,14 @@ def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
     return known(window.query_tokens), known(window.hit_tokens)
 
 
-def hosts_of(picture: Picture, policy: Policy) -> Iterator[HostPicture]:
+def hosts_of(snapshot: Snapshot, policy: Policy) -> Iterator[HostSnapshot]:
     """The hosts whose memory is known as it is now, this one first."""
-    for host in (*((picture.host,) if picture.host else ()), *sorted(picture.peers, key=lambda p: p.node)):
-        if not age_problem(host.node, host.at_seconds, picture, policy):
+    for host in (*((snapshot.host,) if snapshot.host else ()), *sorted(snapshot.peers, key=lambda p: p.node)):
+        if not age_problem(host.node, host.at_seconds, snapshot, policy):
             yield host
 
 
-def unit_group(engine: EnginePicture) -> str:
+def unit_group(engine: EngineSnapshot) -> str:
     """The group whose load it shares; an engine without one is its own."""
     return engine.group or engine.unit
 
@@ -190,7 +190,7 @@ def unit_group(engine: EnginePicture) -> str:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Holder:
+class HolderUsage:
     """An added holder. ``bytes``: what it brings, 0 when unknown; ``used_bytes``: of these."""
 
     node: str
@@ -204,21 +204,21 @@ class Holder:
         return RemoveHolder(self.node, self.unit, self.bytes)
 
 
-def holders_of(host: HostPicture, pool: PoolPicture) -> list[Holder]:
+def holders_of(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
     """The added holders of a host, those that cost least to lose first, those whose segment is not known last."""
     brought = {(s.node, s.unit): s for s in pool.segments if s.unit}
     found = []
     for unit in host.holders:
         segment = brought.get((host.node, unit))
         found.append(
-            Holder(host.node, unit, segment.total_bytes, segment.used_bytes)
+            HolderUsage(host.node, unit, segment.total_bytes, segment.used_bytes)
             if segment
-            else Holder(host.node, unit)
+            else HolderUsage(host.node, unit)
         )
     return sorted(found, key=lambda h: (h.bytes == 0, h.used_bytes, h.unit))
 
 
-def holder_to_relieve(host: HostPicture, pool: PoolPicture, missing_bytes: float) -> Holder | None:
+def holder_to_relieve(host: HostSnapshot, pool: PoolSnapshot, missing_bytes: float) -> HolderUsage | None:
     """The smallest added holder that gives a host what it misses, else the largest."""
     found = holders_of(host, pool)
     enough = [h for h in found if h.bytes >= missing_bytes]
@@ -238,7 +238,7 @@ def aligned(size_bytes: int) -> int:
 
 
 def place_for_holder(
-    picture: Picture,
+    snapshot: Snapshot,
     policy: Policy,
     memory: Memory,
     size_bytes: int,
@@ -250,7 +250,7 @@ def place_for_holder(
     """Where one more holder fits best: the host with most room, this one among equals; or why nowhere.
 
     Args:
-        picture: The node's.
+        snapshot: The node's.
         policy: For the most holders of a host.
         memory: For hosts that were short not long ago.
         size_bytes: What is wanted.
@@ -259,7 +259,7 @@ def place_for_holder(
         but: Not this host.
     """
     told, best, best_room = [], "", 0
-    for host in hosts_of(picture, policy):
+    for host in hosts_of(snapshot, policy):
         if (on and host.node != on) or host.node == but:
             continue
         room = known(host.room_bytes)

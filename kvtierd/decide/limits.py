@@ -1,6 +1,6 @@
 """PURE: what was done lately and what may be done now: cool-downs, budgets, one thing at a time.
 
-Kept over a restart of the daemon. Times are of the pictures' clock; after a boot that clock begins anew, and everything
+Kept over a restart of the daemon. Times are of the snapshots' clock; after a boot that clock begins anew, and everything
 that was remembered then counts as done just now: rather too late than too often.
 """
 
@@ -27,7 +27,7 @@ from kvtierd.quantities import format_duration
 from kvtierd.state_file import from_stored
 
 HOUR_SECONDS = 3600.0
-MOST_DOUBLINGS = 3
+MAX_DOUBLINGS = 3
 ENGINE_HUNG = "engine-hung"
 HASTE = {"host-short": 0.2}
 """Rules that may come again sooner, as a share of the cool-down: a host that is short of memory cannot wait."""
@@ -35,11 +35,11 @@ HASTE = {"host-short": 0.2}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Circumstances:
-    """What the picture does not say.
+    """What the snapshot does not say.
 
     Attributes:
         paused: An operator said so: nothing is done, only advice is given.
-        no_master: The cluster has none, whatever the picture believes.
+        no_master: The cluster has none, whatever the snapshot believes.
         busy_groups: Groups in which another node does something disruptive.
         under_way: Numbers of the proposals that are being carried out for certain, however long they take.
         restart_waits: Why the queue of restarts would not begin this one now; "" when it would.
@@ -64,7 +64,7 @@ class Done:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Flight:
+class PendingAction:
     """An action that has not ended as far as we know."""
 
     at_seconds: float
@@ -93,7 +93,7 @@ class Limits:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self.done: list[Done] = []
-        self.flights: dict[int, Flight] = {}
+        self.pending: dict[int, PendingAction] = {}
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
         self.advice: dict[tuple[str, str], Advised] = {}  # a finding's name -> when
         self.next_id = 1
@@ -109,11 +109,11 @@ class Limits:
         """It is on its way now; in a dry run it has ended too."""
         self.charge(proposal, now)
         if not proposal.dry_run:
-            self.flights[proposal.id] = Flight(now, proposal)
+            self.pending[proposal.id] = PendingAction(now, proposal)
 
     def ended(self, proposal_id: int, *, ok: bool) -> Proposal | None:
         """What ended, or ``None`` when it is not known to have been on its way."""
-        flight = self.flights.pop(proposal_id, None)
+        flight = self.pending.pop(proposal_id, None)
         if flight is None:
             return None
         name = (flight.proposal.rule, flight.proposal.target)
@@ -126,7 +126,7 @@ class Limits:
     def overdue(self, now: float) -> list[Proposal]:
         """Actions of which nothing was heard within the deadline."""
         late = self._policy.deadline_seconds
-        return [f.proposal for f in self.flights.values() if now - f.at_seconds >= late]
+        return [f.proposal for f in self.pending.values() if now - f.at_seconds >= late]
 
     def prune(self, now: float) -> None:
         """Forgets what limits nothing any more."""
@@ -135,7 +135,7 @@ class Limits:
             HOUR_SECONDS,
             policy.reversal_seconds,
             policy.settle_seconds,
-            policy.cooldown_seconds * 2 ** (MOST_DOUBLINGS + 1),
+            policy.cooldown_seconds * 2 ** (MAX_DOUBLINGS + 1),
         )
         self.done = [d for d in self.done if now - d.at_seconds < longest]
         live = {(d.rule, d.target) for d in self.done}
@@ -174,7 +174,7 @@ class Limits:
 
     def _beside(self, proposal: Proposal, around: Circumstances) -> Blocked | None:
         disturbs = proposal.disruptive and proposal.rule != ENGINE_HUNG  # a hung engine serves nobody
-        for flight in self.flights.values():
+        for flight in self.pending.values():
             other = flight.proposal
             until = flight.at_seconds + self._policy.deadline_seconds
             if other.target == proposal.target:
@@ -194,9 +194,7 @@ class Limits:
             # A restart that has to be repeated did not help; it is not the same thing as a second holder.
             before = [d for d in self.done if (d.rule, d.target) == (proposal.rule, proposal.target)]
             failures = max(failures, len(before))
-        cooldown = (
-            policy.cooldown_seconds * HASTE.get(proposal.rule, 1.0) * 2 ** min(failures, MOST_DOUBLINGS)
-        )
+        cooldown = policy.cooldown_seconds * HASTE.get(proposal.rule, 1.0) * 2 ** min(failures, MAX_DOUBLINGS)
         waits: list[tuple[float, str]] = []
         for done in self.done:
             if done.target != proposal.target:
@@ -238,27 +236,27 @@ class Limits:
 
     # -- over a restart
 
-    def remember(self) -> dict[str, Any]:
+    def save(self) -> dict[str, Any]:
         """As JSON values."""
         return {
             "done": [dataclasses.asdict(d) for d in self.done],
-            "flights": [[f.at_seconds, proposal_to_json(f.proposal)] for f in self.flights.values()],
+            "flights": [[f.at_seconds, proposal_to_json(f.proposal)] for f in self.pending.values()],
             "failures": [[*name, n] for name, n in self.failures.items()],
             "advice": [[*name, a.at_seconds, a.over] for name, a in self.advice.items()],
             "next_id": self.next_id,
             "quiet_until_seconds": self.quiet_until_seconds,
         }
 
-    def recall(self, kept: Mapping[str, Any]) -> None:
-        """What ``remember`` gave.
+    def restore(self, kept: Mapping[str, Any]) -> None:
+        """What ``save`` gave.
 
         Raises:
             StateError: ``state.decisions-damaged``.
         """
         try:
             self.done = [from_stored(Done, d) for d in kept["done"]]
-            self.flights = {
-                proposal.id: Flight(float(at), proposal)
+            self.pending = {
+                proposal.id: PendingAction(float(at), proposal)
                 for at, proposal in ((at, proposal_from_json(p)) for at, p in kept["flights"])
             }
             self.failures = {(rule, target): int(n) for rule, target, n in kept["failures"]}
@@ -284,8 +282,8 @@ class Limits:
         if all_of_it or self.quiet_until_seconds > now + self._policy.cooldown_seconds:
             self.quiet_until_seconds = 0.0
         self.done = [dataclasses.replace(d, at_seconds=moved(d.at_seconds)) for d in self.done]
-        self.flights = {
-            i: dataclasses.replace(f, at_seconds=moved(f.at_seconds)) for i, f in self.flights.items()
+        self.pending = {
+            i: dataclasses.replace(f, at_seconds=moved(f.at_seconds)) for i, f in self.pending.items()
         }
         self.advice = {
             n: dataclasses.replace(a, at_seconds=moved(a.at_seconds)) for n, a in self.advice.items()

@@ -67,7 +67,7 @@ class Policy:
 
     @property
     def window(self) -> int:
-        """The window of rates, as pictures are keyed."""
+        """The window of rates, as snapshots are keyed."""
         return int(self.window_seconds)
 
     def hold_seconds(self, rule: str) -> float:

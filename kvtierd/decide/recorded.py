@@ -1,7 +1,7 @@
-"""PURE: pictures as JSON and back, one a line: to record what a node saw, and to try a policy on it.
+"""PURE: snapshots as JSON and back, one a line: to record what a node saw, and to try a policy on it.
 
 What is ``None`` or as by default is left out. Unknown keys are passed over, so that a recording of a later version can be
-read; a value of another kind than the picture has is an error.
+read; a value of another kind than the snapshot has is an error.
 """
 
 from __future__ import annotations
@@ -15,51 +15,51 @@ import typing
 from typing import Any
 
 from kvtierd.errors import StateError
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 
 
-def picture_to_json(picture: Picture) -> dict[str, Any]:
-    """The picture as JSON values."""
-    kept = _plain(picture)
+def snapshot_to_json(snapshot: Snapshot) -> dict[str, Any]:
+    """The snapshot as JSON values."""
+    kept = _plain(snapshot)
     assert isinstance(kept, dict)
     return kept
 
 
-def picture_line(picture: Picture) -> str:
-    """The picture as one line of JSON, without its end."""
-    return json.dumps(picture_to_json(picture), separators=(",", ":"))
+def snapshot_line(snapshot: Snapshot) -> str:
+    """The snapshot as one line of JSON, without its end."""
+    return json.dumps(snapshot_to_json(snapshot), separators=(",", ":"))
 
 
-def picture_from_json(kept: Any) -> Picture:
-    """The picture again.
+def snapshot_from_json(kept: Any) -> Snapshot:
+    """The snapshot again.
 
     Raises:
         StateError: ``state.picture-unreadable``: which value is wrong.
     """
     try:
-        picture = _object(Picture, kept, "")
+        snapshot = _object(Snapshot, kept, "")
     except (KeyError, TypeError, ValueError) as error:
         raise StateError(
-            f"a recorded picture cannot be read: {error}", code="state.picture-unreadable"
+            f"a recorded snapshot cannot be read: {error}", code="state.picture-unreadable"
         ) from error
-    assert isinstance(picture, Picture)
-    return picture
+    assert isinstance(snapshot, Snapshot)
+    return snapshot
 
 
-def read_line(line: str, number: int) -> Picture:
+def read_line(line: str, number: int) -> Snapshot:
     """One line of a recording.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.
     """
     try:
-        return picture_from_json(json.loads(line))
+        return snapshot_from_json(json.loads(line))
     except (StateError, ValueError, RecursionError) as error:
         told = error.message if isinstance(error, StateError) else str(error)
         raise StateError(
-            f"line {number} is not a recorded picture",
+            f"line {number} is not a recorded snapshot",
             why=told,
-            hint="a recording has one picture as JSON on every line",
+            hint="a recording has one snapshot as JSON on every line",
             code="state.picture-unreadable",
         ) from error
 
@@ -95,7 +95,7 @@ def _fields(kind: type) -> dict[str, Any]:
 
 def _object(kind: type, kept: Any, where: str) -> Any:
     if not isinstance(kept, dict):
-        raise TypeError(f"{where or 'the picture'} is not an object")
+        raise TypeError(f"{where or 'the snapshot'} is not an object")
     values = {
         name: _value(hint, kept[name], f"{where}.{name}".lstrip("."))
         for name, hint in _fields(kind).items()

@@ -1,6 +1,6 @@
-"""PURE: what a policy would have decided on pictures that were recorded.
+"""PURE: what a policy would have decided on snapshots that were recorded.
 
-The recording does not react: a holder that would have been added is not in the pictures that follow. So this shows when a
+The recording does not react: a holder that would have been added is not in the snapshots that follow. So this shows when a
 policy would have begun to act, and how often its limits would have let it; not what would have come of it.
 """
 
@@ -15,7 +15,7 @@ from kvtierd.decide.limits import Circumstances
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Proposal, action_to_json
 from kvtierd.decide.recorded import read_line
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -46,33 +46,33 @@ class Replay:
     """The whole of it.
 
     Attributes:
-        pictures: How many were read.
+        snapshots: How many were read.
         first_seconds: The first one's time; ``None`` without any.
         last_seconds: The last one's.
         decided: What would have been done or said, in order.
-        kept_back: Rule -> why it did not act though its condition held, -> in how many pictures.
+        kept_back: Rule -> why it did not act though its condition held, -> in how many snapshots.
     """
 
-    pictures: int
+    snapshots: int
     first_seconds: float | None
     last_seconds: float | None
     decided: tuple[Simulated, ...]
     kept_back: dict[str, dict[str, int]]
 
 
-def replay(pictures: Iterable[Picture], policy: Policy, around: Circumstances | None = None) -> Replay:
-    """Plays the pictures to a new decider; every action is taken to succeed at once."""
+def replay(snapshots: Iterable[Snapshot], policy: Policy, around: Circumstances | None = None) -> Replay:
+    """Plays the snapshots to a new decider; every action is taken to succeed at once."""
     decider = Decider(policy)
     decided: list[Simulated] = []
     kept_back: dict[str, dict[str, int]] = {}
     count, first, last = 0, None, None
-    for picture in pictures:
+    for snapshot in snapshots:
         count += 1
-        first = picture.now_seconds if first is None else first
-        last = picture.now_seconds
-        for proposal in decider.step(picture, around):
-            decided.append(Simulated(picture.now_seconds, proposal))
-            decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=picture.now_seconds)
+        first = snapshot.now_seconds if first is None else first
+        last = snapshot.now_seconds
+        for proposal in decider.step(snapshot, around):
+            decided.append(Simulated(snapshot.now_seconds, proposal))
+            decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
         for told in decider.explain():
             if told.state == "holds" and told.verdict != "fires":
                 why = told.verdict.partition(":")[0].partition(" for ")[0]
@@ -81,8 +81,8 @@ def replay(pictures: Iterable[Picture], policy: Policy, around: Circumstances | 
     return Replay(count, first, last, tuple(decided), kept_back)
 
 
-def pictures_of(lines: Iterable[str]) -> Iterator[Picture]:
-    """The pictures of a recording; empty lines are passed over.
+def snapshots_of(lines: Iterable[str]) -> Iterator[Snapshot]:
+    """The snapshots of a recording; empty lines are passed over.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvtierd.checks import COMMAND_SECONDS, Daemon, Patient
+from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
 from kvtierd.doctor.recorded import DirectoryRunner
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
@@ -42,14 +42,14 @@ def admit(
     daemon: Daemon | None = None,
     now_unix: float | None = None,
     machine: str | None = None,
-) -> Patient:
+) -> CheckContext:
     """A patient; nothing is looked at yet but the settings.
 
     Args:
         plugins: The engine drivers, for the plan.
         root: Where the host's ``/`` is; another one than ``/`` has its commands recorded in ``ROOT/.commands``.
         settings_file: A file on this machine; ``None``: check without settings.
-        confs, engine_argv, daemon: As in ``Patient``.
+        confs, engine_argv, daemon: As in ``CheckContext``.
         now_unix: The time; default: now.
         machine: The architecture; default: as the root says.
     """
@@ -84,7 +84,7 @@ def admit(
             lambda: plan_for(settings, found, plugins, owned_pids=pids, owned_pages=pages)
         )
 
-    return Patient(
+    return CheckContext(
         view,
         inventory=inventory,
         settings=settings,

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from kvtierd import __version__
 from kvtierd.act.journal import FILE_NAME as JOURNAL
-from kvtierd.checks import CannotTellError, Check, Patient
+from kvtierd.checks import CannotTellError, Check, CheckContext
 from kvtierd.control.client import ControlClient
 from kvtierd.control.messages import message_dict
 from kvtierd.doctor.run import examine
@@ -33,7 +33,7 @@ from kvtierd.redact import Redactor, secrets_in
 from kvtierd.secret_files import read_secret
 
 MIB: Final = 1024 * 1024
-MOST_BYTES: Final = 32 * MIB
+MAX_BYTES: Final = 32 * MIB
 """Of everything before packing; text packs to about a tenth."""
 TAIL_BYTES: Final = MIB
 LOG_FILES: Final = 60
@@ -78,18 +78,18 @@ class Bundle(NamedTuple):
 
 async def write_bundle(
     output: Path,
-    patient: Patient,
+    context: CheckContext,
     checks: Iterable[Check],
     client: ControlClient,
     *,
-    most_bytes: int = MOST_BYTES,
+    most_bytes: int = MAX_BYTES,
 ) -> Bundle:
     """Gathers everything and writes ``output``, a ``.tar.gz`` that only its owner can read.
 
     Raises:
         KvtierError: It cannot be written.
     """
-    gathering = _Gathering(patient, tuple(checks), client, most_bytes)
+    gathering = _Gathering(context, tuple(checks), client, most_bytes)
     await gathering.everything()
     try:
         size = await asyncio.to_thread(gathering.write, output)
@@ -104,12 +104,12 @@ async def write_bundle(
 
 class _Gathering:
     def __init__(
-        self, patient: Patient, checks: tuple[Check, ...], client: ControlClient, most_bytes: int
+        self, context: CheckContext, checks: tuple[Check, ...], client: ControlClient, most_bytes: int
     ) -> None:
-        self._patient, self._checks, self._client = patient, checks, client
+        self._context, self._checks, self._client = context, checks, client
         self._room = most_bytes
         self._files: list[tuple[str, bytes]] = []
-        self._redact = Redactor(_known_secrets(patient))
+        self._redact = Redactor(_known_secrets(context))
         self.parts: list[Part] = []
 
     async def everything(self) -> None:
@@ -135,7 +135,7 @@ class _Gathering:
             await self._part(f"commands/{name}", functools.partial(self._command, argv))
         for name in HOST_FILES:
             await self._part(
-                f"host{name}", functools.partial(asyncio.to_thread, self._patient.view.read, name)
+                f"host{name}", functools.partial(asyncio.to_thread, self._context.view.read, name)
             )
         for path, name in await asyncio.to_thread(self._logs_and_confs):
             await self._part(name, functools.partial(asyncio.to_thread, tail, path))
@@ -186,11 +186,11 @@ class _Gathering:
         return await asyncio.to_thread(_versions)
 
     async def _doctor(self) -> list[dict[str, Any]]:
-        found = await examine(self._patient, self._checks, all_seconds=PART_SECONDS - 1)
+        found = await examine(self._context, self._checks, all_seconds=PART_SECONDS - 1)
         return [one.as_dict() for one in found]
 
     async def _settings(self) -> str:
-        file = self._patient.settings_file
+        file = self._context.settings_file
         if file is None:
             raise KvtierError("there is no settings file")
         drop_ins = sorted((file.parent / "conf.d").glob("*.toml"))
@@ -202,25 +202,25 @@ class _Gathering:
         try:
             return json.loads(await asyncio.to_thread(self._client.plan_json))
         except KvtierError:
-            plan = await self._patient.plan()
+            plan = await self._context.plan()
             if plan is None:
                 raise
             return plan.model_dump(mode="json")
 
     async def _inventory(self) -> dict[str, Any]:
-        return (await self._patient.inventory()).model_dump(mode="json")
+        return (await self._context.inventory()).model_dump(mode="json")
 
     async def _events(self) -> list[dict[str, Any]]:
         return await asyncio.to_thread(lambda: list(map(message_dict, self._client.events(last=EVENTS))))
 
     async def _journal(self) -> list[dict[str, Any]]:
-        settings = self._patient.settings
+        settings = self._context.settings
         if settings is None:
             raise KvtierError("there are no settings that say where it is")
         return await asyncio.to_thread(journal_lines, Path(settings.paths.state) / JOURNAL)
 
     async def _exporter(self) -> str:
-        settings = self._patient.settings
+        settings = self._context.settings
         if settings is None:
             raise KvtierError("there are no settings that say where it is")
         if settings.observe.exporter == "off":
@@ -229,7 +229,7 @@ class _Gathering:
 
     async def _engine_metrics(self) -> list[tuple[str, str]]:
         try:
-            plan = await self._patient.plan()
+            plan = await self._context.plan()
         except Exception:  # noqa: BLE001 - said beside plan.json already
             return []
         urls = [(u.metrics_url, u.id) for u in plan.units if u.metrics_url] if plan else []
@@ -238,7 +238,7 @@ class _Gathering:
         return urls
 
     async def _command(self, argv: tuple[str, ...]) -> str:
-        result = await self._patient.run(*argv, seconds=5.0)
+        result = await self._context.run(*argv, seconds=5.0)
         if result.error:
             raise KvtierError(result.error)
         said = result.describe()
@@ -246,7 +246,7 @@ class _Gathering:
 
     def _logs_and_confs(self) -> list[tuple[Path, str]]:
         """Log files by age, newest first, and MemCache's rendered files. No links are followed."""
-        settings = self._patient.settings
+        settings = self._context.settings
         if settings is None:
             return []
         logs = sorted(_files(Path(settings.paths.logs), DEPTH), key=_age)[:LOG_FILES]
@@ -313,9 +313,9 @@ def _age(path: Path) -> float:
         return 0.0
 
 
-def _known_secrets(patient: Patient) -> set[str]:
+def _known_secrets(context: CheckContext) -> set[str]:
     """Those in the settings, and what secret files under the state directory hold, as far as we may read them."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None:
         return set()
     found = secrets_in(settings.model_dump(mode="json"))

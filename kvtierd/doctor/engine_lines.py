@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvtierd.checks import CannotTellError, Patient
+from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.doctor.processes import Process, read_processes
 from kvtierd.host.interpreters import probe_interpreter
 from kvtierd.plan.inventory import MemcacheInstall
@@ -143,61 +143,61 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
     return None
 
 
-async def engine_lines(patient: Patient) -> tuple[EngineLine, ...]:
+async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """The line that doctor was given and the planned engines, with what is known of their versions."""
-    lines: tuple[EngineLine, ...] = await patient.once("engine-lines", lambda: _engine_lines(patient))
+    lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _engine_lines(context))
     return lines
 
 
-async def running_lines(patient: Patient) -> tuple[EngineLine, ...]:
+async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
     found = [
         (read_line(p.argv, p.shown, "running", p.env or {}), p.box)
-        for p in (await processes(patient)).values()
+        for p in (await processes(context)).values()
         if p.is_server
     ]
     return tuple(dataclasses.replace(line, box=box) for line, box in found if line is not None)
 
 
-async def processes(patient: Patient) -> dict[int, Process]:
+async def processes(context: CheckContext) -> dict[int, Process]:
     """All processes of the host. Raises ``CannotTellError``."""
 
     async def asking() -> dict[int, Process]:
-        return await patient.look("/proc", lambda: read_processes(patient.view))
+        return await context.look("/proc", lambda: read_processes(context.view))
 
-    found: dict[int, Process] = await patient.once("processes", asking)
+    found: dict[int, Process] = await context.once("processes", asking)
     return found
 
 
-async def planned_engines(patient: Patient) -> tuple[UnitSpec, ...]:
+async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     """Engine units of the plan; none where there is no plan (another check says why)."""
     try:
-        plan = await patient.plan()
+        plan = await context.plan()
     except CannotTellError:
         return ()
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
-async def _engine_lines(patient: Patient) -> tuple[EngineLine, ...]:
-    found = [read_line(patient.engine_argv, "the command line", "given")]
+async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+    found = [read_line(context.engine_argv, "the command line", "given")]
     found += [
         read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
-        for unit in await planned_engines(patient)
+        for unit in await planned_engines(context)
     ]
     lines = [line for line in found if line is not None]
-    return tuple([await _with_versions(patient, line) for line in lines])
+    return tuple([await _with_versions(context, line) for line in lines])
 
 
-async def _with_versions(patient: Patient, line: EngineLine) -> EngineLine:
+async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     python = line.python
     if python is None or "/" not in python:
         program = python or line.kind
-        python = await patient.look(f"programs named {program}", lambda: _interpreter_of(patient, program))
+        python = await context.look(f"programs named {program}", lambda: _interpreter_of(context, program))
     named = next(
-        (e for e in (patient.settings.engine if patient.settings else ()) if line.who == f"engine {e.name}"),
+        (e for e in (context.settings.engine if context.settings else ()) if line.who == f"engine {e.name}"),
         None,
     )
-    install = await _install(patient, python, named.user if named else None) if python else None
+    install = await _install(context, python, named.user if named else None) if python else None
     versions = dict(install.packages) if install else {}
     if named is not None and named.version is not None:
         package = {"vllm-ascend": "vllm-ascend", "sglang": "sglang"}.get(named.plugin, "vllm")
@@ -206,31 +206,31 @@ async def _with_versions(patient: Patient, line: EngineLine) -> EngineLine:
     return dataclasses.replace(line, python=python, versions=versions, memcache=memcache)
 
 
-async def _install(patient: Patient, python: str, user: str | None) -> MemcacheInstall | None:
+async def _install(context: CheckContext, python: str, user: str | None) -> MemcacheInstall | None:
     known = None
     with contextlib.suppress(CannotTellError):
-        known = (await patient.inventory()).install_in(python)
+        known = (await context.inventory()).install_in(python)
     if known is not None and known.packages:
         return known
 
     async def asking() -> MemcacheInstall:
         return await probe_interpreter(
-            patient.view, python, packages=PACKAGES, timeout_seconds=4.0, user=user
+            context.view, python, packages=PACKAGES, timeout_seconds=4.0, user=user
         )
 
-    found: MemcacheInstall = await patient.once(("interpreter", python), asking)
+    found: MemcacheInstall = await context.once(("interpreter", python), asking)
     return found if found.packages or found.memcache_version else known
 
 
-def _interpreter_of(patient: Patient, program: str) -> str | None:
+def _interpreter_of(context: CheckContext, program: str) -> str | None:
     """The interpreter of a program found on a service's PATH: itself, or the first line of the script."""
     for directory in _PATH:
         path = f"{directory}/{program}"
-        if not patient.view.exists(path):
+        if not context.view.exists(path):
             continue
         if program.startswith("python"):
             return path
-        text = patient.view.text(path) or ""
+        text = context.view.text(path) or ""
         match = re.match(r"#!\s*(/\S*python[\d.]*)\s", text)
         return match[1] if match else None
     return None

@@ -10,10 +10,10 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvtierd.checks import CannotTellError, Patient
+from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
 
-MOST_PROCESSES: Final = 20_000
+MAX_PROCESSES: Final = 20_000
 CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
 
 
@@ -31,12 +31,12 @@ class FileFacts(NamedTuple):
         return self.kind == "symbolic link"
 
 
-async def file_facts(patient: Patient, path: str, *, follow: bool = False) -> FileFacts | None:
+async def file_facts(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
     """Kind, mode and owner of what is at a path; ``None`` when nothing is there. Raises ``CannotTellError``."""
-    if not present(patient.view, path):
+    if not present(context.view, path):
         return None
     words = ("stat", "-L") if follow else ("stat",)
-    result = await patient.run(*words, "-c", "%a %U %G %F", path)
+    result = await context.run(*words, "-c", "%a %U %G %F", path)
     match = re.fullmatch(r"([0-7]{1,5}) (\S+) (\S+) (.+)", result.stdout.strip())
     if not result.ok or not match:
         raise CannotTellError(result.describe() or f"stat said {result.stdout[:80]!r} of {path}")
@@ -85,7 +85,7 @@ def processes(view: HostView) -> list[Process]:
     """Those with a command line, by pid. May wait for a process that the kernel holds: call it in a thread."""
     found = []
     pids = sorted(int(name) for name in view.names("/proc") if name.isdecimal())
-    for pid in pids[:MOST_PROCESSES]:
+    for pid in pids[:MAX_PROCESSES]:
         argv = _words(view, f"/proc/{pid}/cmdline")
         if argv:
             pairs = _words(view, f"/proc/{pid}/environ")
@@ -94,13 +94,13 @@ def processes(view: HostView) -> list[Process]:
     return found
 
 
-async def all_processes(patient: Patient) -> list[Process]:
+async def all_processes(context: CheckContext) -> list[Process]:
     """``processes`` of the host, read once for all checks. Raises ``CannotTellError``."""
 
     async def asking() -> list[Process]:
-        return await patient.look("/proc", lambda: processes(patient.view))
+        return await context.look("/proc", lambda: processes(context.view))
 
-    found: list[Process] = await patient.once("command lines", asking)
+    found: list[Process] = await context.once("command lines", asking)
     return found
 
 
@@ -156,9 +156,9 @@ def shown(view: HostView, text: str) -> str:
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
-def own_name(patient: Patient, hostname: str, addresses: frozenset[str]) -> str:
+def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
     """This node's name, as the plan finds it: as written, by its address among the peers, else the host's."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None:
         return hostname
     if settings.node.name:

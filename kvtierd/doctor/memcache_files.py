@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtierd.checks import CannotTellError, Outcome, Patient, fail, note, unknown, warn
+from kvtierd.checks import CannotTellError, CheckContext, Outcome, fail, note, unknown, warn
 from kvtierd.doctor.looking import Process, here, present, shown
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
@@ -39,11 +39,11 @@ class ConfFile(NamedTuple):
     link: str | None = None
 
 
-def named_confs(patient: Patient) -> list[ConfFile]:
+def named_confs(context: CheckContext) -> list[ConfFile]:
     """Those of ``--conf``."""
     return [
-        ConfFile(shown(patient.view, str(path)), path.absolute(), kind_of(path.name))
-        for path in patient.confs
+        ConfFile(shown(context.view, str(path)), path.absolute(), kind_of(path.name))
+        for path in context.confs
     ]
 
 
@@ -82,14 +82,14 @@ def lookup(view: HostView) -> PathLookup:
     return look
 
 
-async def reader_of(patient: Patient) -> tuple[str, bool]:
+async def reader_of(context: CheckContext) -> tuple[str, bool]:
     """The MemCache that will read the files, and whether all sizes align to 1 GB (A3).
 
     The version is as the settings say, as installed, else the newest known one. Files can be checked without an inventory.
     """
-    settings = patient.settings
+    settings = context.settings
     try:
-        inventory = await patient.inventory()
+        inventory = await context.inventory()
     except CannotTellError:
         inventory = None
     version = settings.meta.version if settings is not None else None

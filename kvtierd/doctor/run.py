@@ -9,7 +9,16 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
-from kvtierd.checks import CHECK_SECONDS, CannotTellError, Check, Outcome, Patient, Severity, absent, unknown
+from kvtierd.checks import (
+    CHECK_SECONDS,
+    CannotTellError,
+    Check,
+    CheckContext,
+    Outcome,
+    Severity,
+    absent,
+    unknown,
+)
 from kvtierd.errors import PluginError
 from kvtierd.foreign import ForeignCalls, told_of
 from kvtierd.redact import redact
@@ -50,13 +59,13 @@ def anchor(check_id: str) -> str:
 
 
 async def examine(
-    patient: Patient, checks: Iterable[Check], *, all_seconds: float = ALL_SECONDS
+    context: CheckContext, checks: Iterable[Check], *, all_seconds: float = ALL_SECONDS
 ) -> tuple[Examined, ...]:
     """All checks, in their order. Never raises for what a check does, and never takes longer."""
     calls = ForeignCalls()
     chosen = tuple(checks)
     deadline = asyncio.get_running_loop().time() + all_seconds
-    tasks = [asyncio.create_task(_one(patient, check, calls, deadline)) for check in chosen]
+    tasks = [asyncio.create_task(_one(context, check, calls, deadline)) for check in chosen]
     outcomes = await asyncio.gather(*tasks)
     return tuple(
         Examined(check, o._replace(found=redact(o.found), fix=redact(o.fix)))
@@ -64,21 +73,21 @@ async def examine(
     )
 
 
-async def _one(patient: Patient, check: Check, calls: ForeignCalls, deadline: float) -> Outcome:
+async def _one(context: CheckContext, check: Check, calls: ForeignCalls, deadline: float) -> Outcome:
     loop = asyncio.get_running_loop()
     seconds = max(0.0, min(CHECK_SECONDS, deadline - loop.time()))
     ends = loop.time() + seconds
     try:
         # In threads: a file of a broken driver or a dead network mount can keep whoever reads it.
         if check.unless is not None:
-            reason = await calls.ask(f"{check.id} unless", partial(check.unless, patient), seconds=seconds)
+            reason = await calls.ask(f"{check.id} unless", partial(check.unless, context), seconds=seconds)
             if reason:
                 return absent(reason)
         if inspect.iscoroutinefunction(check.examine):
             async with asyncio.timeout_at(ends):
-                outcome = await check.examine(patient)
+                outcome = await check.examine(context)
         else:
-            asked = partial(check.examine, patient)
+            asked = partial(check.examine, context)
             outcome = await calls.ask(check.id, asked, seconds=max(0.0, ends - loop.time()))
     except CannotTellError as error:
         return unknown(str(error))

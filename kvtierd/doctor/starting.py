@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 
-from kvtierd.checks import Check, Patient
+from kvtierd.checks import Check, CheckContext
 from kvtierd.doctor.run import Examined, examine
 
 FRESH_SECONDS: Final = 60.0
@@ -36,7 +36,7 @@ class StartChecks:
     def __init__(
         self,
         checks: Iterable[Check],
-        admit: Callable[[], Patient],
+        admit: Callable[[], CheckContext],
         tell: Tell,
         *,
         now: Callable[[], float] = time.monotonic,

@@ -38,7 +38,7 @@ _SOURCE_NAME = "ascend_driver.c"
 _DIGEST = "library.sha256"
 _FLAGS = ("-std=gnu11", "-O2", "-shared", "-fPIC", "-fvisibility=hidden", "-Wall", "-pthread")
 _BUILD_TIMEOUT_SECONDS = 60.0
-_MOST_OUTPUT_CHARS = 4000
+_MAX_OUTPUT_CHARS = 4000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -148,7 +148,7 @@ def _build_into(directory: Path, source: bytes, compiler: list[str]) -> None:
             code="emulator.compile",
         ) from error
     if result.returncode != 0 or not first.is_file():
-        output = (result.stderr + result.stdout).decode(errors="replace").strip()[:_MOST_OUTPUT_CHARS]
+        output = (result.stderr + result.stdout).decode(errors="replace").strip()[:_MAX_OUTPUT_CHARS]
         raise EmulatorError(
             f"the C compiler failed on the emulated Ascend driver (exit {result.returncode})",
             why=output or "it printed nothing and wrote no library",

@@ -17,13 +17,13 @@ import uvloop
 
 from kvtierd.endpoint.commands import Commands
 from kvtierd.endpoint.config import load_config
-from kvtierd.endpoint.control import ControlServer
+from kvtierd.endpoint.control import CommandServer
 from kvtierd.endpoint.listeners import PORT_TAKEN, bind
 from kvtierd.endpoint.service import EndpointService
 from kvtierd.errors import EndpointError
 
 EXIT_PORT_TAKEN = 69  # EX_UNAVAILABLE
-MOST_DESCRIPTORS = 65536
+MAX_DESCRIPTORS = 65536
 SWITCH_INTERVAL_SECONDS = 0.0005  # the thread that reads /proc must not hold up the relay
 
 
@@ -31,7 +31,7 @@ async def _serve(service: EndpointService, listeners: tuple[socket.socket, socke
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, service.stop)
-    await service.start(listeners, ControlServer(service.config.control_socket, Commands(service).handle))
+    await service.start(listeners, CommandServer(service.config.control_socket, Commands(service).handle))
     gc.collect()
     gc.freeze()
     await service.run()
@@ -40,7 +40,7 @@ async def _serve(service: EndpointService, listeners: tuple[socket.socket, socke
 def _allow_many_connections() -> None:
     """Each link takes two descriptors, and the usual soft limit is 1024."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MOST_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MOST_DESCRIPTORS)
+    wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MAX_DESCRIPTORS)
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 

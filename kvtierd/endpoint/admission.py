@@ -21,7 +21,7 @@ from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import Dialer, HopRefused, MetaGoneError
 from kvtierd.endpoint.identity import HostPort, find_client
-from kvtierd.endpoint.peers.hop import Answer, Port, Verdict
+from kvtierd.endpoint.peers.hop import HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.actions import LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
@@ -39,7 +39,7 @@ CARRY_PATIENCE_SECONDS = 0.3  # then a caller has waited long enough for the Met
 LOOK_AGAIN_SECONDS = 0.5
 
 
-class Refused(Exception):  # noqa: N818
+class NotAdmitted(Exception):  # noqa: N818
     """The connection cannot be let in; the text says why."""
 
 
@@ -63,7 +63,7 @@ class Signal:
             pass
 
 
-class Doorman:
+class AdmissionControl:
     """Takes connections from accept to relay. One task per connection, only for that stretch."""
 
     def __init__(
@@ -92,7 +92,7 @@ class Doorman:
         self._finder.shutdown(wait=False, cancel_futures=True)
 
     async def let_in(self, connection: ClientConnection) -> None:
-        """The whole way in. Raises ``Refused``; the caller closes the connection then."""
+        """The whole way in. Raises ``NotAdmitted``; the caller closes the connection then."""
         client = await self._identify(connection)
         connection.client = client
         client.links += 1
@@ -111,7 +111,7 @@ class Doorman:
                 self._finder, find_client, remote, local, known
             )
         except RuntimeError:  # the executor is closing
-            raise Refused("the endpoint is stopping") from None
+            raise NotAdmitted("the endpoint is stopping") from None
         return self._state.clients.obtain(identity, name, time.time())
 
     # -- the meta port ---------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class Doorman:
             if not greeting.startswith(framing.HANDSHAKE_ACCEPTED):
                 connection.transport.write(greeting)
                 server.abort()
-                raise Refused(f"the MetaService refused the handshake with {greeting[:2].hex()}")
+                raise NotAdmitted(f"the MetaService refused the handshake with {greeting[:2].hex()}")
             self._state.joined(client)
             self._note_era(client, Port.META, answer)
             connection.start_link(
@@ -198,9 +198,11 @@ class Doorman:
             while not self._open_for(client, plain=plain):
                 now = time.monotonic()
                 if connection.ended:
-                    raise Refused("the client gave up waiting")
+                    raise NotAdmitted("the client gave up waiting")
                 if now >= deadline:
-                    raise Refused(f"waited {self._config.waiting_seconds:g} s in vain ({self._why(client)})")
+                    raise NotAdmitted(
+                        f"waited {self._config.waiting_seconds:g} s in vain ({self._why(client)})"
+                    )
                 if (
                     may_deliver
                     and client.carried_since is not None
@@ -212,9 +214,9 @@ class Doorman:
 
     @contextlib.contextmanager
     def _counted(self, client: ClientProcess) -> Iterator[None]:
-        """A place in the waiting room. Raises ``Refused`` when there is none."""
+        """A place in the waiting room. Raises ``NotAdmitted`` when there is none."""
         if self.waiting >= self._config.waiting_room:
-            raise Refused(f"the waiting room is full ({self._config.waiting_room} connections)")
+            raise NotAdmitted(f"the waiting room is full ({self._config.waiting_room} connections)")
         self.waiting += 1
         client.waiting += 1
         try:
@@ -238,7 +240,7 @@ class Doorman:
 
     async def _dial(
         self, connection: ClientConnection, client: ClientProcess, port: Port
-    ) -> tuple[ServerConnection, Answer | None] | None:
+    ) -> tuple[ServerConnection, HopReply | None] | None:
         """A connection for this client. ``None``: not now, look again whether it may be connected."""
         server: ServerConnection | None = None
 
@@ -272,13 +274,13 @@ class Doorman:
             return None
         return server, answer
 
-    def _note_era(self, client: ClientProcess, port: Port, answer: Answer | None) -> None:
+    def _note_era(self, client: ClientProcess, port: Port, answer: HopReply | None) -> None:
         if answer is not None and client.eras.get(port) != answer.era:
             client.eras[port] = answer.era
             self._state.revision += 1
 
-    async def _refused_there(self, client: ClientProcess, answer: Answer) -> None:
-        if answer.verdict == Verdict.LATE_RETURN:
+    async def _refused_there(self, client: ClientProcess, answer: HopReply) -> None:
+        if answer.verdict == HopVerdict.LATE_RETURN:
             if self._state.strand(client):
                 _log.warning(
                     "client %s brings memory and lost its connection alone: the others do not take it back, "
@@ -286,14 +288,14 @@ class Doorman:
                     _who(client),
                 )
             return
-        if answer.verdict != Verdict.NOT_ADMITTED:
+        if answer.verdict != HopVerdict.NOT_ADMITTED:
             self._watcher.doubt()
         with self._counted(client):
             await asyncio.sleep(LOOK_AGAIN_SECONDS)
 
 
 async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
-    """The client's 16 bytes. Raises ``FramingError`` as soon as they cannot be a handshake, taking none; ``Refused``."""
+    """The client's 16 bytes. Raises ``FramingError`` as soon as they cannot be a handshake, taking none; ``NotAdmitted``."""
     deadline = time.monotonic() + seconds
     while True:
         early = bytes(connection.early[: framing.CLIENT_HANDSHAKE_BYTES])
@@ -304,7 +306,7 @@ async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
             return early
         left = deadline - time.monotonic()
         if connection.ended or left <= 0:
-            raise Refused(f"{len(early)} bytes of a handshake, then nothing")
+            raise NotAdmitted(f"{len(early)} bytes of a handshake, then nothing")
         connection.early_arrived.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(left):

@@ -38,7 +38,7 @@ class Identity:
 
 
 @dataclasses.dataclass(slots=True)
-class Counters:
+class ClientCounters:
     """What passed, counted in keys where a call is about keys. Hits are answers that found the key.
 
     A ``get`` of the client library is a lookup (for the size) and a read; ``get_into`` and its batch forms, which
@@ -56,9 +56,9 @@ class Counters:
     bytes_from_client: int = 0
     bytes_to_client: int = 0
 
-    def add(self, other: Counters) -> None:
+    def add(self, other: ClientCounters) -> None:
         """Adds ``other`` to this."""
-        for field in dataclasses.fields(Counters):
+        for field in dataclasses.fields(ClientCounters):
             setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
 
     def as_dict(self) -> dict[str, int]:
@@ -138,7 +138,7 @@ class ClientProcess:
     stranded: bool = False
     eras: dict[int, int] = dataclasses.field(default_factory=dict)  # port -> era
     seen_data_request: bool = False
-    counters: Counters = dataclasses.field(default_factory=Counters)
+    counters: ClientCounters = dataclasses.field(default_factory=ClientCounters)
     carried: collections.deque[bytes] = dataclasses.field(
         default_factory=lambda: collections.deque(maxlen=MAX_CARRIED_ANSWERS)
     )
@@ -211,7 +211,7 @@ class ClientTable:
     def __init__(self, limit: int = MAX_TABLE_ENTRIES) -> None:
         self._limit = limit
         self._clients: dict[Identity, ClientProcess] = {}
-        self._dropped = Counters()
+        self._dropped = ClientCounters()
 
     def __iter__(self) -> Iterator[ClientProcess]:
         return iter(self._clients.values())
@@ -243,7 +243,7 @@ class ClientTable:
         """Every process that has joined and is not known to have ended."""
         return [client for client in self._clients.values() if client.joined]
 
-    def totals(self) -> Counters:
+    def totals(self) -> ClientCounters:
         """The sum over all clients, dropped ones included."""
         totals = dataclasses.replace(self._dropped)
         for client in self._clients.values():

@@ -98,7 +98,7 @@ class Commands:
             ) from None
         self._service.state.admit(admission)
         self._service.changed.notify()
-        return {"admission": admission.value, "waiting": self._service.doorman.waiting}
+        return {"admission": admission.value, "waiting": self._service.admission_control.waiting}
 
     async def _cut(self, arguments: dict[str, Any]) -> dict[str, Any]:
         if isinstance(self._service.state.target, PeerTarget):

@@ -14,10 +14,10 @@ from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.endpoint.targets import (
     Address,
     AnyTarget,
+    HopTlsFiles,
     Peer,
     PeerTarget,
     Target,
-    TlsFiles,
     config_error,
     parse_target,
     target_dict,
@@ -60,7 +60,7 @@ class EndpointConfig:
     node: str = ""
     peer_listen: Address | None = None
     peers: tuple[Peer, ...] = ()
-    tls: TlsFiles | None = None
+    tls: HopTlsFiles | None = None
     insecure: bool = False
     max_peer_links: int = 512
     hop_seconds: float = 30.0
@@ -191,7 +191,7 @@ def _check(key: str, item: object) -> object:
             return None
         if not isinstance(item, dict) or set(item) != {"ca", "cert", "key"}:
             raise config_error('tls: expected {"ca": path, "cert": path, "key": path}')
-        return TlsFiles(**{name: _absolute_path(f"tls.{name}", path) for name, path in item.items()})
+        return HopTlsFiles(**{name: _absolute_path(f"tls.{name}", path) for name, path in item.items()})
     low, high = _SECONDS.get(key) or _COUNTS[key]
     wanted = (int, float) if key in _SECONDS else (int,)
     if isinstance(item, bool) or not isinstance(item, wanted) or not low <= item <= high:

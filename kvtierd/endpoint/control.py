@@ -61,7 +61,7 @@ IDLE_SECONDS = 3600.0
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
-class ControlServer:
+class CommandServer:
     """Serves the socket. ``handler(command, arguments)`` gives the result or raises ``EndpointError``."""
 
     def __init__(self, path: Path, handler: Handler) -> None:

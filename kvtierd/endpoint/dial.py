@@ -17,7 +17,7 @@ from typing import Any, cast
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.peers import names
 from kvtierd.endpoint.peers.certificates import Certificates, refusal_of
-from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Answer, Hello, HopProtocolError, Port, Verdict
+from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopProtocolError, HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import Address, Peer, PeerTarget, Target
@@ -40,7 +40,7 @@ class HopError(OSError):
 class HopRefused(HopError):  # noqa: N818
     """The master's endpoint answered no. ``answer`` has the verdict and its epoch."""
 
-    def __init__(self, answer: Answer, peer: str) -> None:
+    def __init__(self, answer: HopReply, peer: str) -> None:
         super().__init__(f"{peer}: {answer.reason}")
         self.answer = answer
 
@@ -111,7 +111,7 @@ class Dialer:
         era: int = 0,
         joined: bool = False,
         question: bool = False,
-    ) -> Answer | None:
+    ) -> HopReply | None:
         """Opens one connection; ``opener`` makes its protocol. What the master's endpoint said, ``None`` without a hop.
 
         ``era``, ``joined``, ``question``: see ``Hello``.
@@ -139,7 +139,7 @@ class Dialer:
 
     async def _hop(
         self, route: PeerTarget, hello: Hello, opener: Callable[[], asyncio.BaseProtocol]
-    ) -> Answer:
+    ) -> HopReply:
         peer = self.config.peer(route.peer)
         if peer is None:
             raise HopError(f"{route.peer} is not among the peers")
@@ -191,10 +191,10 @@ class Dialer:
                 raise self._failed(peer, f"its certificate is not {peer.name}'s")
         return asker
 
-    async def _ask(self, peer: Peer, asker: _Asker, hello: Hello) -> Answer:
+    async def _ask(self, peer: Peer, asker: _Asker, hello: Hello) -> HopReply:
         asker.transport.write(hello.encode())
         try:
-            answer = Answer.decode(await asker.answer)
+            answer = HopReply.decode(await asker.answer)
         except HopProtocolError as error:
             raise self._failed(peer, str(error)) from None
         except TimeoutError:
@@ -207,12 +207,12 @@ class Dialer:
                 else "closed without an answer; its log says why"
             )
             raise self._failed(peer, why) from error
-        if answer.verdict == Verdict.ACCEPTED:
+        if answer.verdict == HopVerdict.ACCEPTED:
             return answer
         self.last_refusal = answer.reason
-        if answer.epoch > self._state.epochs.seen and answer.verdict == Verdict.STALE_EPOCH:
+        if answer.epoch > self._state.epochs.seen and answer.verdict == HopVerdict.STALE_EPOCH:
             self.on_higher_epoch(answer.epoch)
-        if answer.verdict == Verdict.META_GONE:
+        if answer.verdict == HopVerdict.META_GONE:
             raise MetaGoneError(f"{peer.name} says that its MetaService is gone")
         raise HopRefused(answer, peer.name)
 

@@ -11,9 +11,9 @@ import socket
 import time
 from pathlib import Path
 
-from kvtierd.endpoint.admission import Doorman, Refused, Signal
+from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
 from kvtierd.endpoint.config import EndpointConfig, load_config
-from kvtierd.endpoint.control import ControlServer
+from kvtierd.endpoint.control import CommandServer
 from kvtierd.endpoint.dial import Dialer
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.listeners import BACKLOG
@@ -54,10 +54,12 @@ class EndpointService:
         self.dialer = Dialer(config, self.state, self.certificates)
         self.dialer.on_higher_epoch = self._heard_of_epoch
         self._watcher = BackendWatcher(self.state, self.dialer, config.silence_seconds, self._backend_changed)
-        self.doorman = Doorman(config, self.state, self.dialer, self._watcher, self.changed)
+        self.admission_control = AdmissionControl(
+            config, self.state, self.dialer, self._watcher, self.changed
+        )
         self.gate = PeerGate(config, self.state, self._watcher, self.certificates, self._see_epoch)
         self._saver = StateSaver(config.state_file, self.state)
-        self._control: ControlServer | None = None
+        self._control: CommandServer | None = None
         self._connections: set[ClientConnection] = set()
         self._doors: dict[ClientConnection, asyncio.Task[None]] = {}
         self._servers: list[asyncio.Server] = []
@@ -73,7 +75,7 @@ class EndpointService:
     # -- life ------------------------------------------------------------------------------------
 
     async def start(
-        self, listeners: tuple[socket.socket, socket.socket], control: ControlServer | None = None
+        self, listeners: tuple[socket.socket, socket.socket], control: CommandServer | None = None
     ) -> None:
         """Restores the state and opens the control socket and both ports (meta, config store)."""
         self._saver.restore()
@@ -117,7 +119,7 @@ class EndpointService:
             if self._control is not None:
                 await self._control.close()
             self._saver.save_now()
-            self.doorman.close()
+            self.admission_control.close()
 
     def stop(self) -> None:
         """Asks ``run`` to end."""
@@ -150,9 +152,9 @@ class EndpointService:
 
     async def _let_in(self, connection: ClientConnection) -> None:
         try:
-            await self.doorman.let_in(connection)
+            await self.admission_control.let_in(connection)
             self._hurry.set()
-        except Refused as refusal:
+        except NotAdmitted as refusal:
             self._refuse(connection, str(refusal))
         except Exception:  # noqa: BLE001 - one client's trouble must not be everyone's
             _log.exception("a connection could not be let in")

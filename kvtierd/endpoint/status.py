@@ -65,7 +65,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         "survivors": {"expected": len(survivors), "back": sum(id(c) in back for c in survivors)},
         "stranded": len(joined) - len(survivors),
         "connections": service.connection_count,
-        "waiting": service.doorman.waiting,
+        "waiting": service.admission_control.waiting,
         "orphans": sum(c.server is None for c, _ in links),
         "silent": sum(link.silent for _, link in links),
         "plain_relay": {

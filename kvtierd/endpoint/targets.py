@@ -111,7 +111,7 @@ class Peer:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class TlsFiles:
+class HopTlsFiles:
     """PEM files, by absolute path: the authority, this node's certificate (and chain), its key."""
 
     ca: str

@@ -20,7 +20,7 @@ from typing import cast
 from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.dial import Dialer, HopError, MetaGoneError, NoRoute
 from kvtierd.endpoint.identity import find_client
-from kvtierd.endpoint.peers.hop import Answer, Port
+from kvtierd.endpoint.peers.hop import HopReply, Port
 from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import PeerTarget
@@ -130,7 +130,7 @@ class BackendWatcher:
             self._doubt.clear()
             await self._doubt.wait()
 
-    def _found(self, answer: Answer | None, process: Identity | None) -> None:
+    def _found(self, answer: HopReply | None, process: Identity | None) -> None:
         deaths = self._state.backend.deaths
         life = answer.life if answer is not None else secrets.randbits(63) | 1
         era = answer.era if answer is not None else secrets.randbits(63) | 1
@@ -154,7 +154,7 @@ class BackendWatcher:
             self._state.backend_silent(why)
         self._on_change()
 
-    async def _ask(self) -> tuple[Answer | None, Identity | None]:
+    async def _ask(self) -> tuple[HopReply | None, Identity | None]:
         """What the master's endpoint said, or, without a hop, the process that answered, if it can be found."""
         probe: _Probe | None = None
 

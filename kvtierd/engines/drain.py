@@ -16,7 +16,7 @@ from kvtierd.plan.engine import EngineObservation
 QUIET_SECONDS = 1.0
 POLL_SECONDS = 0.25
 
-Look = Callable[[], Awaitable[EngineObservation | None]]
+Observe = Callable[[], Awaitable[EngineObservation | None]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Drained:
 
 
 async def drain(
-    look: Look, *, deadline_seconds: float, clock: Callable[[], float] = time.monotonic
+    look: Observe, *, deadline_seconds: float, clock: Callable[[], float] = time.monotonic
 ) -> Drained:
     """Waits until the engine has been without requests for a moment.
 

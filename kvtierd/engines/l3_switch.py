@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from kvtierd.engines.drain import Look, drain
+from kvtierd.engines.drain import Observe, drain
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import HttpCall, UnitSpec
@@ -22,7 +22,7 @@ from kvtierd.state_formats import L3_DETACHED
 
 CALL_SECONDS = 60.0  # an engine with many ranks joins the pool in this time, or something is wrong
 RETRY_SECONDS = 0.5
-MOST_REFUSALS = 5  # of an engine that had nothing to do: more tries would not change its mind
+MAX_REFUSALS = 5  # of an engine that had nothing to do: more tries would not change its mind
 NOT_ALLOWED = frozenset({401, 403, 404, 405, 501})  # answers that no wait changes
 
 Ask = Callable[[HttpCall], Awaitable[bytes]]
@@ -65,7 +65,7 @@ async def switch(
     unit_id: str,
     calls: tuple[HttpCall, ...],
     ask: Ask,
-    look: Look,
+    look: Observe,
     *,
     deadline_seconds: float,
     clock: Callable[[], float] = time.monotonic,
@@ -106,7 +106,7 @@ async def switch(
                 # Longer each time, so as not to keep step with a health check, which is a request too.
                 pause_seconds = RETRY_SECONDS * refusals
                 over = clock() - started + pause_seconds > deadline_seconds
-                if error.status in NOT_ALLOWED or over or refusals >= MOST_REFUSALS:
+                if error.status in NOT_ALLOWED or over or refusals >= MAX_REFUSALS:
                     raise
             await asyncio.sleep(pause_seconds)
     return Switched(clock() - started, refusals)

@@ -7,7 +7,7 @@ from kvtierd.http_get import HttpError, http_get
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 from kvtierd.secret_files import MASK, read_secret
 
-MOST_ANSWER_BYTES = 1024 * 1024
+MAX_ANSWER_BYTES = 1024 * 1024
 
 
 class EngineRefusedError(UnitError):
@@ -35,7 +35,7 @@ async def ask(spec: UnitSpec, call: HttpCall, *, timeout_seconds: float) -> byte
         answer = await http_get(
             talk.base_url + call.path,
             timeout_seconds=timeout_seconds,
-            most_body_bytes=MOST_ANSWER_BYTES,
+            most_body_bytes=MAX_ANSWER_BYTES,
             method=call.method,
             json_body=call.body,
             bearer=key,

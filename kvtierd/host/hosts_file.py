@@ -20,7 +20,7 @@ from kvtierd.files import write_atomic
 
 HOSTS_FILE: Final = Path("/etc/hosts")
 MARK: Final = b"# kvtierd writes this line: the master's MetaService"
-MOST_BYTES: Final = 4 * 1024 * 1024
+MAX_BYTES: Final = 4 * 1024 * 1024
 _NAME = re.compile(r"[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*", re.ASCII)
 # Not to be had in the file's directory, or not over this file: it is mounted, or its directory is read-only for us.
 _NO_RENAME = frozenset({errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM, errno.EXDEV})
@@ -131,11 +131,11 @@ def _read(path: Path) -> bytes:
         with path.open("rb") as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
                 raise OSError(errno.EINVAL, "it is not a file")
-            data = stream.read(MOST_BYTES + 1)
+            data = stream.read(MAX_BYTES + 1)
     except OSError as error:
         raise _unreadable(path, error) from error
-    if len(data) > MOST_BYTES:
-        raise _unreadable(path, OSError(errno.EFBIG, f"it has more than {MOST_BYTES} bytes"))
+    if len(data) > MAX_BYTES:
+        raise _unreadable(path, OSError(errno.EFBIG, f"it has more than {MAX_BYTES} bytes"))
     return data
 
 

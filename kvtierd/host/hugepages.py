@@ -17,7 +17,7 @@ from typing import TypeVar
 from kvtierd.errors import HugepageError
 from kvtierd.host.hugepage_files import HugepageFiles, PoolCounts
 from kvtierd.host.hugepage_report import PoolReport, ReleaseReport, ReserveReport
-from kvtierd.host.ledger import Entry, Intent, Ledger, settle
+from kvtierd.host.ledger import Intent, Ledger, LedgerEntry, settle
 from kvtierd.plan.model import HugepagePlan
 from kvtierd.quantities import GIB
 
@@ -122,7 +122,7 @@ class Hugepages:
                 kept += pool_kept * entry.page_size_bytes
         return ReleaseReport(given_back_bytes=given, still_in_use_bytes=kept)
 
-    def raised(self) -> tuple[Entry, ...]:
+    def raised(self) -> tuple[LedgerEntry, ...]:
         """What the ledger says, brought in line with the kernel; nothing is changed.
 
         Raises:
@@ -156,7 +156,7 @@ class Hugepages:
         entry = self._ledger.get(size, node)
         if entry is None:
             first_others = max(0, counts.committed - (own_use or 0))
-            entry = Entry(
+            entry = LedgerEntry(
                 page_size_bytes=size, node=node, before_pages=counts.persistent, asked_pages=pages, raised_pages=0,
                 others_pages=first_others,
             )  # fmt: skip
@@ -192,7 +192,7 @@ class Hugepages:
             reason=reason if after.total < others + pages else "",
         )
 
-    def _grow(self, entry: Entry, target: int, deadline: float) -> tuple[Entry, str]:
+    def _grow(self, entry: LedgerEntry, target: int, deadline: float) -> tuple[LedgerEntry, str]:
         """Raises the count towards ``target``. Returns the settled entry and, when it fell short, why."""
         size, node = entry.key
         start = self._read(size, node).persistent
@@ -235,7 +235,7 @@ class Hugepages:
             missed = self._files.make_room(max(0.0, min(5.0, deadline - self._clock())))
             self._sleep(max(0.0, min(_PAUSE_SECONDS, deadline - self._clock())))
 
-    def _give_back(self, entry: Entry) -> tuple[int, int]:
+    def _give_back(self, entry: LedgerEntry) -> tuple[int, int]:
         """Lowers one pool by what is ours. Returns (pages given back, pages kept because they are in use)."""
         size, node = entry.key
         try:
@@ -256,13 +256,13 @@ class Hugepages:
             self._ledger.remove(settled)
         return given, settled.raised_pages
 
-    def _change(self, entry: Entry, current: int, target: int) -> Entry:
+    def _change(self, entry: LedgerEntry, current: int, target: int) -> LedgerEntry:
         size, node = entry.key
         return self._with_intent(entry, current, target, lambda: self._files.write(size, node, target))[0]
 
     def _with_intent(
-        self, entry: Entry, current: int, target: int, change: Callable[[], _Result]
-    ) -> tuple[Entry, _Result]:
+        self, entry: LedgerEntry, current: int, target: int, change: Callable[[], _Result]
+    ) -> tuple[LedgerEntry, _Result]:
         """A change with its intent noted before and its outcome after. Returns the settled entry too."""
         intended = entry.model_copy(update={"intent": Intent(from_pages=current, to_pages=target)})
         self._ledger.put(intended)
@@ -297,7 +297,7 @@ def default_deadline_seconds(plan: HugepagePlan) -> float:
     return 30.0 + plan.pages * plan.page_size_bytes / (2 * GIB)
 
 
-def _others(entry: Entry, counts: PoolCounts, own_use: int | None) -> int:
+def _others(entry: LedgerEntry, counts: PoolCounts, own_use: int | None) -> int:
     """How many pages others hold now. Growth since the first reservation is ours, up to what we asked for."""
     if own_use is not None:
         return max(0, counts.committed - own_use)

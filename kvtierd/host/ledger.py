@@ -29,7 +29,7 @@ class Intent(Record):
     to_pages: int
 
 
-class Entry(Record):
+class LedgerEntry(Record):
     """One pool (a page size, host-wide or on one NUMA node) as kvtierd changed it. All counts are pages.
 
     ``asked_pages``: what the plan wanted for kvtierd's units at the last reserve.
@@ -53,10 +53,10 @@ class Entry(Record):
 
 class _File(Record):
     boot_id: str
-    entries: tuple[Entry, ...]
+    entries: tuple[LedgerEntry, ...]
 
 
-def settle(entry: Entry, persistent_pages: int) -> Entry:
+def settle(entry: LedgerEntry, persistent_pages: int) -> LedgerEntry:
     """The entry brought in line with the kernel's count. Pure.
 
     An intent that was never closed (a crash) is resolved: of the wanted change, what the kernel shows was done.
@@ -86,7 +86,7 @@ class Ledger:
         self.path = path
         self._file = StateFile(path, HUGEPAGES, say)
         self.boot_id = boot_id
-        self._entries: dict[tuple[int, int | None], Entry] = {}
+        self._entries: dict[tuple[int, int | None], LedgerEntry] = {}
 
     @contextlib.contextmanager
     def locked(self, timeout_seconds: float = 5.0) -> Iterator[None]:
@@ -121,18 +121,18 @@ class Ledger:
         finally:
             os.close(handle)
 
-    def entries(self) -> tuple[Entry, ...]:
+    def entries(self) -> tuple[LedgerEntry, ...]:
         """All entries, by page size and node, the host-wide one first."""
         return tuple(
             self._entries[key]
             for key in sorted(self._entries, key=lambda k: (k[0], -1 if k[1] is None else k[1]))
         )
 
-    def get(self, page_size_bytes: int, node: int | None) -> Entry | None:
+    def get(self, page_size_bytes: int, node: int | None) -> LedgerEntry | None:
         """The entry of one pool."""
         return self._entries.get((page_size_bytes, node))
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: LedgerEntry) -> None:
         """Stores an entry, on disk before it returns.
 
         Raises:
@@ -140,7 +140,7 @@ class Ledger:
         """
         self._store({**self._entries, entry.key: entry})
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: LedgerEntry) -> None:
         """Forgets a pool. Raises ``StateError`` as ``put`` does."""
         self._store({key: value for key, value in self._entries.items() if key != entry.key})
 
@@ -149,6 +149,6 @@ class Ledger:
         of_this_boot = stored is not None and stored.boot_id == self.boot_id
         self._entries = {entry.key: entry for entry in stored.entries} if stored and of_this_boot else {}
 
-    def _store(self, entries: dict[tuple[int, int | None], Entry]) -> None:
+    def _store(self, entries: dict[tuple[int, int | None], LedgerEntry]) -> None:
         self._file.write(_File(boot_id=self.boot_id, entries=tuple(entries.values())).model_dump(mode="json"))
         self._entries = entries

@@ -18,7 +18,7 @@ from kvtierd.openat import make_directory, opener
 from kvtierd.plan.model import MemcacheTls
 from kvtierd.plan.tls import CA, CERT, KEY, LIBRARIES, OPENSSL
 
-MOST_BYTES: Final = 64 * 1024 * 1024
+MAX_BYTES: Final = 64 * 1024 * 1024
 VERSIONS: Final = (".3", "", ".1.1")
 SYSTEM_DIRECTORIES: Final = ("/usr/lib64", "/usr/lib", "/lib64", "/usr/local/lib64", "/usr/local/lib")
 
@@ -80,14 +80,14 @@ def _system_directories() -> tuple[str, ...]:
 def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) -> bool:
     try:
         with open(source, "rb", opener=opener) as stream:
-            data = stream.read(MOST_BYTES + 1)
+            data = stream.read(MAX_BYTES + 1)
     except OSError as error:
         raise HostError(
             f"{source} cannot be read: {error.strerror}",
             hint="certificates are made by: kvtierctl certs; their places are in [cluster] tls",
             code="tls.unreadable",
         ) from error
-    if len(data) > MOST_BYTES:
+    if len(data) > MAX_BYTES:
         raise HostError(f"{source} is too long for what it should be", code="tls.unreadable")
     if holds(target, data, mode=mode, owner=owner):
         return False

@@ -25,16 +25,16 @@ ACTIVE = "RANK_ACTIVE"
 
 _NO_WORLD_SIZE = 2**32 - 1
 _SEGMENT_NAME = re.compile(r"rank-(\d+)-(\w+)")
-_MOST_SHOWN_CHARS = 200
+_MAX_SHOWN_CHARS = 200
 
 
-class Answer(BaseModel):
+class RestReply(BaseModel):
     """Base of all answers: immutable, unknown fields ignored."""
 
     model_config = ConfigDict(frozen=True, extra="ignore", populate_by_name=True)
 
 
-class MetaHealth(Answer):
+class MetaHealth(RestReply):
     """/health. It says nothing of capacity: a healthy MetaService can be an empty one."""
 
     status: str
@@ -50,7 +50,7 @@ class MetaHealth(Answer):
         return self.status == "ok" and self.service_ready
 
 
-class MediumUsage(Answer):
+class MediumUsage(RestReply):
     """One medium of the pool, in bytes, over all ranks."""
 
     total_bytes: Count
@@ -58,7 +58,7 @@ class MediumUsage(Answer):
     free_bytes: Count
 
 
-class Capacity(Answer):
+class Capacity(RestReply):
     """/api/v1/capacity/usage. ``dram`` and ``hbm`` are MemCache's ``cpu`` and ``npu``."""
 
     dram: MediumUsage = Field(alias="cpu")
@@ -67,7 +67,7 @@ class Capacity(Answer):
     degraded: bool = False
 
 
-class Segment(Answer):
+class Segment(RestReply):
     """The part of the pool that one rank brings, on one medium."""
 
     name: str = Field(alias="segment_name")
@@ -84,7 +84,7 @@ class Segment(Answer):
         return int(match[1]) if match else None
 
 
-class Rank(Answer):
+class Rank(RestReply):
     """One member of the pool as the config store sees it. Clients without memory access have no rank."""
 
     rank: Count
@@ -92,7 +92,7 @@ class Rank(Answer):
     state: str
 
 
-class ClusterStatus(Answer):
+class ClusterStatus(RestReply):
     """/api/v1/mf/cluster_status: who is in the pool, in which role.
 
     ``alive`` are the ranks with a live connection. ``world_size`` is ``None`` until the first rank has joined.
@@ -114,25 +114,25 @@ class ClusterStatus(Answer):
         return {r.rank: r.role for r in self.ranks}
 
 
-class _Failure(Answer):
+class _Failure(RestReply):
     success: bool
     error_message: str = ""
 
 
-class _SegmentList(Answer):
+class _SegmentList(RestReply):
     segments: tuple[Segment, ...]
 
 
-class _Group(Answer):
+class _Group(RestReply):
     ranks: tuple[Rank, ...] = ()
 
 
-class _Heartbeat(Answer):
+class _Heartbeat(RestReply):
     rank: Count
     since_last_ms: float = Field(alias="sinceLastMs")
 
 
-class _StoreServer(Answer):
+class _StoreServer(RestReply):
     alive_ranks: tuple[int, ...] = Field(default=(), alias="aliveRanks")
     group: _Group = Field(default=_Group(), alias="groupManager")
     heartbeats: tuple[_Heartbeat, ...] = Field(default=(), alias="lastHeartbeat")
@@ -141,15 +141,15 @@ class _StoreServer(Answer):
     world_size: int = Field(default=_NO_WORLD_SIZE, alias="worldSize")
 
 
-class _Store(Answer):
+class _Store(RestReply):
     server: _StoreServer | None = None
 
 
-class _ClusterAnswer(Answer):
+class _ClusterAnswer(RestReply):
     stores: tuple[_Store, ...] = Field(alias="mf_cluster")
 
 
-AnswerT = TypeVar("AnswerT", bound=Answer)
+AnswerT = TypeVar("AnswerT", bound=RestReply)
 
 
 def parse_health(body: bytes) -> MetaHealth:
@@ -209,7 +209,7 @@ def _not_an_answer(body: bytes, path: str, error: ValidationError) -> MemcacheEr
     where = ".".join(str(part) for part in first["loc"]) or "the body"
     return MemcacheError(
         f"the MetaService's answer to {path} cannot be read: {where}: {first['msg']}",
-        why=f"it begins with {body[:_MOST_SHOWN_CHARS].decode(errors='replace')!r}",
+        why=f"it begins with {body[:_MAX_SHOWN_CHARS].decode(errors='replace')!r}",
         hint="is something else listening on the metrics port, or is this an unknown MemCache version?",
         code="memcache.answer",
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from kvtierd.mmc_conf.keyspec import KIND_NAMES, OTHER_KIND, V1_2, FileKind, KeySpec
 from kvtierd.mmc_conf.lookup import find_key, has_known_prefix, nearest_key
-from kvtierd.mmc_conf.parse import MAX_PROBLEMS, Entry, odd_character, parse_conf, printable
+from kvtierd.mmc_conf.parse import MAX_PROBLEMS, ConfEntry, odd_character, parse_conf, printable
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
 from kvtierd.mmc_conf.rules import (
     LOCAL_STORE_URL,
@@ -129,7 +129,7 @@ def _read(
     problems = list(parsed.problems)
     if not parsed.readable:
         return None, problems
-    seen: dict[str, Entry] = {}
+    seen: dict[str, ConfEntry] = {}
     for entry in parsed.entries:
         if len(problems) >= MAX_PROBLEMS:
             problems.append(_too_many(entry))
@@ -147,7 +147,7 @@ def _read(
     return ConfView(kind, version, known, path_info=path_info), problems
 
 
-def _too_many(entry: Entry) -> ConfProblem:
+def _too_many(entry: ConfEntry) -> ConfProblem:
     return ConfProblem(
         entry.line,
         None,
@@ -157,7 +157,7 @@ def _too_many(entry: Entry) -> ConfProblem:
     )
 
 
-def _duplicate(first: Entry, second: Entry) -> ConfProblem:
+def _duplicate(first: ConfEntry, second: ConfEntry) -> ConfProblem:
     return ConfProblem(
         second.line,
         second.shown,
@@ -169,7 +169,7 @@ def _duplicate(first: Entry, second: Entry) -> ConfProblem:
 
 
 def _judge_key(
-    entry: Entry, kind: FileKind, version: MmcVersion, problems: list[ConfProblem]
+    entry: ConfEntry, kind: FileKind, version: MmcVersion, problems: list[ConfProblem]
 ) -> KeySpec | None:
     """The key's specification when this release knows it in this file; else a problem is added."""
     spec = find_key(kind, entry.key)
@@ -179,7 +179,7 @@ def _judge_key(
     return None
 
 
-def _unknown_key(entry: Entry, spec: KeySpec | None, kind: FileKind, version: MmcVersion) -> ConfProblem:
+def _unknown_key(entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version: MmcVersion) -> ConfProblem:
     def problem(code: str, message: str, hint: str) -> ConfProblem:
         return ConfProblem(entry.line, entry.shown, code, message, hint, column=entry.column)
 
@@ -242,7 +242,7 @@ def _span(spec: KeySpec) -> str:
     return str(spec.since) if spec.until == spec.since else f"{spec.since} to {spec.until}"
 
 
-def _wrong_file(entry: Entry, kind: FileKind) -> ConfProblem:
+def _wrong_file(entry: ConfEntry, kind: FileKind) -> ConfProblem:
     other = KIND_NAMES[OTHER_KIND[kind]]
     if entry.key == META_STORE_URL:
         fate, hint = "it is dropped here", f"write {LOCAL_STORE_URL}"

@@ -26,7 +26,7 @@ _WIDE_BOMS = (b"\xff\xfe", b"\xfe\xff")
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ConfEntry:
     """One ``key = value``. ``line`` counts from 1. ``shown`` is the key as the file has it, for messages."""
 
     key: str
@@ -40,7 +40,7 @@ class Entry:
 class ParsedConf:
     """What a file holds. ``readable`` is False when nothing of it can be told apart (UTF-16, too big)."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[ConfEntry, ...]
     problems: tuple[ConfProblem, ...]
     readable: bool = True
 
@@ -51,7 +51,7 @@ def parse_conf(data: bytes) -> ParsedConf:
     if whole is not None:
         return ParsedConf((), (whole,), readable=False)
     problems: list[ConfProblem] = []
-    entries: list[Entry] = []
+    entries: list[ConfEntry] = []
     if data.startswith(_UTF8_BOM):
         problems.append(
             ConfProblem(
@@ -117,7 +117,7 @@ def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
         start = end + 1
 
 
-def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> Entry | None:
+def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEntry | None:
     line = raw.strip(_BLANKS)
     if not line or line.startswith(b"#"):
         return None
@@ -151,7 +151,7 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> Entry |
             )
         )
         return None
-    return Entry(key, value, number, shown=printable(key))
+    return ConfEntry(key, value, number, shown=printable(key))
 
 
 def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:

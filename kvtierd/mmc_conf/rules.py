@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from kvtierd.mmc_conf.keys import TLS_FILES, TLS_PREFIXES
 from kvtierd.mmc_conf.keyspec import V1_1, FileKind, ValueType
 from kvtierd.mmc_conf.lookup import find_key, keys_of
-from kvtierd.mmc_conf.parse import Entry
+from kvtierd.mmc_conf.parse import ConfEntry
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, Severity
 from kvtierd.mmc_conf.sizes import align_up, alignment_bytes, format_mmc_size, parse_mmc_size
 from kvtierd.mmc_conf.urls import MAX_PORT, MmcUrl, UrlError, parse_url
@@ -46,7 +46,7 @@ class ConfView:
 
     kind: FileKind
     version: MmcVersion
-    entries: Mapping[str, Entry]
+    entries: Mapping[str, ConfEntry]
     defaults: Mapping[str, str] = field(default_factory=dict)
     path_info: PathLookup | None = None
     problems: list[ConfProblem] = field(default_factory=list)

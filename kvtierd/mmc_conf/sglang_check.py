@@ -15,7 +15,7 @@ from kvtierd.mmc_conf.attributes import (
 from kvtierd.mmc_conf.jsontext import Member, read_object
 from kvtierd.mmc_conf.keyspec import V1_1, FileKind
 from kvtierd.mmc_conf.lookup import nearest
-from kvtierd.mmc_conf.parse import Entry, printable
+from kvtierd.mmc_conf.parse import ConfEntry, printable
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
 from kvtierd.mmc_conf.rules import DRAM, PROTOCOL, ConfView, check_local_rules, check_meta_rules
 from kvtierd.mmc_conf.values import check_value
@@ -80,7 +80,7 @@ def _read(
             f"MemCache {version} has neither MetaConfig nor LocalConfig; SGLang's backend needs 1.1 or later"
         )
         return None, [ConfProblem(None, None, "too-old", text, "use MemCache 1.1 or later")]
-    entries: dict[str, Entry] = {}
+    entries: dict[str, ConfEntry] = {}
     seen: dict[str, Member] = {}
     for member in members:
         if member.name in seen:
@@ -101,7 +101,7 @@ def _read(
         if not fits(member.value, attribute.types):
             problems.append(_wrong_type(member, attribute))
             if attribute.spec is not None:  # set, but to nothing that a rule could use
-                entries[attribute.spec.name] = Entry(
+                entries[attribute.spec.name] = ConfEntry(
                     attribute.spec.name, "", member.line, _shown(member), member.column
                 )
             continue
@@ -109,7 +109,7 @@ def _read(
         if spec is None:
             continue
         value = str(member.value).lower() if isinstance(member.value, bool) else str(member.value)
-        entry = Entry(spec.name, value, member.line, _shown(member), member.column)
+        entry = ConfEntry(spec.name, value, member.line, _shown(member), member.column)
         entries[spec.name] = entry
         problems += check_value(spec, entry, kind, version, path_info)
     return ConfView(kind, version, entries, class_defaults(kind, version), path_info), problems

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 
 from kvtierd.mmc_conf.keyspec import V1_0, FileKind, KeySpec, ValueType
-from kvtierd.mmc_conf.parse import Entry, odd_character, printable
+from kvtierd.mmc_conf.parse import ConfEntry, odd_character, printable
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, Severity
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
@@ -29,7 +29,7 @@ BARE_METRICS_VERSION = V1_0
 
 def check_value(
     spec: KeySpec,
-    entry: Entry,
+    entry: ConfEntry,
     kind: FileKind,
     version: MmcVersion,
     path_info: PathLookup | None = None,
@@ -65,7 +65,12 @@ def read_url(spec: KeySpec, value: str, kind: FileKind, version: MmcVersion) -> 
 
 class _ValueCheck:
     def __init__(
-        self, spec: KeySpec, entry: Entry, version: MmcVersion, kind: FileKind, path_info: PathLookup | None
+        self,
+        spec: KeySpec,
+        entry: ConfEntry,
+        version: MmcVersion,
+        kind: FileKind,
+        path_info: PathLookup | None,
     ) -> None:
         self.spec = spec
         self.entry = entry

@@ -1,6 +1,6 @@
 """Taking over settings: a new plan, checked for harm, then hugepages, files, directories, and the tier's keeper.
 
-Everything here leaves the host as it is when it raises before ``_take_over``, and says what is wrong when it raises
+Everything here leaves the host as it is when it raises before ``_apply_plan``, and says what is wrong when it raises
 within.
 """
 
@@ -65,7 +65,7 @@ class _Candidate:
         return unknown + sum(bool(unit.blocked) for unit in self.plan.units)
 
 
-class Takeover:
+class SettingsApplier:
     """Brings a node under new settings. One at a time.
 
     Attributes:
@@ -162,7 +162,7 @@ class Takeover:
             await self._check(new, restart_changed=False)
             await asyncio.to_thread(write_adjustments, self._adjustments, adjusted)
             try:
-                await self._take_over(new, restart_changed=False)
+                await self._apply_plan(new, restart_changed=False)
             except BaseException:
                 await self._take_back(new.plan)
                 raise
@@ -184,7 +184,7 @@ class Takeover:
             if new.plan.refusals:
                 await self._reserve_early(new)
             await self._check(new, restart_changed=restart_changed)
-            reply = await self._take_over(new, restart_changed=restart_changed)
+            reply = await self._apply_plan(new, restart_changed=restart_changed)
         finally:
             # Not sooner: units that wait for cards would start under the last plan.
             self.seen_dies = None if new.plan.emulated else new.plan.dies
@@ -341,7 +341,7 @@ class Takeover:
                 self.node.events.add(severity, code, text)
         self._told = set(found)
 
-    async def _take_over(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
+    async def _apply_plan(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
         node, settings, plan = self.node, new.settings, new.plan
         if plan.emulated:
             await asyncio.to_thread(prepare_emulation, settings)
@@ -410,9 +410,9 @@ class Takeover:
             purge_user=meta.user,
             purge_env={**meta.env, "MMC_LOCAL_CONFIG_PATH": admin_conf},
             events=node.events,
-            purge_ended=node.supervisor.poke,
+            purge_ended=node.supervisor.wake,
         )
-        node.keeper.recall()
+        node.keeper.restore()
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:

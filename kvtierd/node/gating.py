@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from kvtierd.checks import COMMAND_SECONDS, CannotTellError, Patient
+from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
 from kvtierd.doctor.registry import all_checks
 from kvtierd.doctor.starting import StartChecks
 from kvtierd.host.view import HostView
@@ -98,8 +98,8 @@ def make_start_checks(node: Node) -> StartChecks:
             raise CannotTellError("there is no plan yet")
         return node.plan
 
-    def admit() -> Patient:
-        return Patient(
+    def admit() -> CheckContext:
+        return CheckContext(
             HostView(),
             inventory=lambda: inventory_of_this_host(
                 node.settings, node.plugins, command_seconds=COMMAND_SECONDS

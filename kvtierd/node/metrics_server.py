@@ -11,7 +11,7 @@ import structlog
 from kvtierd import __version__
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.errors import KvtierError
-from kvtierd.node.policy.controller import Pilot
+from kvtierd.node.policy.controller import PolicyController
 from kvtierd.node.state import Node
 from kvtierd.observe.export.exporter import Exporter, ListenAddress
 from kvtierd.observe.export.families import ClusterFacts, Exported
@@ -24,12 +24,12 @@ AGAIN_SECONDS = 30.0
 NOTE_SECONDS = 5.0  # the history has a point every 15 s
 
 
-class Showing:
+class MetricsServer:
     """Listens where [observe] says, and moves when that changes."""
 
-    def __init__(self, node: Node, pilot: Pilot) -> None:
+    def __init__(self, node: Node, controller: PolicyController) -> None:
         self._node = node
-        self._pilot = pilot
+        self._controller = controller
         self._exporter: Exporter | None = None
         self._wanted: Any = None
         self._changing: asyncio.Task[None] | None = None
@@ -87,7 +87,7 @@ class Showing:
             now_seconds=boottime_seconds(),
             now_unix_seconds=time.time(),
             version=__version__,
-            picture=self._pilot.observer.picture,
+            snapshot=self._controller.observer.snapshot,
             units=state.views,
             tier=state.tier,
             cluster=ClusterFacts(
@@ -99,7 +99,7 @@ class Showing:
             ),
             problems=state.problems,
             events=node.events.last(SHOWN_EVENTS),
-            actions=dict(self._pilot.counts),
+            actions=dict(self._controller.counts),
         )
 
     async def close(self) -> None:

@@ -11,7 +11,7 @@ import structlog
 
 from kvtierd.errors import KvtierError
 from kvtierd.events import NO_PLAN_EVENT
-from kvtierd.node.apply import Takeover
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 
 log = structlog.get_logger(__name__)
@@ -38,13 +38,13 @@ class Replanner:
     def __init__(
         self,
         node: Node,
-        takeover: Takeover,
+        applier: SettingsApplier,
         on_plan: Callable[[], None],
         *,
         devices: Callable[[], frozenset[str]] = card_devices,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._node, self._takeover, self._on_plan = node, takeover, on_plan
+        self._node, self._applier, self._on_plan = node, applier, on_plan
         self._list_devices, self._now = devices, now
         self._devices = devices()
         self._delay_seconds = FIRST_RETRY_SECONDS
@@ -72,7 +72,7 @@ class Replanner:
         before, self._devices = self._devices, self._list_devices()
         if self._devices - before:
             self._delay_seconds = FIRST_RETRY_SECONDS
-        elif self._now() < self._due_at or not (self._takeover.incomplete or self._lacks_cards()):
+        elif self._now() < self._due_at or not (self._applier.incomplete or self._lacks_cards()):
             return
         await self._attempt(first=False)
 
@@ -84,22 +84,22 @@ class Replanner:
         """Why pool holders and engines do not start yet: without cards they would use up their restarts."""
         if self._now() >= self._wait_until or not self._lacks_cards():
             return None
-        dies = self._takeover.seen_dies
+        dies = self._applier.seen_dies
         listed = f"{dies} of the {self._expected_dies} of the last plan" if dies else "none"
         return f"waits for the NPUs, at most {CARD_WAIT_SECONDS / 60:.0f} min: npu-smi lists {listed}"
 
     def _lacks_cards(self) -> bool:
-        dies = self._takeover.seen_dies
+        dies = self._applier.seen_dies
         return dies is not None and dies < self._expected_dies
 
     async def _attempt(self, *, first: bool) -> None:
         node = self._node
         try:
             if first:
-                await self._takeover.reload(False)
+                await self._applier.reload(False)
                 self._on_plan()
             # While all members of the pool wait, a MetaService of the last plan may be replaced.
-            elif await self._takeover.retry(restart_changed=self.why_wait() is not None):
+            elif await self._applier.retry(restart_changed=self.why_wait() is not None):
                 node.events.add("info", "daemon.replanned", "planned again: the new plan is in force")
                 self._on_plan()
         except KvtierError as error:
@@ -108,10 +108,10 @@ class Replanner:
             log.exception("plan.failed")
             node.problems = [f"internal error while planning: {type(error).__name__}: {error}"]
             self._report(type(error).__name__, node.problems[0])
-        if self._takeover.seen_dies is not None and not self._lacks_cards():
+        if self._applier.seen_dies is not None and not self._lacks_cards():
             self._wait_until = 0.0  # an npu-smi that fails later holds nothing back
         self._due_at = self._now() + self._delay_seconds
-        idle = self._takeover.accepted and self.why_wait() is None
+        idle = self._applier.accepted and self.why_wait() is None
         self._delay_seconds = min(
             2 * self._delay_seconds, MAX_IDLE_RETRY_SECONDS if idle else MAX_RETRY_SECONDS
         )

@@ -15,7 +15,7 @@ from kvtierd.provision.carry_out import HugepageState
 from kvtierd.tier.machine import TierView
 from kvtierd.units.views import UnitView
 
-MOST_LAST_LINES = 5
+MAX_LAST_LINES = 5
 _KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3}
 
 
@@ -61,7 +61,7 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         since=view.since_unix_seconds,
         restarts=view.restarts,
         next_try_in_seconds=view.next_try_in_seconds,
-        last_lines=list(view.last_lines)[-MOST_LAST_LINES:],
+        last_lines=list(view.last_lines)[-MAX_LAST_LINES:],
         stale=view.stale,
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,

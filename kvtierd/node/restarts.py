@@ -7,7 +7,7 @@ import time
 
 from kvtierd.engines.restart_queue import AUTOMATIC, Constraints, Restart, others_in_group
 from kvtierd.errors import KvtierError
-from kvtierd.node.policy.controller import Pilot
+from kvtierd.node.policy.controller import PolicyController
 from kvtierd.node.state import Node
 from kvtierd.node.verbs.service import NodeVerbs
 
@@ -31,14 +31,14 @@ class Restarter:
         for task in self._tasks:
             task.cancel()
 
-    def round(self, pilot: Pilot | None) -> None:
-        """Begins what is due and returns at once. ``pilot`` has the budgets; there is none before the first plan."""
+    def round(self, controller: PolicyController | None) -> None:
+        """Begins what is due and returns at once. ``controller`` has the budgets; there is none before the first plan."""
         node = self._node
-        node.restarts.constraints = pilot.restart_constraints() if pilot is not None else NO_BUDGET
+        node.restarts.constraints = controller.restart_constraints() if controller is not None else NO_BUDGET
         pending = [r for r in node.restarts.requests if r.pending]
         for restart in node.restarts.step(time.monotonic()):
-            if pilot is not None:
-                pilot.restart_began(restart)
+            if controller is not None:
+                controller.restart_began(restart)
             if kind := EVENT_KINDS.get(restart.requester):
                 node.events.add("warning", kind, f"it is restarted: {restart.reason}", unit=restart.unit)
             task = asyncio.create_task(self._restart(restart))

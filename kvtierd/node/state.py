@@ -16,7 +16,7 @@ from kvtierd.events import EventLog
 from kvtierd.node.report import ClusterState, NodeState, unit_problems
 from kvtierd.observe.engines import EngineObserver
 from kvtierd.observe.logs.engine_lines import LineObserver, merged
-from kvtierd.observe.tiers import Sample, tier_lines
+from kvtierd.observe.tiers import TimedObservation, tier_lines
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import resolve_unit
@@ -97,7 +97,7 @@ class Node:
 
     def ask_restart(self, restart: Restart) -> Restart:
         """Queues it and wakes the loop."""
-        self.supervisor.poke()
+        self.supervisor.wake()
         return self.restarts.ask(restart)
 
     @property
@@ -181,7 +181,7 @@ class Node:
             return TierView(reasons=(f"looked after by {self.plan.master}",))
         return TierView()
 
-    def _samples(self) -> list[Sample]:
+    def _samples(self) -> list[TimedObservation]:
         """The engines' newest figures; what only their output says fills what their metrics do not."""
         return [
             dataclasses.replace(sample, observation=merged(self.lines.readings[unit], sample.observation))

@@ -19,7 +19,7 @@ from kvtierd.tier.machine import SURVIVORS_SECONDS, TierInputs
 REST_SECONDS = 2.0  # between two looks when all is well
 
 
-class TierLook:
+class TierMonitor:
     """Looks at MetaService, pool and endpoint, and has the keeper act.
 
     Attributes:
@@ -82,13 +82,13 @@ class TierLook:
                 endpoint_mode=str(status["mode"]) if status else None,
                 endpoint_admission=str(status["admission"]) if status else None,
                 clean_stop=clean,
-                handed_over=mastership is not None and mastership.elsewhere.handed_over,
-                founding=mastership is not None and mastership.elsewhere.founding,
+                handed_over=mastership is not None and mastership.remote_clients.handed_over,
+                founding=mastership is not None and mastership.remote_clients.founding,
                 many_nodes=mastership is not None and (node.endpoint is not None or direct),
                 survivors_missing=missing_survivors(status)
-                + (mastership.elsewhere.survivors_missing() if mastership is not None else 0)
+                + (mastership.remote_clients.survivors_missing() if mastership is not None else 0)
                 + (mastership.clients.missing if mastership is not None else 0),
-                inherited=mastership is not None and mastership.elsewhere.inherited,
+                inherited=mastership is not None and mastership.remote_clients.inherited,
                 survivors_seconds=DEADLINE_SECONDS if direct else SURVIVORS_SECONDS,
                 # Without the endpoint, clients of other nodes may be there that only the MetaService knows.
                 clients_alive=node.endpoint is None
@@ -98,11 +98,11 @@ class TierLook:
         )
         if mastership is not None and (direct or not self.endpoint_is_open):
             if keeper.view.phase == "recovering":
-                mastership.elsewhere.hear_from_all()
+                mastership.remote_clients.hear_from_all()
             elif not direct:  # it may just have been opened: the others wait to hear of it
                 node.endpoint_status = await self._ask_endpoint()
                 if self.endpoint_is_open:
-                    node.supervisor.poke()
+                    node.supervisor.wake()
         if instance is not None:
             self._meta_instance = instance
 

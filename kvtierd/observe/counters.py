@@ -15,16 +15,16 @@ from typing import NamedTuple
 
 from kvtierd.observe.snapshot import WINDOWS_SECONDS
 
-MOST_COUNT = 2.0**53
+MAX_COUNT = 2.0**53
 """Beyond it a float does not count by ones any more: no counter of ours gets there honestly."""
-MOST_NAMES = 512
+MAX_NAMES = 512
 POINTS = 60
 """How finely a window is kept: 1 s in a minute, a minute in an hour."""
 LATE_SECONDS = 10.0
 """A counter that is born with what it counts counts from zero if it appears so much later than its source did."""
 _STRETCH = 1.5
 """A window may reach back so many times its length before it is no window of this length any more."""
-_MOST_FLAGS = 64
+_MAX_FLAGS = 64
 
 
 class Change(NamedTuple):
@@ -145,8 +145,8 @@ class Counters:
                 continue
             counter = self._counters.get(name)
             if counter is None:
-                if len(self._counters) >= MOST_NAMES:
-                    self._flag("names", f"more than {MOST_NAMES}: the rest is left out")
+                if len(self._counters) >= MAX_NAMES:
+                    self._flag("names", f"more than {MAX_NAMES}: the rest is left out")
                     continue
                 counter = self._counters[name] = _Lifted(raw)
                 if name in born_late and at_seconds - self._began_seconds >= LATE_SECONDS:
@@ -191,7 +191,7 @@ class Counters:
         text = f"{name[:80]}: {what}"
         self._flags.pop(text, None)
         self._flags[text] = None
-        while len(self._flags) > _MOST_FLAGS:
+        while len(self._flags) > _MAX_FLAGS:
             self._flags.popitem(last=False)
 
 
@@ -241,6 +241,6 @@ def _count(value: object) -> tuple[float, str]:
         return 0.0, "is NaN or infinite"
     if raw < 0:
         return 0.0, "is negative"
-    if raw > MOST_COUNT:
+    if raw > MAX_COUNT:
         return 0.0, "is too large to be a count"
     return raw, ""

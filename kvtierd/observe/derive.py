@@ -1,7 +1,7 @@
-"""PURE: from looks at a node's sources to its picture. Keeps what figures need of the past; reads no clock.
+"""PURE: from looks at a node's sources to its snapshot. Keeps what figures need of the past; reads no clock.
 
 Hit rates come from token counters, not from the window of an engine's log line. A figure that cannot be, such as more
-hits than lookups, is unknown and said in ``Picture.problems``.
+hits than lookups, is unknown and said in ``Snapshot.problems``.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from kvtierd.observe.quantiles import quantile
 from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
     EngineIdentity,
-    EnginePicture,
-    HostPicture,
-    Picture,
-    PoolPicture,
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
     PoolWindow,
-    SegmentPicture,
+    SegmentSnapshot,
+    Snapshot,
     Tier,
     TierWindow,
 )
@@ -32,8 +32,8 @@ from kvtierd.plan.engine import EngineObservation
 
 TIERS: Final[tuple[Tier, ...]] = ("L1", "L2", "L3")
 TTFT_WINDOW_SECONDS: Final = 300
-MOST_BUCKETS: Final = 64
-MOST_PROBLEMS: Final = 32
+MAX_BUCKETS: Final = 64
+MAX_PROBLEMS: Final = 32
 SLACK: Final = 1.1
 """Hits and lookups are not counted at the same moment: so much more hits than lookups in a window are believed."""
 _FAILED_LOADS: Final = "failed_loads"
@@ -44,8 +44,8 @@ _LOG_EVICTED: Final = "log_evicted_keys"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class EngineLook:
-    """What is known of one engine now. See ``EnginePicture`` for the fields of the same name.
+class EngineSample:
+    """What is known of one engine now. See ``EngineSnapshot`` for the fields of the same name.
 
     ``observation`` is the newest there is, ``at_seconds`` when it was made; an old one may be given again and again.
     """
@@ -69,7 +69,7 @@ class EngineLook:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class PoolLook:
+class PoolSample:
     """What the MetaService of this node says now.
 
     Attributes:
@@ -97,30 +97,30 @@ class PoolLook:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Look:
+class NodeSample:
     """One look at a node. ``pool`` is ``None`` where the MetaService is another node's."""
 
     now_seconds: float
     node: str
     master: str = ""
     is_master: bool = False
-    engines: tuple[EngineLook, ...] = ()
-    pool: PoolLook | None = None
-    host: HostPicture | None = None
-    peers: tuple[HostPicture, ...] = ()
+    engines: tuple[EngineSample, ...] = ()
+    pool: PoolSample | None = None
+    host: HostSnapshot | None = None
+    peers: tuple[HostSnapshot, ...] = ()
     engines_elsewhere: tuple[EngineIdentity, ...] = ()
 
 
 class Derivation:
-    """Takes looks one after another and makes pictures of them."""
+    """Takes looks one after another and makes snapshots of them."""
 
     def __init__(self) -> None:
         self._engines: dict[str, _Engine] = {}
         self._pool = _Pool()
         self._saved_tokens: int | None = None
 
-    def take(self, look: Look) -> Picture:
-        """The picture after this look."""
+    def take(self, look: NodeSample) -> Snapshot:
+        """The snapshot after this look."""
         for gone in self._engines.keys() - {engine.unit for engine in look.engines}:
             del self._engines[gone]
         problems: list[str] = []
@@ -130,9 +130,9 @@ class Derivation:
             saved = engine.take(seen)
             if saved is not None:
                 self._saved_tokens = (self._saved_tokens or 0) + saved
-            engines.append(engine.picture(seen, look.now_seconds, problems))
-        pool = self._pool.picture(look.pool, look.now_seconds, problems) if look.pool is not None else None
-        return Picture(
+            engines.append(engine.snapshot(seen, look.now_seconds, problems))
+        pool = self._pool.snapshot(look.pool, look.now_seconds, problems) if look.pool is not None else None
+        return Snapshot(
             now_seconds=look.now_seconds,
             node=look.node,
             master=look.master,
@@ -144,7 +144,7 @@ class Derivation:
             engines_elsewhere=look.engines_elsewhere,
             tiers=_together(engines),
             saved_tokens=self._saved_tokens,
-            problems=tuple(problems[-MOST_PROBLEMS:]),
+            problems=tuple(problems[-MAX_PROBLEMS:]),
         )
 
 
@@ -157,7 +157,7 @@ class _Engine:
         self._read_in: str | None = None  # the run that was read last
         self._newest: EngineObservation | None = None
 
-    def take(self, seen: EngineLook) -> int | None:
+    def take(self, seen: EngineSample) -> int | None:
         """Counts on. Returns the tokens saved since the look before, ``None`` when nothing is known of it."""
         observation, at_seconds = seen.observation, seen.at_seconds
         if observation is None or at_seconds is None or at_seconds == self._counters.at_seconds:
@@ -169,7 +169,7 @@ class _Engine:
         for tier in TIERS:
             values[f"{tier}_query"], values[f"{tier}_hit"] = _tokens(observation, tier)
         for kind, buckets in ((_TTFT, observation.ttft_buckets), (_LOAD, observation.l3_load_buckets)):
-            for bound, count in sorted((buckets or {}).items())[-MOST_BUCKETS:]:
+            for bound, count in sorted((buckets or {}).items())[-MAX_BUCKETS:]:
                 values[f"{kind}{bound!r}"] = count
         grown = self._counters.take(at_seconds, seen.instance, values, born_late={_FAILED_LOADS})
         self._read_in, self._newest = seen.instance, observation
@@ -179,7 +179,7 @@ class _Engine:
                 self._hit_at_seconds[tier] = at_seconds
         return round(sum(hits.values())) if hits else None
 
-    def picture(self, seen: EngineLook, now_seconds: float, problems: list[str]) -> EnginePicture:
+    def snapshot(self, seen: EngineSample, now_seconds: float, problems: list[str]) -> EngineSnapshot:
         counters = self._counters
         problems += [f"{seen.unit}: {flag}" for flag in counters.flags]
         changes = {
@@ -188,7 +188,7 @@ class _Engine:
         ttft = _buckets(changes.get(TTFT_WINDOW_SECONDS), _TTFT)
         fresh = seen.instance is not None and self._read_in == seen.instance
         newest = (self._newest if fresh else None) or EngineObservation()
-        return EnginePicture(
+        return EngineSnapshot(
             unit=seen.unit,
             group=seen.group,
             instance=seen.instance,
@@ -243,9 +243,9 @@ class _Pool:
         self._answered_seconds = -math.inf
         self._answered = False
         self._flagged = 0
-        self._last: PoolPicture | None = None
+        self._last: PoolSnapshot | None = None
 
-    def picture(self, seen: PoolLook, now_seconds: float, problems: list[str]) -> PoolPicture | None:
+    def snapshot(self, seen: PoolSample, now_seconds: float, problems: list[str]) -> PoolSnapshot | None:
         if seen.log is not None:
             self._log.take(now_seconds, "log", {_LOG_EVICTED: seen.log.evicted_keys})
         if seen.instance is None:
@@ -266,11 +266,11 @@ class _Pool:
             self._answered_seconds = max(self._answered_seconds, *answers) if answers else now_seconds
         return self._figures(seen, now_seconds)
 
-    def _figures(self, seen: PoolLook, now_seconds: float) -> PoolPicture:
+    def _figures(self, seen: PoolSample, now_seconds: float) -> PoolSnapshot:
         state, metrics, last = seen.state, seen.metrics, self._last
         dram = metrics.media.get("dram") if metrics is not None else None
         capacity = used = stored = mean = None
-        segments: tuple[SegmentPicture, ...] = ()
+        segments: tuple[SegmentSnapshot, ...] = ()
         if state is not None:
             capacity, used = state.capacity.dram.total_bytes, state.capacity.dram.used_bytes
             segments = tuple(_segments(state, seen.owners))
@@ -283,7 +283,7 @@ class _Pool:
             in_use = dram.allocated_bytes if dram is not None else None
             mean = in_use / stored if in_use is not None and stored else None
         silent = state is None and self._instance is not None
-        made = PoolPicture(
+        made = PoolSnapshot(
             at_seconds=self._answered_seconds,
             instance=seen.instance or "",
             capacity_bytes=capacity,
@@ -355,7 +355,7 @@ def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWin
     return found
 
 
-def _together(engines: Iterable[EnginePicture]) -> dict[int, dict[Tier, TierWindow]]:
+def _together(engines: Iterable[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
     """The tiers of all engines. One that does not know both its lookups and its hits is in neither sum."""
     sums: dict[int, dict[Tier, TierWindow]] = {}
     for engine in engines:
@@ -371,11 +371,11 @@ def _together(engines: Iterable[EnginePicture]) -> dict[int, dict[Tier, TierWind
     return sums
 
 
-def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterable[SegmentPicture]:
+def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterable[SegmentSnapshot]:
     for segment in state.segments:
         rank = segment.rank
         node, unit = owners.get(rank, ("", "")) if rank is not None else ("", "")
-        yield SegmentPicture(
+        yield SegmentSnapshot(
             segment.name, segment.medium, rank, segment.total_bytes, segment.used_bytes, node, unit
         )
 

@@ -10,14 +10,14 @@ from typing import NamedTuple
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.errors import KvtierError
 from kvtierd.foreign import ForeignCalls, told_of
-from kvtierd.observe.tiers import Sample
+from kvtierd.observe.tiers import TimedObservation
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 DRIVER_SECONDS = 1.0
 Fetch = Callable[[str], Awaitable[str]]
 
 
-class Target(NamedTuple):
+class ScrapeTarget(NamedTuple):
     """An engine to look at."""
 
     unit_id: str
@@ -31,12 +31,12 @@ class EngineObserver:
     def __init__(self, fetch: Fetch) -> None:
         self._fetch = fetch
         self.adjust: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen
-        self.samples: dict[str, Sample] = {}
+        self.samples: dict[str, TimedObservation] = {}
         self.problems: dict[str, str] = {}
-        self._targets: dict[str, Target] = {}
+        self._targets: dict[str, ScrapeTarget] = {}
         self._calls = ForeignCalls()
 
-    async def look(self, targets: Mapping[str, Target]) -> None:
+    async def look(self, targets: Mapping[str, ScrapeTarget]) -> None:
         """Scrapes all targets at once; forgets engines that are not among them."""
         self._targets = dict(targets)
         for gone in set(self.samples) | set(self.problems):
@@ -54,7 +54,7 @@ class EngineObserver:
         sample = self.samples.get(unit_id)
         return None if unit_id in self.problems or sample is None else sample.observation
 
-    async def _look_at(self, target: Target) -> None:
+    async def _look_at(self, target: ScrapeTarget) -> None:
         try:
             text = await self._fetch(target.url)
         except (KvtierError, OSError) as error:  # TimeoutError is an OSError
@@ -67,10 +67,10 @@ class EngineObserver:
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {told_of(error)}"
         else:
             observation = self.adjust(target.unit_id, observation)
-            self.samples[target.unit_id] = Sample(time.time(), observation, boottime_seconds())
+            self.samples[target.unit_id] = TimedObservation(time.time(), observation, boottime_seconds())
             self.problems.pop(target.unit_id, None)
 
-    async def _read(self, target: Target, text: str) -> EngineObservation:
+    async def _read(self, target: ScrapeTarget, text: str) -> EngineObservation:
         """The driver's reading, in a thread of its own: one that hangs holds up nothing but its engine's figures."""
         answer: object = await self._calls.ask(
             f"observe() for {target.unit_id}",

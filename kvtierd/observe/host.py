@@ -15,10 +15,10 @@ from typing import Final
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.memory import SHM, parse_meminfo, read_nodes, read_pools
 from kvtierd.host.view import HostView
-from kvtierd.observe.snapshot import HostPicture, NpuPicture, NumaPicture
+from kvtierd.observe.snapshot import HostSnapshot, NpuSnapshot, NumaSnapshot
 
 NPU_SECONDS: Final = 60.0
-NPU_MOST_SECONDS: Final = 3600.0
+NPU_MAX_SECONDS: Final = 3600.0
 NPU_TIMEOUT_SECONDS: Final = 10.0
 NO_NUMA: Final = 0
 
@@ -30,13 +30,13 @@ def read_host(
     *,
     headroom_bytes: int = 0,
     free_bytes: Callable[[str], int | None] | None = None,
-) -> HostPicture:
+) -> HostSnapshot:
     """The host's memory now. Blocking, some dozens of small files; raises nothing: what cannot be read is unknown.
 
     Args:
         view: The host.
         node: Its name.
-        at_seconds: The time, for the picture.
+        at_seconds: The time, for the snapshot.
         headroom_bytes: What the settings keep free.
         free_bytes: The room left at a path; by default of the file system there.
     """
@@ -46,7 +46,7 @@ def read_host(
         shm = str(view.path(SHM))
     except OSError:
         shm = ""
-    return HostPicture(
+    return HostSnapshot(
         node=node,
         at_seconds=at_seconds,
         available_bytes=meminfo.get("MemAvailable"),
@@ -57,10 +57,10 @@ def read_host(
     )
 
 
-def _hugepages(view: HostView) -> tuple[NumaPicture, ...]:
+def _hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
     """By NUMA node where the kernel has such; else all of the host under node 0. Nodes without any are left out."""
-    pictures = [
-        NumaPicture(
+    snapshots = [
+        NumaSnapshot(
             node.node,
             sum(size * pages for size, pages in node.hugepages_total.items()),
             sum(size * node.hugepages_free.get(size, 0) for size in node.hugepages_total),
@@ -68,11 +68,11 @@ def _hugepages(view: HostView) -> tuple[NumaPicture, ...]:
         for node in read_nodes(view)
         if node.hugepages_total
     ]
-    if not pictures:
+    if not snapshots:
         pools = read_pools(view)
         total = sum(p.page_size_bytes * p.total_pages for p in pools)
-        pictures = [NumaPicture(NO_NUMA, total, sum(p.page_size_bytes * p.free_pages for p in pools))]
-    return tuple(picture for picture in pictures if picture.total_bytes)
+        snapshots = [NumaSnapshot(NO_NUMA, total, sum(p.page_size_bytes * p.free_pages for p in pools))]
+    return tuple(snapshot for snapshot in snapshots if snapshot.total_bytes)
 
 
 def _free_bytes(path: str) -> int | None:
@@ -93,7 +93,7 @@ class NpuWatch:
     """
 
     def __init__(self, view: HostView, *, timeout_seconds: float = NPU_TIMEOUT_SECONDS) -> None:
-        self.npus: tuple[NpuPicture, ...] = ()
+        self.npus: tuple[NpuSnapshot, ...] = ()
         self.at_seconds: float | None = None
         self.problem = ""
         self._view = view
@@ -126,10 +126,10 @@ class NpuWatch:
         if npus:
             self.at_seconds = now_seconds
             self.npus = tuple(
-                NpuPicture(n.device, n.card, n.name, n.health, n.hbm_total_bytes, n.hbm_used_bytes)
+                NpuSnapshot(n.device, n.card, n.name, n.health, n.hbm_total_bytes, n.hbm_used_bytes)
                 for n in npus
             )
         # A hung one leaves a process behind that nothing can end: asking again every minute would pile them up.
-        longer = NPU_MOST_SECONDS if absent else min(NPU_MOST_SECONDS, 2 * self._pause_seconds)
+        longer = NPU_MAX_SECONDS if absent else min(NPU_MAX_SECONDS, 2 * self._pause_seconds)
         self._pause_seconds = NPU_SECONDS if npus else longer
         self._next_seconds = now_seconds + self._pause_seconds

@@ -20,9 +20,9 @@ from kvtierd.plan.samples import Sample as OurSample
 from kvtierd.plan.samples import only_samples, read_samples
 
 PREFIX: Final = "memcache_"
-MOST_SEGMENTS: Final = 4096
-MOST_CHARS: Final = 2 * 1024**2
-_MOST_PROBLEMS: Final = 8
+MAX_SEGMENTS: Final = 4096
+MAX_CHARS: Final = 2 * 1024**2
+_MAX_PROBLEMS: Final = 8
 _SHOWN_CHARS: Final = 120
 
 # Ours -> MemCache's: a counter of ours is the sum of these.
@@ -97,8 +97,8 @@ def read_meta_metrics(text: str) -> MetaMetrics:
         MemcacheError: (``memcache.metrics``) it has more than 2 Mi characters, or there is no metric of MemCache's: a web
             page, another service, an empty answer.
     """
-    if len(text) > MOST_CHARS:
-        raise _unreadable(f"they have {len(text)} characters; the limit is {MOST_CHARS}")
+    if len(text) > MAX_CHARS:
+        raise _unreadable(f"they have {len(text)} characters; the limit is {MAX_CHARS}")
     lines = only_samples(text, _NAMES)
     if not lines and not any(name in text for name in _SEGMENT):
         begin = " ".join(text[: 4 * _SHOWN_CHARS].split())[:_SHOWN_CHARS]
@@ -126,7 +126,7 @@ def read_meta_metrics(text: str) -> MetaMetrics:
         for ours, names in _COUNTERS.items()
         if any(PREFIX + theirs in counts for theirs in names)
     }
-    return MetaMetrics(counters, stored_keys, segments, media, tuple(problems[:_MOST_PROBLEMS]))
+    return MetaMetrics(counters, stored_keys, segments, media, tuple(problems[:_MAX_PROBLEMS]))
 
 
 def _segment_samples(text: str, problems: list[str]) -> Mapping[str, Sequence[OurSample]]:
@@ -158,8 +158,8 @@ def _note_room(
     if not key:
         problems.append(f"{name} does not say whose it is")
         return
-    if key not in rooms and len(rooms) >= MOST_SEGMENTS:
-        problems.append(f"more than {MOST_SEGMENTS} segments: the rest is left out")
+    if key not in rooms and len(rooms) >= MAX_SEGMENTS:
+        problems.append(f"more than {MAX_SEGMENTS} segments: the rest is left out")
         return
     setattr(rooms.setdefault(key, Room()), field, _whole(f"{name}{{{key[:40]}}}", value, problems))
 

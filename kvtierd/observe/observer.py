@@ -1,4 +1,4 @@
-"""Gathers what a node's sources say and keeps the newest picture of it.
+"""Gathers what a node's sources say and keeps the newest snapshot of it.
 
 Each source is looked at by itself, with a deadline: the MetaService's metrics over HTTP, its log, the host's files,
 npu-smi. One that is late is not waited for the next time, and never looked at twice at once. What engines and the tier
@@ -22,13 +22,13 @@ from kvtierd.host.view import HostView
 from kvtierd.http_get import TlsFiles
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.observe.derive import Derivation, EngineLook, Look, PoolLook
+from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
-from kvtierd.observe.snapshot import EngineIdentity, HostPicture, Picture
-from kvtierd.observe.tiers import Sample
+from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
+from kvtierd.observe.tiers import TimedObservation
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.units.views import UnitView
 
@@ -38,7 +38,7 @@ META_SECONDS: Final = 2.0
 META_TIMEOUT_SECONDS: Final = 2.0
 HOST_SECONDS: Final = 5.0
 WAIT_SECONDS: Final = 0.25
-"""How long a picture waits for looks that have just begun; one that was late before is not waited for."""
+"""How long a snapshot waits for looks that have just begun; one that was late before is not waited for."""
 LOG_BLOCKS_A_LOOK: Final = 64
 POSITIONS_FILE: Final = "log-positions.json"
 _T = TypeVar("_T")
@@ -75,7 +75,7 @@ class Sources:
     Attributes:
         node: This node's name.
         cluster: Who is the master ("" for nobody known), and whether this node is.
-        engines: The engines, with the newest observation of each (``engine_look`` makes one).
+        engines: The engines, with the newest observation of each (``engine_sample`` makes one).
         pool: The MetaService; ``None`` where another node runs it.
         headroom_bytes: Memory that the settings keep free.
         holders: Pool holders that were added beside the plan, by unit id.
@@ -86,18 +86,22 @@ class Sources:
 
     node: Callable[[], str]
     cluster: Callable[[], tuple[str, bool]]
-    engines: Callable[[], Sequence[EngineLook]] = tuple
+    engines: Callable[[], Sequence[EngineSample]] = tuple
     pool: Callable[[], PoolSource | None] = lambda: None
     headroom_bytes: Callable[[], int] = lambda: 0
     holders: Callable[[], tuple[str, ...]] = tuple
-    room_bytes: Callable[[HostPicture], int | None] = lambda _: None
-    peers: Callable[[], Sequence[HostPicture]] = tuple
+    room_bytes: Callable[[HostSnapshot], int | None] = lambda _: None
+    peers: Callable[[], Sequence[HostSnapshot]] = tuple
     engines_elsewhere: Callable[[], Sequence[EngineIdentity]] = tuple
 
 
-def engine_look(
-    view: UnitView, sample: Sample | None, reading: EngineObservation | None = None, *, problem: str = ""
-) -> EngineLook:
+def engine_sample(
+    view: UnitView,
+    sample: TimedObservation | None,
+    reading: EngineObservation | None = None,
+    *,
+    problem: str = "",
+) -> EngineSample:
     """An engine as its unit, its newest metrics and its output tell of it; ``dataclasses.replace`` adds what plans know.
 
     Args:
@@ -109,7 +113,7 @@ def engine_look(
     observation = sample.observation if sample is not None else None
     if observation is not None and reading is not None:
         observation = reading.model_copy(update=observation.model_dump(exclude_none=True))
-    return EngineLook(
+    return EngineSample(
         view.id,
         instance=view.instance if view.pid is not None else None,
         ready=view.ready,
@@ -120,7 +124,7 @@ def engine_look(
 
 
 class Observer:
-    """Looks at everything, ``step`` by step; ``picture`` is the newest.
+    """Looks at everything, ``step`` by step; ``snapshot`` is the newest.
 
     Args:
         sources: Who is asked.
@@ -141,7 +145,7 @@ class Observer:
         meta_seconds: float = META_SECONDS,
         host_seconds: float = HOST_SECONDS,
     ) -> None:
-        self.picture: Picture | None = None
+        self.snapshot: Snapshot | None = None
         self.problems: dict[str, str] = {}
         self._sources = sources
         self._view = view if view is not None else HostView()
@@ -150,7 +154,7 @@ class Observer:
         self._meta = _MetaScrape()
         self._log = _LogReading(state_dir / POSITIONS_FILE if state_dir is not None else None)
         self._npus = NpuWatch(self._view)
-        self._host: HostPicture | None = None
+        self._host: HostSnapshot | None = None
         self._state: tuple[PoolState | None, float | None] = (None, None)
         self._looks = {
             "meta": _Repeated(meta_seconds),
@@ -158,8 +162,8 @@ class Observer:
             "host": _Repeated(host_seconds),
         }
 
-    async def step(self) -> Picture:
-        """Looks at what is due, waits a moment for it, and makes a new picture. Never raises for a source's fault."""
+    async def step(self) -> Snapshot:
+        """Looks at what is due, waits a moment for it, and makes a new snapshot. Never raises for a source's fault."""
         now = self._clock()
         node = self._ask("node", self._sources.node, "")
         pool = self._ask("pool", self._sources.pool, None)
@@ -177,8 +181,8 @@ class Observer:
         self._note_faults()
         now = self._clock()
         master, is_master = self._ask("cluster", self._sources.cluster, ("", False))
-        self.picture = self._derivation.take(
-            Look(
+        self.snapshot = self._derivation.take(
+            NodeSample(
                 now_seconds=now,
                 node=node,
                 master=master,
@@ -190,7 +194,7 @@ class Observer:
                 engines_elsewhere=tuple(self._ask("engines elsewhere", self._sources.engines_elsewhere, ())),
             )
         )
-        return self.picture
+        return self.snapshot
 
     async def close(self) -> None:
         """Ends what is under way and keeps the positions in logs."""
@@ -217,13 +221,13 @@ class Observer:
         if self._log.problem:
             self.problems["log"] = self._log.problem
 
-    def _pool_look(self, pool: PoolSource | None, now: float) -> PoolLook | None:
+    def _pool_look(self, pool: PoolSource | None, now: float) -> PoolSample | None:
         if pool is None:
             self._state = (None, None)
             return None
         if pool.state is not self._state[0]:
             self._state = (pool.state, now if pool.state is not None else None)
-        return PoolLook(
+        return PoolSample(
             instance=pool.instance,
             state=pool.state,
             state_at_seconds=self._state[1],
@@ -246,7 +250,7 @@ class Observer:
             headroom_bytes=self._ask("headroom", self._sources.headroom_bytes, 0),
         )
 
-    def _host_now(self) -> HostPicture | None:
+    def _host_now(self) -> HostSnapshot | None:
         host = self._host
         if host is None:
             return None

@@ -1,4 +1,4 @@
-"""PURE: the picture of a node: what was seen, when, and what follows from it. The input of rules, exporter and status.
+"""PURE: the snapshot of a node: what was seen, when, and what follows from it. The input of rules, exporter and status.
 
 Everything that may be unknown is ``None``: unknown is never zero. Times are seconds of one monotonic clock
 (``CLOCK_BOOTTIME``), so that an age is ``now_seconds - at_seconds``; nothing here is compared with a wall clock. Counters
@@ -31,7 +31,7 @@ class TierWindow:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class SegmentPicture:
+class SegmentSnapshot:
     """The part of the pool that one rank brings. ``node``, ``unit``: whose it is, where that is known."""
 
     name: str
@@ -67,7 +67,7 @@ class PoolWindow:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class PoolPicture:
+class PoolSnapshot:
     """The pool as its MetaService describes it; only the master has one.
 
     Attributes:
@@ -95,7 +95,7 @@ class PoolPicture:
     instance: str
     capacity_bytes: int | None = None
     used_bytes: int | None = None
-    segments: tuple[SegmentPicture, ...] = ()
+    segments: tuple[SegmentSnapshot, ...] = ()
     stored_keys: int | None = None
     mean_value_bytes: float | None = None
     evict_high_percent: int | None = None
@@ -112,7 +112,7 @@ class PoolPicture:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class EnginePicture:
+class EngineSnapshot:
     """One engine.
 
     Attributes:
@@ -184,7 +184,7 @@ class EnginePicture:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineIdentity:
-    """What an engine of another node makes its keys from; as in ``EnginePicture``."""
+    """What an engine of another node makes its keys from; as in ``EngineSnapshot``."""
 
     node: str
     unit: str
@@ -195,7 +195,7 @@ class EngineIdentity:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class NumaPicture:
+class NumaSnapshot:
     """Hugepages of one NUMA node, in bytes."""
 
     numa: int
@@ -204,7 +204,7 @@ class NumaPicture:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class NpuPicture:
+class NpuSnapshot:
     """One die. ``health`` is npu-smi's word ("OK", "Warning", "Alarm", ...); ``None``: unknown."""
 
     device: int
@@ -216,7 +216,7 @@ class NpuPicture:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class HostPicture:
+class HostSnapshot:
     """A host's memory.
 
     Attributes:
@@ -239,21 +239,21 @@ class HostPicture:
     available_bytes: int | None = None
     total_bytes: int | None = None
     headroom_bytes: int = 0
-    hugepages: tuple[NumaPicture, ...] = ()
+    hugepages: tuple[NumaSnapshot, ...] = ()
     shm_free_bytes: int | None = None
     holders: tuple[str, ...] = ()
     room_bytes: int | None = None
-    npus: tuple[NpuPicture, ...] = ()
+    npus: tuple[NpuSnapshot, ...] = ()
     npus_at_seconds: float | None = None
     npu_problem: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Picture:
+class Snapshot:
     """One look at a node.
 
     Attributes:
-        now_seconds: When the picture was put together.
+        now_seconds: When the snapshot was put together.
         node: This node.
         master: Who is the master; "" when nobody is known to be.
         is_master: This node is.
@@ -271,10 +271,10 @@ class Picture:
     node: str
     master: str = ""
     is_master: bool = False
-    pool: PoolPicture | None = None
-    engines: tuple[EnginePicture, ...] = ()
-    host: HostPicture | None = None
-    peers: tuple[HostPicture, ...] = ()
+    pool: PoolSnapshot | None = None
+    engines: tuple[EngineSnapshot, ...] = ()
+    host: HostSnapshot | None = None
+    peers: tuple[HostSnapshot, ...] = ()
     tiers: Mapping[int, Mapping[Tier, TierWindow]] = dataclasses.field(default_factory=dict)
     saved_tokens: int | None = None
     engines_elsewhere: tuple[EngineIdentity, ...] = ()

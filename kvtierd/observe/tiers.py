@@ -18,7 +18,7 @@ TierState = Literal["ready", "degraded", "down", "unknown"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Sample:
+class TimedObservation:
     """One engine's observation and when it was taken: by the wall clock, and by CLOCK_BOOTTIME for ages."""
 
     at_unix_seconds: float
@@ -50,7 +50,7 @@ class TierLine:
 
 
 def tier_lines(
-    samples: Sequence[Sample],
+    samples: Sequence[TimedObservation],
     pool: PoolState | None,
     pool_at_unix_seconds: float | None,
     tier: TierView,

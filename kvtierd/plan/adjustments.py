@@ -18,13 +18,13 @@ from kvtierd.plan.remarks import Remarks
 from kvtierd.quantities import align_down, format_size
 
 ADDED = "added-"
-MOST_HOLDERS = 64
+MAX_HOLDERS = 64
 
 
 class AddedHolder(Record):
     """One more pool holder of this node: ``dram_bytes`` of memory, under the unit name ``added-<index>``."""
 
-    index: Annotated[int, Field(ge=0, lt=MOST_HOLDERS)]
+    index: Annotated[int, Field(ge=0, lt=MAX_HOLDERS)]
     dram_bytes: Annotated[int, Field(gt=0)]
 
     @property
@@ -48,9 +48,9 @@ class Adjustments(Record):
     def with_holder(self, dram_bytes: int) -> tuple[Adjustments, AddedHolder]:
         """One more, under the lowest free number. Raises ``PlanError``: there is none."""
         used = {h.index for h in self.holders}
-        index = next((i for i in range(MOST_HOLDERS) if i not in used), None)
+        index = next((i for i in range(MAX_HOLDERS) if i not in used), None)
         if index is None:
-            raise PlanError(f"{MOST_HOLDERS} pool holders were added already", code="plan.too-many-holders")
+            raise PlanError(f"{MAX_HOLDERS} pool holders were added already", code="plan.too-many-holders")
         holder = AddedHolder(index=index, dram_bytes=dram_bytes)
         return self.model_copy(update={"holders": (*self.holders, holder)}), holder
 

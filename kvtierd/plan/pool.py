@@ -101,7 +101,7 @@ def plan_pool(
     )
 
 
-class Holder(NamedTuple):
+class PlannedHolder(NamedTuple):
     """One pool holder: its unit's name, its die, its memory, and the name of its conf file."""
 
     name: str
@@ -110,7 +110,7 @@ class Holder(NamedTuple):
     file: str
 
 
-def pool_holders(pool: PoolPlan, adjustments: Adjustments) -> list[Holder]:
+def pool_holders(pool: PoolPlan, adjustments: Adjustments) -> list[PlannedHolder]:
     """All holders of this node: those of the settings, the extra ones of ``apply``, and those that the policy added."""
     if pool.placement != "standalone":
         return []
@@ -119,13 +119,13 @@ def pool_holders(pool: PoolPlan, adjustments: Adjustments) -> list[Holder]:
         h.die: h.dram_bytes for h in pool.extra_holders
     }
     holders = [
-        Holder(
+        PlannedHolder(
             str(die), die, size, "mmc-local-pool.conf" if size == full_bytes else f"mmc-local-pool-{die}.conf"
         )
         for die, size in sizes.items()
     ]
     return holders + [
-        Holder(h.name, added_die(pool, h), h.dram_bytes, f"mmc-local-{h.name}.conf")
+        PlannedHolder(h.name, added_die(pool, h), h.dram_bytes, f"mmc-local-{h.name}.conf")
         for h in adjustments.holders
     ]
 

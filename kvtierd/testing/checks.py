@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvtierd.testing import launch_checks, reading_checks
-from kvtierd.testing.subject import Check, NonconformityError, Subject
+from kvtierd.testing.subject import ConformanceRule, NonconformityError, Subject
 
 __all__ = [
     "CHECKS",
-    "Check",
+    "ConformanceRule",
     "NonconformityError",
     "Problem",
     "Subject",
@@ -17,7 +17,7 @@ __all__ = [
     "shape_problems",
 ]
 
-CHECKS: tuple[Check, ...] = (*launch_checks.CHECKS, *reading_checks.CHECKS)
+CHECKS: tuple[ConformanceRule, ...] = (*launch_checks.CHECKS, *reading_checks.CHECKS)
 _SHAPE = ("members", "api-version", "name", "default-port", "versions")
 
 
@@ -38,7 +38,7 @@ def shape_problems(subject: Subject) -> list[Problem]:
     return _run(subject, tuple(check for check in CHECKS if check.name in _SHAPE))
 
 
-def _run(subject: Subject, checks: tuple[Check, ...]) -> list[Problem]:
+def _run(subject: Subject, checks: tuple[ConformanceRule, ...]) -> list[Problem]:
     problems = []
     for check in checks:
         try:

@@ -6,7 +6,7 @@ import traceback
 
 import pytest
 
-from kvtierd.testing.checks import CHECKS, Check, NonconformityError, Subject
+from kvtierd.testing.checks import CHECKS, ConformanceRule, NonconformityError, Subject
 from kvtierd.testing.loading import Chosen, chosen_plugin, load_chosen
 
 
@@ -36,7 +36,7 @@ def test_plugin_loads(kvtierd_chosen: Chosen) -> None:
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
-def test_driver(check: Check, kvtierd_subject: Subject) -> None:
+def test_driver(check: ConformanceRule, kvtierd_subject: Subject) -> None:
     """One rule of the plugin API."""
     try:
         check.run(kvtierd_subject)

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvtierd.testing.loopback import Answer, LoopbackServer, Request
 
-_MOST_PROMPTS = 100
+_MAX_PROMPTS = 100
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
@@ -66,7 +66,7 @@ class FakeEngine(LoopbackServer):
         """As after a restart of the process: L1 is empty and all counters are at zero. L3 stays."""
         with self._lock:
             if self.uses_l3:
-                self._l3 = (self._l3 + self._l1)[-_MOST_PROMPTS:]
+                self._l3 = (self._l3 + self._l1)[-_MAX_PROMPTS:]
             self._l1 = []
             self._clear_counters()
 
@@ -119,7 +119,7 @@ class FakeEngine(LoopbackServer):
         if self.uses_l3:
             self._l3_queries += len(words) - l1
             self._l3_hits += l3
-        self._l1 = [*self._l1[1 - _MOST_PROMPTS :], words]
+        self._l1 = [*self._l1[1 - _MAX_PROMPTS :], words]
         return l1, l3
 
     def _metrics(self) -> str:

@@ -19,7 +19,16 @@ from kvtierd.plugins import members_of, warnings_about
 from kvtierd.redact import redact
 from kvtierd.testing.contexts import engine_context
 from kvtierd.testing.guard import watched
-from kvtierd.testing.subject import Check, Subject, accepted, ask, expect, launches, same_type, situations
+from kvtierd.testing.subject import (
+    ConformanceRule,
+    Subject,
+    accepted,
+    ask,
+    expect,
+    launches,
+    same_type,
+    situations,
+)
 
 NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 _DATA_MEMBERS = ("name", "api_version", "default_port", "package", "versions")
@@ -325,23 +334,23 @@ def profile(subject: Subject) -> None:
 
 
 CHECKS = (
-    Check("members", members),
-    Check("api-version", api_version),
-    Check("name", name),
-    Check("default-port", default_port),
-    Check("versions", versions),
-    Check("launch-answers", answers),
-    Check("launch-pure", pure),
-    Check("launch-repeatable", repeatable),
-    Check("launch-argv", argv),
-    Check("launch-profile", profile),
-    Check("launch-environment", environment),
-    Check("launch-no-secrets", no_secrets),
-    Check("launch-ports", ports),
-    Check("launch-files", files),
-    Check("launch-readiness", readiness),
-    Check("launch-ending", ending),
-    Check("launch-remarks", remarks),
-    Check("launch-unknown-args", unknown_args),
-    Check("launch-unknown-version", unknown_version),
+    ConformanceRule("members", members),
+    ConformanceRule("api-version", api_version),
+    ConformanceRule("name", name),
+    ConformanceRule("default-port", default_port),
+    ConformanceRule("versions", versions),
+    ConformanceRule("launch-answers", answers),
+    ConformanceRule("launch-pure", pure),
+    ConformanceRule("launch-repeatable", repeatable),
+    ConformanceRule("launch-argv", argv),
+    ConformanceRule("launch-profile", profile),
+    ConformanceRule("launch-environment", environment),
+    ConformanceRule("launch-no-secrets", no_secrets),
+    ConformanceRule("launch-ports", ports),
+    ConformanceRule("launch-files", files),
+    ConformanceRule("launch-readiness", readiness),
+    ConformanceRule("launch-ending", ending),
+    ConformanceRule("launch-remarks", remarks),
+    ConformanceRule("launch-unknown-args", unknown_args),
+    ConformanceRule("launch-unknown-version", unknown_version),
 )

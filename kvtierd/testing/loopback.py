@@ -12,8 +12,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple, Self
 from urllib.parse import urlsplit
 
-_MOST_BODY_BYTES = 4 * 1024**2
-_MOST_REMEMBERED = 1000
+_MAX_BODY_BYTES = 4 * 1024**2
+_MAX_REMEMBERED = 1000
 _LONGEST_WAIT_SECONDS = 30.0
 
 
@@ -49,7 +49,7 @@ class LoopbackServer:
     """
 
     def __init__(self, *, port: int = 0) -> None:
-        self.requests: deque[Request] = deque(maxlen=_MOST_REMEMBERED)
+        self.requests: deque[Request] = deque(maxlen=_MAX_REMEMBERED)
         self._running = threading.Event()
         self._running.set()
         self._closed = threading.Event()
@@ -140,7 +140,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _any(self) -> None:
         length = self.headers.get("Content-Length", "0")
         size = int(length) if length.isascii() and length.isdigit() else 0
-        if size > _MOST_BODY_BYTES:
+        if size > _MAX_BODY_BYTES:
             self.send_error(413)
             self.close_connection = True
             return

@@ -18,7 +18,7 @@ from kvtierd.plugins import load_plugins
 from kvtierd.testing.launch_checks import NAME
 
 _SUFFIX = ".tmpl"
-_MOST_NAME_CHARS = 40
+_MAX_NAME_CHARS = 40
 
 
 def check_name(name: str) -> None:
@@ -27,10 +27,10 @@ def check_name(name: str) -> None:
     Raises:
         UsageError: it is not; says what would be.
     """
-    if not NAME.fullmatch(name) or len(name) > _MOST_NAME_CHARS:
+    if not NAME.fullmatch(name) or len(name) > _MAX_NAME_CHARS:
         raise UsageError(
             f"{name!r} cannot be a driver's name",
-            hint=f"lower-case letters and digits, words joined by '-', at most {_MOST_NAME_CHARS}: like my-engine",
+            hint=f"lower-case letters and digits, words joined by '-', at most {_MAX_NAME_CHARS}: like my-engine",
             code="plugin.name",
         )
     taken = load_plugins()

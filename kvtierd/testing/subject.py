@@ -36,7 +36,7 @@ class Subject:
 
 
 @dataclasses.dataclass(frozen=True)
-class Check:
+class ConformanceRule:
     """One rule. ``run`` raises :class:`NonconformityError`."""
 
     name: str

@@ -93,12 +93,12 @@ class TierKeeper:
         """Takes the pool size of a new plan."""
         self._machine.expected = expected
 
-    def recall(self) -> None:
+    def restore(self) -> None:
         """Takes up what an earlier daemon knew. A file that cannot be read counts as an unclean end."""
         unclean: dict[str, Any] = {}
         kept = self._state_file.load(as_stored, None, if_damaged=unclean)
         if kept is not None:
-            self._machine.recall(kept)
+            self._machine.restore(kept)
 
     async def look(self) -> PoolState | None:
         """The pool as the MetaService describes it now; ``None`` when it does not answer in time."""
@@ -204,7 +204,7 @@ class TierKeeper:
         self._view = now
 
     def _remember(self) -> None:
-        kept = self._machine.remember()
+        kept = self._machine.save()
         if kept == self._kept:
             return
         with contextlib.suppress(KvtierError):  # a full disk: tried again at the next change

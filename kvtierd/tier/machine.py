@@ -20,7 +20,7 @@ from kvtierd.memcache.health import ExpectedPool, PoolState, joinable, pool_read
 SURVIVORS_SECONDS = 10.0  # survivors need 2.1 to 2.5 s; after this they count as gone
 UNKNOWN_ROLE_SECONDS = 2.0  # a role report that has not come by then is lost
 CUT_PAUSE_SECONDS = 5.0
-MOST_CUTS = 5
+MAX_CUTS = 5
 PURGE_PAUSE_SECONDS = 2.0
 LOST_ROLE_REMEDY = (
     "running engines go on, new ones cannot join:"
@@ -106,7 +106,7 @@ class TierMachine:
 
     # -- what a restarted daemon must still know
 
-    def remember(self) -> dict[str, Any]:
+    def save(self) -> dict[str, Any]:
         """The state as JSON values, to be kept over a restart of the daemon."""
         return {
             "instance": self._instance,
@@ -115,8 +115,8 @@ class TierMachine:
             "recovering": self._phase == "recovering",
         }
 
-    def recall(self, kept: dict[str, Any]) -> Self:
-        """Takes up ``remember``'s values; anything odd in them counts as an unclean end."""
+    def restore(self, kept: dict[str, Any]) -> Self:
+        """Takes up ``save``'s values; anything odd in them counts as an unclean end."""
         try:
             self._instance = kept["instance"]
             self._purge_due = bool(kept["purge_due"])
@@ -234,7 +234,7 @@ class TierMachine:
             self._unknown_since_seconds = seen.now_seconds
         if seen.endpoint_mode is None or not self._role_is_lost(seen):
             return []
-        if seen.now_seconds < self._next_cut_seconds or self._cuts >= MOST_CUTS:
+        if seen.now_seconds < self._next_cut_seconds or self._cuts >= MAX_CUTS:
             return []
         self._cuts += 1
         self._next_cut_seconds = seen.now_seconds + CUT_PAUSE_SECONDS
@@ -258,9 +258,9 @@ class TierMachine:
         reasons = list(why_not_join)
         if self._phase == "recovering":
             reasons.append("survivors of the MetaService's restart are still coming back")
-        if self._cuts >= MOST_CUTS:
-            reasons.append(f"cutting the connections {MOST_CUTS} times did not bring the roles back")
-        no_cure = seen.endpoint_mode is None or self._cuts >= MOST_CUTS
+        if self._cuts >= MAX_CUTS:
+            reasons.append(f"cutting the connections {MAX_CUTS} times did not bring the roles back")
+        no_cure = seen.endpoint_mode is None or self._cuts >= MAX_CUTS
         if no_cure and self._phase == "serving" and self._role_is_lost(seen):
             reasons.append(LOST_ROLE_REMEDY)
         if can_join and not reasons:

@@ -1,7 +1,7 @@
 """PURE: the state machine of one unit. What was seen goes in, the next status, one action and events come out.
 
-No clock, no I/O, no randomness: ``Seen`` brings all of it. ``advance`` is called once per unit and pass of the reconcile
-loop, also when nothing changed. Times are monotonic seconds.
+No clock, no I/O, no randomness: ``UnitSample`` brings all of it. ``advance`` is called once per unit and pass of the
+reconcile loop, also when nothing changed. Times are monotonic seconds.
 
     planned -> starting -> ready <-> degraded -> stopping -> stopped
                   |           any end nobody asked for          |
@@ -22,13 +22,13 @@ from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
     Cause,
-    Event,
     KillTree,
-    Seen,
+    LifecycleEvent,
     Severity,
     StartProcess,
-    Step,
     StopProcess,
+    Transition,
+    UnitSample,
     UnitState,
     UnitStatus,
 )
@@ -38,7 +38,7 @@ STOP_RETRY_SECONDS = 2.0
 _FATAL_SIGN = "it cannot become ready: "
 
 
-def advance(spec: UnitSpec, status: UnitStatus, seen: Seen) -> Step:
+def advance(spec: UnitSpec, status: UnitStatus, seen: UnitSample) -> Transition:
     """One pass for one unit. See the module's text."""
     return _Pass(spec, status, seen).run()
 
@@ -62,14 +62,14 @@ def start_ends_at(readiness: Readiness, run_since: float, progress_at: float) ->
 class _Pass:
     """One call of ``advance``, taken apart. Mutates only itself."""
 
-    def __init__(self, spec: UnitSpec, status: UnitStatus, seen: Seen) -> None:
+    def __init__(self, spec: UnitSpec, status: UnitStatus, seen: UnitSample) -> None:
         self.spec = spec
         self.run_spec = seen.run_spec or spec
         self.status = status
         self.seen = seen
-        self.events: list[Event] = []
+        self.events: list[LifecycleEvent] = []
 
-    def run(self) -> Step:
+    def run(self) -> Transition:
         process = self.seen.process
         if self.seen.busy:
             return self.done()
@@ -79,7 +79,7 @@ class _Pass:
 
     # --- a living process ---
 
-    def running(self, process: UnitProcess) -> Step:
+    def running(self, process: UnitProcess) -> Transition:
         if process.instance != self.status.instance or self.status.ended:
             self.meet(process)
         self.read_note(process)
@@ -134,7 +134,7 @@ class _Pass:
         if stale != self.status.stale:
             self.update(stale=stale)
 
-    def starting(self) -> Step:
+    def starting(self) -> Transition:
         readiness, probe, now = self.run_spec.readiness, self.seen.probe, self.seen.now
         if (conflict := self.seen.port_conflict) is not None:
             if not self.status.adopted:
@@ -175,14 +175,14 @@ class _Pass:
             return f"not ready within {format_duration(readiness.deadline_seconds)}"
         return f"not ready after {format_duration(took)}, and no progress for {format_duration(readiness.deadline_seconds)}"
 
-    def become_ready(self) -> Step:
+    def become_ready(self) -> Transition:
         took = self.seen.now - self.status.run_since
         self.update(in_start=False)
         self.enter(UnitState.READY, "")
         self.tell("ready", f"ready after {format_duration(took)}")
         return self.ready()
 
-    def ready(self) -> Step:
+    def ready(self) -> Transition:
         readiness, probe, now = self.run_spec.readiness, self.seen.probe, self.seen.now
         failing = probe is not None and not probe.ok
         if not failing:
@@ -213,13 +213,13 @@ class _Pass:
 
     # --- stopping ---
 
-    def begin_stop(self, cause: Cause, reason: str, *, hung: bool = False) -> Step:
+    def begin_stop(self, cause: Cause, reason: str, *, hung: bool = False) -> Transition:
         self.update(cause=cause, stop_issued=False, retry_stop_at=None, hung=hung)
         self.enter(UnitState.STOPPING, reason)
         self.tell("stopping", reason, "error" if cause is Cause.FAILURE else "info")
         return self.stopping()
 
-    def stopping(self) -> Step:
+    def stopping(self) -> Transition:
         now, status = self.seen.now, self.status
         if self.seen.desired == "stop" and status.cause is not Cause.WANTED:
             self.update(cause=Cause.WANTED)
@@ -247,7 +247,7 @@ class _Pass:
 
     # --- no living process ---
 
-    def not_running(self, process: UnitProcess | None) -> Step:
+    def not_running(self, process: UnitProcess | None) -> Transition:
         if process is not None and process.exit is not None:
             if process.instance != self.status.instance:
                 self.meet_ended(process, process.exit)
@@ -323,7 +323,7 @@ class _Pass:
             self.enter(UnitState.BACKOFF, reason)
             self.tell("backoff", f"{reason}; next try in {format_duration(delay)}", "warning")
 
-    def stay_stopped(self) -> Step:
+    def stay_stopped(self) -> Transition:
         self.update(next_try_at=None, failures=0, after_failure=False, cause=None)
         self.enter(UnitState.STOPPED, self.status.reason if self.status.state is UnitState.STOPPED else "")
         return self.done()
@@ -341,7 +341,7 @@ class _Pass:
         elif state is UnitState.STOPPED:
             self.enter(UnitState.PLANNED, "wanted again")
 
-    def maybe_start(self) -> Step:
+    def maybe_start(self) -> Transition:
         status = self.status
         if status.state is UnitState.FAILED:
             return self.done()
@@ -380,7 +380,7 @@ class _Pass:
             self.update(reason=reason)
 
     def tell(self, kind: str, message: str, severity: Severity = "info") -> None:
-        self.events.append(Event(kind, message, severity))
+        self.events.append(LifecycleEvent(kind, message, severity))
 
-    def done(self, action: Action | None = None) -> Step:
-        return Step(self.status, action, tuple(self.events))
+    def done(self, action: Action | None = None) -> Transition:
+        return Transition(self.status, action, tuple(self.events))

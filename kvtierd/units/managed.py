@@ -41,7 +41,7 @@ class Managed:
     start_requested: bool = False
     automatic_requests: int = 0  # restarts that the policy or client recovery asked for
     stopped_for_now: bool = False
-    resting: str = ""  # why the node's part in the cluster does not need it now
+    suspended: str = ""  # why the node's part in the cluster does not need it now
     started_spec: UnitSpec | None = None
     port_check: PortOwnerCheck = dataclasses.field(default_factory=PortOwnerCheck)
     port_conflict: str | None = None

@@ -31,7 +31,7 @@ class Prober:
         backend: Asked what a unit has logged.
         extra_checks: Further checks by kind of unit, run when the probes hold.
         clock: Monotonic seconds.
-        poke: Called when a result may change something.
+        wake: Called when a result may change something.
     """
 
     def __init__(
@@ -39,12 +39,12 @@ class Prober:
         backend: UnitBackend,
         extra_checks: Mapping[UnitKind, ExtraCheck],
         clock: Callable[[], float],
-        poke: Callable[[], None],
+        wake: Callable[[], None],
     ) -> None:
         self._backend = backend
         self._extra_checks = dict(extra_checks)
         self._clock = clock
-        self._poke = poke
+        self._wake = wake
         self._slots = asyncio.Semaphore(PROBES_AT_ONCE)
 
     def start_if_due(self, managed: Managed) -> None:
@@ -104,7 +104,7 @@ class Prober:
         managed.probe, managed.port_conflict = result, conflict
         managed.next_probe_at = self._next_time(readiness.interval_seconds, starting=starting)
         if changed or starting:
-            self._poke()
+            self._wake()
 
     def _port_check_due(self, managed: Managed, result: ProbeResult) -> bool:
         """Always when the probes begin to hold: it may be somebody else who answers."""

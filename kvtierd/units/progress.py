@@ -14,7 +14,7 @@ from kvtierd.units.backend import UnitProcess
 USAGE_SECONDS: Final = 5.0  # between two looks at what its processes use
 BUSY_SHARE: Final = 0.1  # of one processor: an engine that only waits takes less
 GROWN_BYTES: Final = 64 << 20
-MOST_LINE_CHARS: Final = 200
+MAX_LINE_CHARS: Final = 200
 _ACCESS: Final = re.compile(r"\b(GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS) \S+ HTTP/\d")
 
 
@@ -24,7 +24,7 @@ def telling_line(lines: Sequence[str]) -> str:
         # A progress bar draws itself anew in one line.
         text = readable(line.rstrip("\r").rpartition("\r")[2]).strip()
         if any(character.isalnum() for character in text) and not _ACCESS.search(text):
-            return text[:MOST_LINE_CHARS]
+            return text[:MAX_LINE_CHARS]
     return ""
 
 

@@ -28,11 +28,11 @@ from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
-    Event,
     KillTree,
-    Seen,
+    LifecycleEvent,
     StartProcess,
     StopProcess,
+    UnitSample,
     UnitState,
     UnitStatus,
 )
@@ -82,12 +82,14 @@ class Supervisor:
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._intent_problem_told = ""
-        self._started = StartedSpecs(state_dir, lambda text: self._tell("", Event("note", text, "warning")))
+        self._started = StartedSpecs(
+            state_dir, lambda text: self._tell("", LifecycleEvent("note", text, "warning"))
+        )
         self._units: dict[str, Managed] = {}
         self._problems: dict[str, dict[str, str]] = {}
         self._outage_sources: set[str] = set()
-        self._poke = asyncio.Event()
-        self._prober = Prober(backend, extra_checks or {}, clock, self._poke.set)
+        self._wake = asyncio.Event()
+        self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set)
         self._start_slots = asyncio.Semaphore(STARTS_AT_ONCE)
 
     # --- what others call ---
@@ -124,7 +126,7 @@ class Supervisor:
         """Until something happened that ``step`` should look at, or something is due, or the time is up."""
         limit = max(WAIT_FLOOR_SECONDS, min(timeout_seconds, self._seconds_until_due()))
         tasks = {
-            asyncio.create_task(self._poke.wait(), name="units poke"),
+            asyncio.create_task(self._wake.wait(), name="units poke"),
             asyncio.create_task(self._backend.wait_change(limit), name="units change"),
         }
         try:
@@ -133,7 +135,7 @@ class Supervisor:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        self._poke.clear()
+        self._wake.clear()
 
     def views(self) -> tuple[UnitView, ...]:
         """All units, in the plan's order; units that are being removed come last."""
@@ -166,7 +168,7 @@ class Supervisor:
         managed.restart_requested, managed.stopped_for_now = reason, False
         managed.automatic_requests += automatic
         managed.reset_port_conflict()
-        self._poke.set()
+        self._wake.set()
 
     def request_stop(self, unit_id: str, *, remember: bool = True) -> None:
         """A stop that holds until ``request_start``; the operator's (``remember``) also across restarts of the daemon."""
@@ -176,7 +178,7 @@ class Supervisor:
             self._intents.add(unit_id)
         else:
             managed.stopped_for_now = True
-        self._poke.set()
+        self._wake.set()
 
     def request_start(self, unit_id: str) -> None:
         """Takes back a stop, ends a backoff, and gives a failed unit a new chance."""
@@ -184,23 +186,23 @@ class Supervisor:
         self._intents.discard(unit_id)
         managed.start_requested, managed.stopped_for_now = True, False
         managed.reset_port_conflict()
-        self._poke.set()
+        self._wake.set()
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         """Something happened elsewhere that a round of the loop should look at."""
-        self._poke.set()
+        self._wake.set()
 
-    def set_resting(self, unit_id: str, why: str) -> None:
+    def set_suspended(self, unit_id: str, why: str) -> None:
         """A unit that this node does not need now is kept stopped, and says why; "" takes it back."""
         managed = self._units.get(unit_id)
-        if managed is not None and managed.resting != why:
-            managed.resting = why
-            self._poke.set()
+        if managed is not None and managed.suspended != why:
+            managed.suspended = why
+            self._wake.set()
 
     async def kill_now(self, unit_id: str) -> None:
         """SIGKILL to everything of the unit, past all that is under way for it. Raises ``UnitError``."""
         await self._backend.kill(unit_id)
-        self._poke.set()
+        self._wake.set()
 
     def report_output(self, unit_id: str, instance: str, fatal: str | None) -> None:
         """What the output of this run says of why it cannot go on; ``None``: nothing. Not for another run."""
@@ -210,7 +212,7 @@ class Supervisor:
         sign = (instance, fatal) if fatal is not None else None
         if sign != managed.fatal_sign:
             managed.fatal_sign = sign
-            self._poke.set()
+            self._wake.set()
 
     def set_problem(self, unit_id: str, source: str, text: str | None, *, outage: bool = False) -> None:
         """Something found wrong elsewhere degrades the unit until ``None`` takes it back. ``outage``: it serves nobody."""
@@ -225,7 +227,7 @@ class Supervisor:
             problems[source] = text
         if not problems:
             del self._problems[unit_id]
-        self._poke.set()
+        self._wake.set()
 
     async def close(self) -> None:
         """Ends the supervisor's own tasks. Units go on; a stop that was begun is finished by the backend."""
@@ -329,7 +331,7 @@ class Supervisor:
         spec, process, now = managed.spec, managed.process, self._clock()
         busy = managed.busy
         desired_run = self._wanted(managed)
-        seen = Seen(
+        seen = UnitSample(
             now=now,
             desired="run" if desired_run else "stop",
             process=process,
@@ -396,12 +398,12 @@ class Supervisor:
             managed.failure = ActionFailure(f"{type(error).__name__}: {error}")
         finally:
             managed.next_probe_at = self._clock()
-            self._poke.set()
+            self._wake.set()
 
     # --- small things ---
 
     def _wanted(self, managed: Managed) -> bool:
-        stopped = managed.stopped_for_now or bool(managed.resting) or managed.spec.id in self._intents
+        stopped = managed.stopped_for_now or bool(managed.suspended) or managed.spec.id in self._intents
         return managed.planned and not stopped
 
     def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
@@ -425,7 +427,7 @@ class Supervisor:
             with contextlib.suppress(UnitError):
                 await self._backend.forget(managed.spec.id)
             managed.process, managed.status, managed.since_unix_seconds = None, UnitStatus(), 0.0
-            self._poke.set()
+            self._wake.set()
 
         if managed.process is None:
             del self._units[managed.spec.id]
@@ -488,8 +490,8 @@ class Supervisor:
         problem = self._problems.get(managed.spec.id, {}).get("backend")
         if problem is not None:
             return problem
-        resting = managed.resting if managed.status.state is UnitState.STOPPED else ""
-        return resting or managed.status.reason
+        suspended = managed.suspended if managed.status.state is UnitState.STOPPED else ""
+        return suspended or managed.status.reason
 
     def _get(self, unit_id: str) -> Managed:
         managed = self._units.get(unit_id)
@@ -498,7 +500,7 @@ class Supervisor:
             raise UnitError(f"there is no unit {unit_id}", hint=f"Units are: {known}.", code="unit.unknown")
         return managed
 
-    def _tell(self, unit_id: str, event: Event) -> None:
+    def _tell(self, unit_id: str, event: LifecycleEvent) -> None:
         if self._on_event is None:
             return
         try:
@@ -511,4 +513,4 @@ class Supervisor:
         if problem != self._intent_problem_told:
             self._intent_problem_told = problem
             if problem:
-                self._tell("", Event("intents", problem, "warning"))
+                self._tell("", LifecycleEvent("intents", problem, "warning"))

@@ -35,7 +35,7 @@ class Cause(StrEnum):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Event:
+class LifecycleEvent:
     """Something worth telling: ``kind`` is stable, ``message`` is for people."""
 
     kind: str
@@ -75,7 +75,7 @@ class ActionFailure:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Seen:
+class UnitSample:
     """Everything ``advance`` may look at.
 
     Attributes:
@@ -180,9 +180,9 @@ class UnitStatus:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Step:
+class Transition:
     """The result of one pass."""
 
     status: UnitStatus
     action: Action | None = None
-    events: tuple[Event, ...] = ()
+    events: tuple[LifecycleEvent, ...] = ()

@@ -14,7 +14,7 @@ from typing import Any
 from kvtierd.errors import KvtierError
 from kvtierd.workload.load.events import DONE, EventParser, read_chunk
 
-MOST_BODY_BYTES = 1024 * 1024
+MAX_BODY_BYTES = 1024 * 1024
 READ_BYTES = 64 * 1024
 
 
@@ -73,7 +73,7 @@ def served_model(host: str, port: int, *, timeout_seconds: float = 10.0) -> str:
     connection = http.client.HTTPConnection(host, port, timeout=timeout_seconds)
     try:
         connection.request("GET", "/v1/models")
-        listed = json.loads(connection.getresponse().read(MOST_BODY_BYTES))
+        listed = json.loads(connection.getresponse().read(MAX_BODY_BYTES))
         return str(listed["data"][0]["id"])
     except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
         raise KvtierError(

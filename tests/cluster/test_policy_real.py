@@ -83,8 +83,8 @@ class Traffic:
 
 
 def newest(node: DemoNode) -> dict[str, Any]:
-    """The newest picture kept."""
-    lines = list(node.client.pictures())
+    """The newest snapshot kept."""
+    lines = list(node.client.snapshots())
     return dict(json.loads(lines[-1])) if lines else {}
 
 
@@ -196,10 +196,10 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
         story = ctl(node, "why", "--last", "20")
         assert "host-short" in story
 
-        recording = tmp_path / "pictures.jsonl"
+        recording = tmp_path / "snapshots.jsonl"
         ctl(node, "policy", "record", str(recording))
         simulated = ctl(node, "policy", "simulate", str(recording))
-        assert "pictures over" in simulated
+        assert "snapshots over" in simulated
         change(node, r'^host_free = ".*"$', 'host_free = "64MiB"')
         ctl(node, "policy", "reset")
         assert "nothing" in ctl(node, "policy", "show").split("changed beside the settings:")[1]

@@ -18,9 +18,9 @@ from unittest import mock
 import typer
 
 from kvtierd.cli import main
-from kvtierd.cli.demo import Counters, Pass, _print_json
+from kvtierd.cli.demo import HitTokens, Pass, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.decide.recorded import picture_line
+from kvtierd.decide.recorded import snapshot_line
 from kvtierd.doctor.bundle import Bundle, Part
 from kvtierd.host.view import HostView
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
@@ -33,7 +33,7 @@ from kvtierd.workload.report.plots import Plotted
 from kvtierd.workload.report.write import Report
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import Fault, Step
+from kvtierd.workload.verify.verdict import Fault, VerifyStep
 
 from ..unit.decide import scenes
 from ..unit.host.fake_kernel import FakeKernel
@@ -217,9 +217,9 @@ def _make_files(directory: Path, note: Note) -> None:
     trace.write_text('{"timestamp": 0, "input_length": 300, "output_length": 9, "hash_ids": [1, 2, 3]}\n' * 2)
     note("size", "--trace", trace, "--bytes-per-token", 1000, "--sample", 0.999)
     recorded = directory / "recorded.jsonl"
-    failing = scenes.picture(engines=(scenes.engine("one", failed=50), scenes.engine("two")))
+    failing = scenes.snapshot(engines=(scenes.engine("one", failed=50), scenes.engine("two")))
     recorded.write_text(
-        "".join(picture_line(scenes.at(scenes.NOW + 15 * n, failing)) + "\n" for n in range(5))
+        "".join(snapshot_line(scenes.at(scenes.NOW + 15 * n, failing)) + "\n" for n in range(5))
     )
     note("policy simulate", recorded, "--settings", ROOT / "examples" / "emulation.toml")
 
@@ -253,7 +253,7 @@ def _send_load(directory: Path, note: Note) -> None:
         )
     config = ("--url", "http://127.0.0.1:1", "--tokenizer", directory, "--output", directory / "aisbench")
     note("bench aisbench-config", *load, *config)
-    steps = (Step("cold", TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1), "t", 1.0),)
+    steps = (VerifyStep("cold", TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1), "t", 1.0),)
     proof = Proof("e", 7, steps, Fault("partly-restored", "why", "do"), ("a remark",))
     with mock.patch("kvtierd.workload.verify.proof.prove", mock.AsyncMock(return_value=proof)):
         note("verify", "--url", "http://127.0.0.1:1", "--engine", "vllm")
@@ -262,7 +262,7 @@ def _send_load(directory: Path, note: Note) -> None:
 def _demo() -> Any:
     """What demo prints at its end, without the minute before it."""
     told = io.StringIO()
-    passes = [Pass("cold", (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), Counters(1, 1))]
+    passes = [Pass("cold", (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), HitTokens(1, 1))]
     report = Report([{}], "", [Path("report.html")])
     with contextlib.redirect_stdout(told):
         _print_json(passes, filled(pb.StatusReply.DESCRIPTOR, {}), report, same=True, seconds=1.0)

@@ -38,7 +38,7 @@ from cluster_lab import Cluster
 from test_policy_real import POLICY, Traffic, change, ctl, policy_events
 
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
-from kvtierd.host.ledger import Entry, Intent, Ledger
+from kvtierd.host.ledger import Intent, Ledger, LedgerEntry
 from kvtierd.node.cluster import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.procfs import boot_id
@@ -145,8 +145,10 @@ def make_host(to: Path) -> None:
         ledger = Ledger(path, boot_id())
         with ledger.locked():
             counts = {"page_size_bytes": 2 << 20, "before_pages": 8, "asked_pages": 64, "others_pages": 3}
-            ledger.put(Entry(**counts, raised_pages=40))
-            ledger.put(Entry(**counts, raised_pages=0, node=1, intent=Intent(from_pages=8, to_pages=72)))
+            ledger.put(LedgerEntry(**counts, raised_pages=40))
+            ledger.put(
+                LedgerEntry(**counts, raised_pages=0, node=1, intent=Intent(from_pages=8, to_pages=72))
+            )
         keep(path, to / path.name)
     end = ProcessExit(code=None, signal=9, at_unix_seconds=1798134630.5, requested=False)
     process = UnitProcess(

@@ -15,7 +15,7 @@ from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
-from kvtierd.cluster.reconcile import ClientsSeen
+from kvtierd.cluster.reconcile import ClientsTarget
 from kvtierd.decide.limits import Done
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver
@@ -24,11 +24,11 @@ from kvtierd.endpoint.targets import target_dict
 from kvtierd.events import EventLog
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Entry, Ledger
+from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.cluster import coordination
 from kvtierd.node.cluster.direct import DirectClients
-from kvtierd.node.policy import controller as pilot
+from kvtierd.node.policy import controller
 from kvtierd.node.recovery import ClientWatcher
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.provision.carry_out import last_plan
@@ -39,7 +39,7 @@ from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.record import UnitRecords
 
-from ..unit.act.act_lab import FakeHands
+from ..unit.act.act_lab import FakeActions
 from .stored_sample import open_sample
 
 
@@ -76,13 +76,13 @@ def test_the_plan_in_force(node: Path) -> None:
 
 
 async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pilot, "boottime_seconds", lambda: 500.0)  # soon after what it remembers
+    monkeypatch.setattr(controller, "boottime_seconds", lambda: 500.0)  # soon after what it remembers
     state = node / "state"
     there: Any = SimpleNamespace(
         state=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
     )
     sources: Any = SimpleNamespace(sources=lambda: None)
-    flown = pilot.Pilot(there, sources, FakeHands())  # type: ignore[arg-type]
+    flown = controller.PolicyController(there, sources, FakeActions())  # type: ignore[arg-type]
     assert flown.decider.limits.done == [
         Done(453.064845121, "thresholds", "pool", disruptive=False, direction="lower"),
         Done(485.066003254, "pool-small", "pool", disruptive=False, direction="grow"),
@@ -90,7 +90,7 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     ]
     stored = json.loads((state / "decider.json").read_text())
     del stored["version"], stored["boot"]
-    assert list(lost(stored, json.loads(json.dumps(flown.decider.remember(""))))) == []
+    assert list(lost(stored, json.loads(json.dumps(flown.decider.save(""))))) == []
     actions = [entry.proposal["action"] for entry in flown.journal.last()]
     assert actions == [
         {"kind": "SetThresholds", "high_percent": 92, "low_percent": 91},
@@ -107,8 +107,8 @@ def test_what_is_known_of_the_pool(node: Path) -> None:
     TierKeeper(
         plan, machine, state_file=node / "state" / "tier.json", endpoint=None, purge_argv=(), purge_env={},
         events=EventLog(node),
-    ).recall()  # fmt: skip
-    assert machine.remember() == {
+    ).restore()  # fmt: skip
+    assert machine.save() == {
         "instance": "56b39286ef9d2dd9", "purge_due": False, "members": {}, "recovering": True
     }  # fmt: skip
 
@@ -152,8 +152,10 @@ def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(tmp_path: Path
     ledger = Ledger(tmp_path / "hugepages.json", HugepageFiles().boot_id)
     kept = {"page_size_bytes": 2 << 20, "before_pages": 8, "asked_pages": 64, "others_pages": 3}
     assert Hugepages(HugepageFiles(tmp_path), ledger).raised() == (
-        Entry(**kept, raised_pages=40),
-        Entry(**kept, node=1, raised_pages=22),  # of the 64 that were asked for, the kernel had given so many
+        LedgerEntry(**kept, raised_pages=40),
+        LedgerEntry(
+            **kept, node=1, raised_pages=22
+        ),  # of the 64 that were asked for, the kernel had given so many
     )
 
 
@@ -195,7 +197,7 @@ def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
 
 
 def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
-    assert DirectClients(node_of(cluster)).seen == ClientsSeen(epoch=3, master="b")
+    assert DirectClients(node_of(cluster)).seen == ClientsTarget(epoch=3, master="b")
 
 
 def test_the_endpoint_s_epochs_and_clients(cluster: Path) -> None:

@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from lab import RealTier
 
-MOST_EVENTS = 40
+MAX_EVENTS = 40
 
 
 @pytest.hookimpl(wrapper=True)
@@ -38,7 +38,7 @@ def _told_by(node: DemoNode) -> str:
     lines = [f"at {status.at:.2f}: tier {status.tier_state} {list(status.tier_reasons)}"]
     lines += [f"problem: {problem}" for problem in status.problems]
     lines += [f"{u.id} {u.state} pid {u.pid} since {u.since:.2f}: {u.reason}" for u in status.units]
-    lines += [f"{e.at:.2f} {e.kind} {e.unit} {e.message}" for e in events[-MOST_EVENTS:]]
+    lines += [f"{e.at:.2f} {e.kind} {e.unit} {e.message}" for e in events[-MAX_EVENTS:]]
     return "\n".join(lines)
 
 

@@ -31,7 +31,9 @@ LOOK_SECONDS = 0.02
 def make_coordinator(settings, node, network, state):
     if settings.mode == "static":
         return StaticCoordinator(network, MasterStore(state / "master", settings.name))
-    following = Following(network.board, SeenEpochStore(state / "seen", settings.name), network.refusals)
+    following = Following(
+        network.leader_cache, SeenEpochStore(state / "seen", settings.name), network.refusals
+    )
     if node not in settings.voters:
         return ObserverCoordinator(network, following)
     config = elector_config(settings, node)
@@ -45,28 +47,28 @@ async def main(path):
     coordinator = make_coordinator(settings, node, network, Path(config["state"]))
     with Path(config["out"]).open("a", buffering=1) as out:
 
-        def tell(standing, how):
+        def tell(leadership, how):
             line = {
                 "at": boottime_seconds(),
                 "how": how,
-                "role": standing.role,
-                "epoch": standing.epoch,
-                "master": standing.master,
-                "why": standing.why,
-                "until": min(standing.until_seconds, 1e300),
-                "serve_after": standing.serve_after_seconds,
+                "role": leadership.role,
+                "epoch": leadership.epoch,
+                "master": leadership.master,
+                "why": leadership.why,
+                "until": min(leadership.until_seconds, 1e300),
+                "serve_after": leadership.serve_after_seconds,
                 "refused": {f"{p}/{c}": n for (p, c), n in network.refusals.counts.items()},
             }
             out.write(json.dumps(line) + "\n")
 
         async def look():
             while True:
-                tell(coordinator.standing, "looked")
+                tell(coordinator.leadership, "looked")
                 await asyncio.sleep(LOOK_SECONDS)
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(network.run())
-            tasks.create_task(coordinator.run(lambda standing: tell(standing, "told")))
+            tasks.create_task(coordinator.run(lambda leadership: tell(leadership, "told")))
             tasks.create_task(look())
             tasks.create_task(commands(coordinator))
 

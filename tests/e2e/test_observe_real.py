@@ -16,7 +16,7 @@ from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.export.exporter import Exporter
 from kvtierd.observe.export.families import Exported
 from kvtierd.observe.observer import Observer, PoolSource, Sources
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 
 pytestmark = pytest.mark.real
 
@@ -47,7 +47,7 @@ class Watched:
             log_file=self.tier.root / LOG,
         )
 
-    async def step(self, timeout_seconds: float = 10.0) -> Picture:
+    async def step(self, timeout_seconds: float = 10.0) -> Snapshot:
         try:
             self.state = await MetaClient(
                 f"http://127.0.0.1:{self.tier.metrics_port}", timeout_seconds=timeout_seconds
@@ -128,7 +128,7 @@ def test_a_real_pool_under_eviction_and_its_metaservices_end(real_tier: RealTier
         assert told == written >= 2
         await watched.observer.close()
 
-        exporter = Exporter(lambda: Exported(after.now_seconds, 0.0, picture=after))
+        exporter = Exporter(lambda: Exported(after.now_seconds, 0.0, snapshot=after))
         exporter.note()
         assert exporter.history.as_dict(after.now_seconds)["evicted"] == [None], "no minute is full yet"
 

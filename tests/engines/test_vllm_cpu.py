@@ -48,7 +48,7 @@ LONGER_TOKENS = 2000
 POOL = "1GB"  # a block is 6 MB
 FULL_BLOCKS = (PROMPT_TOKENS - 1) // BLOCK
 # What a tier in trouble may add to a request: the limit of one call, and some air for a busy machine.
-MOST_ADDED_SECONDS = 1.6
+MAX_ADDED_SECONDS = 1.6
 
 pytestmark = [
     pytest.mark.real,
@@ -285,7 +285,7 @@ def test_a_metaservice_that_dies_or_hangs_costs_no_request(
     )
     victim.send_signal(blow)
     took = ask_through(engine, 8, 1000 * blow)
-    assert max(took) < cold + MOST_ADDED_SECONDS, (took, said(node))
+    assert max(took) < cold + MAX_ADDED_SECONDS, (took, said(node))
     with contextlib.suppress(psutil.NoSuchProcess):  # kvtierd has replaced it
         victim.send_signal(signal.SIGCONT)
     wait_until(
@@ -388,7 +388,7 @@ def test_two_versions_share_blocks_and_bear_a_hang_and_a_death(
     for number in range(4):
         two.flush_local()
         took.append(two.ask(1 if number % 2 == 0 else 20 + number).seconds)
-    assert max(took) < cold + MOST_ADDED_SECONDS, took
+    assert max(took) < cold + MAX_ADDED_SECONDS, took
     assert sum(took[1:]) < 3 * cold + 0.5, "only the first request waits"
     meta.signal(signal.SIGCONT)
     wait_until(lambda: until_the_pool_has(two, 1), 60, "the tier is used again")
@@ -396,7 +396,7 @@ def test_two_versions_share_blocks_and_bear_a_hang_and_a_death(
     meta.kill()
     for seed in range(30, 33):
         one.flush_local()
-        assert one.ask(seed).seconds < cold + MOST_ADDED_SECONDS
+        assert one.ask(seed).seconds < cold + MAX_ADDED_SECONDS
     stop(first, 20)
     stop(second, 20)
 

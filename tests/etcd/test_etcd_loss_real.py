@@ -54,21 +54,21 @@ async def test_each_of_three_members_is_killed_in_turn(three):
 async def test_a_lease_that_is_revoked_ends_the_term_at_once(one):
     """As by ``etcdctl lease revoke``: the watch tells, nobody waits for the next renewal."""
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     client = EtcdClient(one.etcd.endpoints, None, attempt_seconds=2.0)
     found = await client.read(Keys("/kvtierd", "prod").read())
     lease = next(pair.lease for pair in found.kvs if pair.lease)
     revoked = boottime_seconds()
     await client.revoke(lease)
     await client.close()
-    await cluster.until(lambda: any(e.at_seconds > revoked and e.standing.role != "master"
+    await cluster.until(lambda: any(e.at_seconds > revoked and e.leadership.role != "master"
                                     for e in cluster.said[master]), 5.0)  # fmt: skip
     ended = next(
-        e.at_seconds for e in cluster.said[master] if e.at_seconds > revoked and e.standing.role != "master"
+        e.at_seconds for e in cluster.said[master] if e.at_seconds > revoked and e.leadership.role != "master"
     )
     assert ended - revoked < LEASE_SECONDS / 3
     again = await cluster.until(cluster.agreed)
-    assert cluster.standing(again).epoch > epoch
+    assert cluster.leadership(again).epoch > epoch
     await cluster.close()
     cluster.check()
 
@@ -80,7 +80,7 @@ async def test_a_lease_that_expires_while_the_master_is_cut_off(one):
     client = EtcdClient(one.etcd.endpoints, None, attempt_seconds=2.0)
     keys = Keys("/kvtierd", "prod")
     while True:
-        ended = cluster.standing(master).role != "master"  # before the key is looked at
+        ended = cluster.leadership(master).role != "master"  # before the key is looked at
         found = await client.read(keys.read())
         holder = keys.snapshot(found.header, found).holder
         if holder is None or holder.node != master:
@@ -105,11 +105,11 @@ async def test_two_candidates_for_one_place_again_and_again(one):
     epochs = []
     for _ in range(10):
         master = await cluster.until(lambda: cluster.agreed(*names))
-        epochs.append(cluster.standing(master).epoch)
+        epochs.append(cluster.leadership(master).epoch)
         found = await client.read(keys.read())
         await client.revoke(keys.snapshot(found.header, found).holder.lease)
         await cluster.until(
-            lambda epoch=epochs[-1]: (m := cluster.agreed(*names)) and cluster.standing(m).epoch > epoch
+            lambda epoch=epochs[-1]: (m := cluster.agreed(*names)) and cluster.leadership(m).epoch > epoch
         )
     assert epochs == sorted(set(epochs))
     await client.close()
@@ -124,7 +124,7 @@ async def test_an_etcd_that_was_emptied_while_all_nodes_were_down(one):
         await cluster.hand_over(await cluster.until(cluster.agreed), to)
         await cluster.until(lambda to=to: cluster.agreed() == to)
     master = cluster.agreed()
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     await cluster.close()
     cluster.check()
     member = one.etcd.members[0]
@@ -138,12 +138,12 @@ async def test_an_etcd_that_was_emptied_while_all_nodes_were_down(one):
         [one.coordinator(n, highest_epoch=e, highest_master=m) for n, (e, m) in seen.items()],
     )  # fmt: skip
     cluster.begin()
-    again = await cluster.until(lambda: (a := cluster.agreed()) and cluster.standing(a).epoch > epoch and a)
-    assert cluster.standing(again).epoch > epoch
+    again = await cluster.until(lambda: (a := cluster.agreed()) and cluster.leadership(a).epoch > epoch and a)
+    assert cluster.leadership(again).epoch > epoch
     await cluster.may_serve(again)
-    assert all(e.standing.epoch >= seen[name][0] for name in NODES for e in cluster.said[name])
-    followed = [e.standing for e in cluster.said[NODES[0]] if e.standing.master]
-    assert all(standing.epoch > epoch for standing in followed)
+    assert all(e.leadership.epoch >= seen[name][0] for name in NODES for e in cluster.said[name])
+    followed = [e.leadership for e in cluster.said[NODES[0]] if e.leadership.master]
+    assert all(leadership.epoch > epoch for leadership in followed)
     await cluster.close()
     cluster.check()
 
@@ -158,18 +158,18 @@ async def test_an_etcd_that_was_restored_from_a_backup(one):
     member.start()
     restarted = boottime_seconds()
     await cluster.until(
-        lambda: (a := cluster.agreed()) and cluster.standing(a).until_seconds > restarted + LEASE_SECONDS
+        lambda: (a := cluster.agreed()) and cluster.leadership(a).until_seconds > restarted + LEASE_SECONDS
     )
     for to in [name for name in NODES if name != master]:
         await cluster.hand_over(await cluster.until(cluster.agreed), to)
         await cluster.until(lambda to=to: cluster.agreed() == to)
         await cluster.may_serve(to)
-    epoch = cluster.standing(cluster.agreed()).epoch
+    epoch = cluster.leadership(cluster.agreed()).epoch
     member.kill()
     member.wipe()
     shutil.copytree(backup, member.data)
     member.start()
-    again = await cluster.until(lambda: (a := cluster.agreed()) and cluster.standing(a).epoch > epoch and a)
+    again = await cluster.until(lambda: (a := cluster.agreed()) and cluster.leadership(a).epoch > epoch and a)
     await cluster.may_serve(again)
     await cluster.close()
     cluster.check()
@@ -178,12 +178,12 @@ async def test_an_etcd_that_was_restored_from_a_backup(one):
 async def test_a_node_that_knows_better_than_etcd_from_the_others(one):
     """Another epoch was followed already, as a peer says: the master gives up its own and takes a later one."""
     cluster, master = await serving(one)
-    known = (cluster.standing(master).epoch + 1000, next(name for name in NODES if name != master))
+    known = (cluster.leadership(master).epoch + 1000, next(name for name in NODES if name != master))
     cluster.nodes[master]._fence = lambda: known
     again = await cluster.until(
-        lambda: (a := cluster.agreed()) and cluster.standing(a).epoch > known[0] and a
+        lambda: (a := cluster.agreed()) and cluster.leadership(a).epoch > known[0] and a
     )
-    assert cluster.standing(again).serve_after_seconds > 0.0
+    assert cluster.leadership(again).serve_after_seconds > 0.0
     await cluster.close()
     cluster.check()
 
@@ -259,9 +259,9 @@ async def test_an_etcd_with_users(program, tmp_path):
 
         stranger = Cluster(None, ["a"], [coordinator("a", "stranger")])
         stranger.begin()
-        await stranger.until(lambda: "permission denied" in stranger.standing("a").why)
+        await stranger.until(lambda: "permission denied" in stranger.leadership("a").why)
         await asyncio.sleep(LEASE_SECONDS)
-        assert stranger.standing("a").role == "unknown"
+        assert stranger.leadership("a").role == "unknown"
         await stranger.close()
 
         client = EtcdClient(etcd.endpoints, tls("kvtierd"), attempt_seconds=2.0)

@@ -27,19 +27,19 @@ class TestEtcd(CoordinatorSuite):
 
 async def test_a_frozen_etcd(one):
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     one.etcd.members[0].freeze()
-    until = cluster.standing(master).until_seconds
+    until = cluster.leadership(master).until_seconds
     await cluster.until(lambda: not cluster.masters(), LEASE_SECONDS + 2)
     assert boottime_seconds() >= until - 0.05
     assert boottime_seconds() < until + 1.0
     await asyncio.sleep(2 * LEASE_SECONDS)
     assert not cluster.masters()
     followers = [name for name in NODES if name != master]
-    assert {cluster.standing(name).master for name in followers} == {master}  # what they knew
+    assert {cluster.leadership(name).master for name in followers} == {master}  # what they knew
     one.etcd.members[0].thaw()
     again = await cluster.until(cluster.agreed)
-    assert cluster.standing(again).epoch > epoch
+    assert cluster.leadership(again).epoch > epoch
     await cluster.may_serve(again)
     await cluster.close()
     cluster.check()
@@ -47,41 +47,41 @@ async def test_a_frozen_etcd(one):
 
 async def test_an_etcd_that_is_frozen_for_less_than_the_lease(one):
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     for _ in range(5):
         one.etcd.members[0].freeze()
         await asyncio.sleep(LEASE_SECONDS / 4)
         one.etcd.members[0].thaw()
         await asyncio.sleep(LEASE_SECONDS / 2)
     again = await cluster.until(cluster.agreed)
-    assert cluster.standing(again).epoch >= epoch
+    assert cluster.leadership(again).epoch >= epoch
     await cluster.close()
     cluster.check()
 
 
 async def test_an_etcd_that_is_killed_and_comes_back(one):
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     one.etcd.members[0].kill()
     await cluster.until(lambda: not cluster.masters(), LEASE_SECONDS + 2)
     assert "lease was not renewed" in next(
-        e.standing.why for e in reversed(cluster.said[master]) if e.standing.role == "follower"
+        e.leadership.why for e in reversed(cluster.said[master]) if e.leadership.role == "follower"
     )
     one.etcd.members[0].start()
     again = await cluster.until(cluster.agreed)
-    assert cluster.standing(again).epoch >= epoch
+    assert cluster.leadership(again).epoch >= epoch
     await cluster.close()
     cluster.check()
 
 
 async def test_an_etcd_that_was_emptied(one):
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     one.etcd.members[0].kill()
     one.etcd.members[0].wipe()
     one.etcd.members[0].start()
-    again = await cluster.until(lambda: (a := cluster.agreed()) and cluster.standing(a).epoch > epoch and a)
-    assert cluster.standing(again).epoch > epoch
+    again = await cluster.until(lambda: (a := cluster.agreed()) and cluster.leadership(a).epoch > epoch and a)
+    assert cluster.leadership(again).epoch > epoch
     await cluster.may_serve(again)
     await cluster.close()
     cluster.check()
@@ -89,14 +89,14 @@ async def test_an_etcd_that_was_emptied(one):
 
 async def test_a_master_that_is_killed(one):
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     lost = boottime_seconds()
     cluster.tasks.pop(master).cancel()
     others = [name for name in NODES if name != master]
     successor = await cluster.until(lambda: cluster.agreed(*others))
-    took = cluster.standing(successor).serve_after_seconds - lost
+    took = cluster.leadership(successor).serve_after_seconds - lost
     print(f"killed: the next one may serve after {took:.2f} s with a lease of {LEASE_SECONDS:g} s")
-    assert cluster.standing(successor).epoch > epoch
+    assert cluster.leadership(successor).epoch > epoch
     assert took < LEASE_SECONDS + 6
     await cluster.close()
     cluster.check()
@@ -104,7 +104,7 @@ async def test_a_master_that_is_killed(one):
 
 async def test_a_restarted_kvtierd_goes_on(one):
     cluster, master = await serving(one)
-    epoch = cluster.standing(master).epoch
+    epoch = cluster.leadership(master).epoch
     cluster.tasks.pop(master).cancel()
     await cluster.nodes[master].close()
     cluster.nodes[master] = one.coordinator(
@@ -112,8 +112,8 @@ async def test_a_restarted_kvtierd_goes_on(one):
     )
     cluster.begin(master)
     assert await cluster.until(cluster.agreed) == master
-    assert cluster.standing(master).epoch == epoch
-    assert cluster.standing(master).serve_after_seconds == 0.0
+    assert cluster.leadership(master).epoch == epoch
+    assert cluster.leadership(master).serve_after_seconds == 0.0
     await cluster.close()
     cluster.check()
 
@@ -180,13 +180,13 @@ async def test_over_tls(program, tmp_path):
         cluster.begin()
         await cluster.until(lambda: cluster.masters() == ["a"])
         await asyncio.sleep(LEASE_SECONDS)
-        assert cluster.standing("b").role == "unknown"
+        assert cluster.leadership("b").role == "unknown"
         cluster.tasks.pop("b").cancel()
         await cluster.nodes["b"].close()
         cluster.nodes["b"] = coordinator("b", None)
         cluster.begin("b")
         await cluster.until(
-            lambda: cluster.standing("b").role == "unknown" and "missing.key" in cluster.standing("b").why
+            lambda: cluster.leadership("b").role == "unknown" and "missing.key" in cluster.leadership("b").why
         )
         await cluster.close()
         cluster.check()
@@ -205,8 +205,8 @@ async def test_what_is_no_etcd():
     config = EtcdConfig("prod", "a", ("a",), (f"127.0.0.1:{port}", "127.0.0.1:1"), lease_seconds=1.0)
     cluster = Cluster(None, ["a"], [EtcdCoordinator(config, boot="boot")])
     cluster.begin()
-    await cluster.until(lambda: cluster.standing("a").why not in {"", "etcd has not answered yet"})
-    assert cluster.standing("a").role == "unknown"
+    await cluster.until(lambda: cluster.leadership("a").why not in {"", "etcd has not answered yet"})
+    assert cluster.leadership("a").role == "unknown"
     problems = {contact.name: contact.problem for contact in cluster.nodes["a"].peers()}
     assert "refused" in problems["127.0.0.1:1"].lower(), problems
     with pytest.raises(ClusterError):

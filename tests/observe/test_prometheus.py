@@ -24,7 +24,7 @@ from kvtierd.observe.export.tls import ServerFiles
 from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports
 
-from ..unit.observe.full import crowded, engine, full, picture, pool, unit
+from ..unit.observe.full import crowded, engine, full, pool, snapshot, unit
 
 DASHBOARDS = Path(__file__).parents[2] / "docs" / "dashboards"
 DOCS = Path(__file__).parents[2] / "docs" / "observability.md"
@@ -45,7 +45,7 @@ def promtool(*arguments, **more):
 
 
 @needs_promtool
-@pytest.mark.parametrize("state", [full(), crowded(), full(picture=None)], ids=["full", "crowded", "bare"])
+@pytest.mark.parametrize("state", [full(), crowded(), full(snapshot=None)], ids=["full", "crowded", "bare"])
 def test_promtool_finds_nothing_wrong_with_the_metrics(state):
     async def scrape():
         exporter = Exporter(lambda: state)
@@ -118,7 +118,7 @@ class Moving:
         )  # fmt: skip
         units = tuple(dataclasses.replace(u, automatic_restarts=n) for u in full().units)
         return full(
-            picture=picture(engines=engines, pool=moved, saved_tokens=1000 * n),
+            snapshot=snapshot(engines=engines, pool=moved, saved_tokens=1000 * n),
             units=(*units, unit("x", state="failed")),
         )
 
@@ -199,7 +199,7 @@ async def test_every_dashboard_query_returns_data_and_every_rule_is_well(tmp_pat
         rules = json.loads((await http_get(f"{url}/api/v1/rules")).body)["data"]["groups"]
         assert sorted(r["name"] for g in rules for r in g["rules"]) == sorted(NAMES)
         assert {r["health"] for g in rules for r in g["rules"]} <= {"ok", "unknown"}
-        # What is wrong in the picture is seen: a die in alarm, a unit that has failed.
+        # What is wrong in the snapshot is seen: a die in alarm, a unit that has failed.
         firing = await until(url, 'ALERTS{alertname="KvtierdNpuUnhealthy"}')
         assert firing[0]["metric"]["device"] == "1"
         assert await until(url, 'ALERTS{alertname="KvtierdUnitFailed"}')

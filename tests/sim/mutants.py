@@ -1,7 +1,7 @@
 """``python -m tests.sim.mutants``: every rule of the election taken out or bent, one at a time.
 
 A simulation that does not notice that a rule is missing proves nothing about the rule. Each mutant must lead to two
-masters, a used epoch or a cluster that is stuck within ``MOST_ELECTIONS``.
+masters, a used epoch or a cluster that is stuck within ``MAX_ELECTIONS``.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from unittest import mock
 from kvtierd.cluster.election.candidate import Candidate
 from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.elector import Elector
-from kvtierd.cluster.election.epoch_recovery import Recollection
+from kvtierd.cluster.election.epoch_recovery import EpochRecovery
 from kvtierd.cluster.election.messages import EpochState, LeaseLost, Persist, Send
 from kvtierd.cluster.election.voter import Voter
 
 from .scenario import Scenario
 from .world import Node, make_config
 
-MOST_ELECTIONS = 50_000
+MAX_ELECTIONS = 50_000
 ELECTIONS_A_RUN = 100
 
 Patch = Callable[[contextlib.ExitStack, dict[str, Any]], None]
@@ -360,7 +360,7 @@ def a_lost_file_counts_as_new(stack, _):
     def make(real):
         def init(self, config, persisted, **options):
             real(self, config, persisted or EpochState(incarnation=1), **options)
-            self._recollection.everybody_has_a_file = lambda: True
+            self._epoch_recovery.everybody_has_a_file = lambda: True
 
         return init
 
@@ -378,7 +378,7 @@ def one_answer_is_enough(stack, _):
 
         return epoch
 
-    replace(stack, Recollection, "epoch", make)
+    replace(stack, EpochRecovery, "epoch", make)
 
 
 @mutant
@@ -417,7 +417,7 @@ def the_length_of_lost_promises_is_not_asked(stack, options):
     options["leases_change"] = True
     replace(
         stack,
-        Recollection,
+        EpochRecovery,
         "note",
         lambda real: lambda self, answer: real(self, dataclasses.replace(answer, promise_seconds=0.0)),
     )
@@ -495,7 +495,7 @@ def mutated(name: str) -> Iterator[dict[str, Any]]:
         yield options
 
 
-def hunt(name: str, seed: int, most_elections: int = MOST_ELECTIONS) -> tuple[int, str]:
+def hunt(name: str, seed: int, most_elections: int = MAX_ELECTIONS) -> tuple[int, str]:
     """Elections until the mutant was caught, and how; ("", when it was not)."""
     elections = 0
     with mutated(name) as options:

@@ -171,7 +171,7 @@ class Node:
             self.config,
             self.disk,
             booted_at_seconds=local,
-            draws=iter(self.world.draw, 2.0),
+            random_source=iter(self.world.draw, 2.0),
             held=held,
         )
         self.elector.set_fit(self.fit, "")

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.daemon import Daemon, is_witness
+from kvtierd.daemon import NodeDaemon, is_witness
 from kvtierd.errors import SettingsError
 from kvtierd.service import ServiceManager
 from kvtierd.settings import load_settings
@@ -59,7 +59,7 @@ def test_without_systemd_nothing_happens(monkeypatch):
 
 
 async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(manager_socket, monkeypatch):
-    daemon = object.__new__(Daemon)  # only the reload; nothing of a node is needed
+    daemon = object.__new__(NodeDaemon)  # only the reload; nothing of a node is needed
 
     async def reload(restart_changed):
         assert not restart_changed
@@ -100,7 +100,7 @@ async def test_only_a_round_that_succeeds_pings(manager_socket, monkeypatch, err
     )
     daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon._stopping.set())
     service = ServiceManager()
-    await Daemon._loop(daemon, service)
+    await NodeDaemon._loop(daemon, service)
     assert (b"WATCHDOG=1" in heard(manager_socket, service)) == (error is None)
     daemon.node.supervisor.wait.assert_called_once_with(7.5)
 

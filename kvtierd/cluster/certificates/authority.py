@@ -30,7 +30,7 @@ CA_CERTIFICATE = "ca.pem"
 CA_KEY = "ca.key"
 # A node's clock may be behind that of the machine that issues.
 BACKDATE = datetime.timedelta(minutes=10)
-_MOST_BYTES = 1024 * 1024
+_MAX_BYTES = 1024 * 1024
 _ORGANIZATION = "kvtierd"
 
 
@@ -373,7 +373,7 @@ def _read_key(file: Path) -> rsa.RSAPrivateKey:
 def _read(file: Path) -> bytes:
     try:
         with file.open("rb") as stream:
-            return stream.read(_MOST_BYTES)
+            return stream.read(_MAX_BYTES)
     except OSError as error:
         raise _unreadable(file, error.strerror or str(error)) from None
 

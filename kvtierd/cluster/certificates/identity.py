@@ -25,7 +25,7 @@ from kvtierd.settings.cluster import TlsSettings
 EXPIRES_SOON_SECONDS = 30 * 86400.0
 _DAY_SECONDS = 86400.0
 _IGNORE_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which ssl has no name for
-_MOST_FLIGHTS = 20
+_MAX_FLIGHTS = 20
 _RENEW = "issue a new one with kvtierctl certs issue, and put it in place; no restart is needed"
 # OpenSSL's numbers for "no way from this certificate to one that is trusted".
 _WRONG_CA = frozenset({2, 18, 19, 20, 21})
@@ -178,7 +178,7 @@ def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, An
     asks = client.wrap_bio(to_client, to_server, server_side=False)
     answers = server.wrap_bio(to_server, to_client, server_side=True)
     unfinished = [asks, answers]
-    for _ in range(_MOST_FLIGHTS):
+    for _ in range(_MAX_FLIGHTS):
         for side in tuple(unfinished):
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()

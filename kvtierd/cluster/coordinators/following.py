@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from kvtierd.cluster.election.epoch_store import SeenEpochStore
 from kvtierd.cluster.leadership import ClusterView
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.errors import KvtierError
 
@@ -26,14 +26,14 @@ class Following:
         problem: Why none can be; "" when there is no reason.
     """
 
-    def __init__(self, board: ViewBoard, store: SeenEpochStore, refusals: Refusals) -> None:
+    def __init__(self, leader_cache: LeaderCache, store: SeenEpochStore, refusals: Refusals) -> None:
         self.view: ClusterView | None = None
         self.problem = ""
-        self._board = board
+        self._leader_cache = leader_cache
         self._store = store
         self._refusals = refusals
         self._wake = asyncio.Event()
-        board.listeners.append(self._wake.set)
+        leader_cache.listeners.append(self._wake.set)
 
     async def run(self, changed: Callable[[], None]) -> None:
         """Works until it is cancelled; ``changed`` is called when ``view`` or ``problem`` is another."""
@@ -56,7 +56,7 @@ class Following:
                     await self._wake.wait()
 
     async def _admit(self) -> None:
-        view = self._board.newest
+        view = self._leader_cache.newest
         if view is None or view == self.view:
             return
         if self.view is None or (view.epoch, view.master) != (self.view.epoch, self.view.master):

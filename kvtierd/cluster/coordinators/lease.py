@@ -38,12 +38,12 @@ from kvtierd.cluster.election.messages import (
     Persist,
     Send,
 )
-from kvtierd.cluster.leadership import ClusterView, PeerContact, Standing
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.settings import ClusterSettings
 
-MOST_MAIL = 256  # messages that wait for the disk; more are refused
+MAX_MAIL = 256  # messages that wait for the disk; more are refused
 LONGEST_WAIT_SECONDS = 0.5  # a host that slept must not be found out later than this
 RETRY_SECONDS = 2.0
 HAND_OVER_SECONDS = 2.0
@@ -89,7 +89,7 @@ class LeaseCoordinator:
         following: Whom to follow while somebody else is the master, and the fence.
         witness: It votes and never becomes the master.
         held: A lease that the guard of this boot still enforces for a MetaService that runs on.
-        draws: Numbers from 0 to 1, for tests.
+        random_source: Numbers from 0 to 1, for tests.
     """
 
     mode = "lease"
@@ -104,7 +104,7 @@ class LeaseCoordinator:
         witness: bool = False,
         held: HeldLease | None = None,
         now: Callable[[], float] = boottime_seconds,
-        draws: Iterator[float] | None = None,
+        random_source: Iterator[float] | None = None,
     ) -> None:
         self._config = config
         self._network = network
@@ -113,7 +113,7 @@ class LeaseCoordinator:
         self._witness = witness
         self._held = held
         self._now = now
-        self._draws = draws or iter(random.SystemRandom().random, -1.0)
+        self._random_source = random_source or iter(random.SystemRandom().random, -1.0)
         self._fit, self._why_unfit = not witness, "a witness only votes" if witness else ""
         self._elector: Elector | None = None
         self._problem = "this voter has not begun yet"
@@ -122,27 +122,27 @@ class LeaseCoordinator:
         self._extension_due = False
         self._term: _Term | None = None
         self._why_lost = ""
-        self._mail: asyncio.Queue[_Mail | _Resign] = asyncio.Queue(MOST_MAIL)
+        self._mail: asyncio.Queue[_Mail | _Resign] = asyncio.Queue(MAX_MAIL)
         self._outbox = Outbox(
             network, max(0.5, config.lease_seconds / 3), lambda answer: self._post(_Mail(answer))
         )
         self._greetings: set[asyncio.Task[set[str]]] = set()
         self._disk = concurrent.futures.ThreadPoolExecutor(1, "epoch file")
-        self._changed: Callable[[Standing], None] = lambda standing: None
-        self._told: Standing | None = None
+        self._changed: Callable[[LeadershipState], None] = lambda leadership: None
+        self._told: LeadershipState | None = None
         self._alarm: asyncio.TimerHandle | None = None
-        network.desk.elect = self.receive
+        network.handlers.elect = self.receive
 
     # -- the coordinator
 
     @property
-    def standing(self) -> Standing:
+    def leadership(self) -> LeadershipState:
         """Where this node stands now: a lease that has run out is none, even before the elector has noticed."""
         term, problem = self._term, self._problem
         if term is not None and self._now() < term.until_seconds:
             if self._elector is None:
-                return Standing("unknown", term.epoch, "", problem, term.until_seconds)
-            return Standing(
+                return LeadershipState("unknown", term.epoch, "", problem, term.until_seconds)
+            return LeadershipState(
                 "master",
                 term.epoch,
                 self._config.node,
@@ -152,17 +152,19 @@ class LeaseCoordinator:
             )
         if term is not None:  # whoever held a lease must know that it is over, whatever else is wrong
             why = "the lease has run out" + (f"; {problem}" if problem else "")
-            return Standing("follower", term.epoch, "", why)
+            return LeadershipState("follower", term.epoch, "", why)
         problem = problem or self._following.problem
         if problem or self._elector is None:
-            return Standing("unknown", why=problem)
+            return LeadershipState("unknown", why=problem)
         view = self._following.view
         if view is not None and view.master != self._config.node:
-            return Standing("follower", view.epoch, view.master, f"{view.master} is the master: {view.why}")
+            return LeadershipState(
+                "follower", view.epoch, view.master, f"{view.master} is the master: {view.why}"
+            )
         why = self._why_lost or self._elector.view(self._now()).why or "no master is known"
-        return Standing("follower", view.epoch if view is not None else 0, "", why)
+        return LeadershipState("follower", view.epoch if view is not None else 0, "", why)
 
-    async def run(self, changed: Callable[[Standing], None]) -> None:
+    async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """Works until it is cancelled."""
         self._changed = changed
         try:
@@ -188,7 +190,9 @@ class LeaseCoordinator:
     def peers(self) -> tuple[PeerContact, ...]:
         """The other voters."""
         refusals: dict[str, str] = {}
-        if self._elector is not None and not self.standing.master:  # otherwise they are of an earlier attempt
+        if (
+            self._elector is not None and not self.leadership.master
+        ):  # otherwise they are of an earlier attempt
             refusals = self._elector.view(self._now()).refusals
         contacts = (self._network.contact(name) for name in self._config.others)
         return tuple(
@@ -202,7 +206,7 @@ class LeaseCoordinator:
         Raises:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``; nothing was given up.
         """
-        if self.standing.role != "master":
+        if self.leadership.role != "master":
             raise ClusterError(
                 f"{self._config.node} is not the master, so it has nothing to hand over",
                 code="cluster.not-master",
@@ -268,7 +272,9 @@ class LeaseCoordinator:
             return
         now = self._now()
         held, self._held = self._held, None
-        elector = Elector(self._config, state, booted_at_seconds=now, draws=self._draws, held=held)
+        elector = Elector(
+            self._config, state, booted_at_seconds=now, random_source=self._random_source, held=held
+        )
         elector.set_fit(self._fit, self._why_unfit)
         self._elector, self._failed, self._problem = elector, False, ""
         if held is not None and elector.view(now).role == "master":
@@ -362,13 +368,13 @@ class LeaseCoordinator:
     def _lost(self, effect: LeaseLost) -> None:
         self._term = None
         self._why_lost = f"it is no longer the master: {effect.why}"
-        self._network.board.withdraw()
+        self._network.leader_cache.withdraw()
         self._tell()
 
     def _arm(self) -> None:
         """Sets an alarm for the lease's end as it is now, and bounds by it what the board says in this node's name."""
         if self._term is not None:
-            self._network.board.mine_until_seconds = self._term.until_seconds
+            self._network.leader_cache.mine_until_seconds = self._term.until_seconds
         if self._alarm is None and self._term is not None:
             left_seconds = max(0.0, self._term.until_seconds - self._now())
             self._alarm = asyncio.get_running_loop().call_later(left_seconds, self._ring)
@@ -381,7 +387,7 @@ class LeaseCoordinator:
         if self._now() < self._term.until_seconds:
             self._arm()
             return
-        self._network.board.withdraw()
+        self._network.leader_cache.withdraw()
         self._tell()
 
     def _throw_away(self, error: KvtierError) -> None:
@@ -427,10 +433,10 @@ class LeaseCoordinator:
         term, network = self._term, self._network
         assert term is not None
         view = ClusterView(term.epoch, self._config.node, since_unix_seconds=time.time(), why=why)
-        current = network.board.newest
-        if current is not None and network.board.mine:
+        current = network.leader_cache.newest
+        if current is not None and network.leader_cache.mine:
             view = dataclasses.replace(current, epoch=term.epoch)
-        if not network.board.publish(view):
+        if not network.leader_cache.publish(view):
             _log.error("a later epoch than this node's own is known", known=current, own=view)
         telling = asyncio.create_task(network.greet(self._config.others))
         self._greetings.add(telling)
@@ -441,10 +447,10 @@ class LeaseCoordinator:
         self._tell()
 
     def _tell(self) -> None:
-        standing = self.standing
-        if standing != self._told:
-            self._told = self._network.standing = standing
-            self._changed(standing)
+        leadership = self.leadership
+        if leadership != self._told:
+            self._told = self._network.leadership = leadership
+            self._changed(leadership)
 
 
 def _settle(future: asyncio.Future[Any] | None, result: object) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvtierd.cluster.coordinators.following import Following
-from kvtierd.cluster.leadership import PeerContact, Standing
+from kvtierd.cluster.leadership import LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
@@ -26,26 +26,28 @@ class ObserverCoordinator:
         self._following = following
 
     @property
-    def standing(self) -> Standing:
+    def leadership(self) -> LeadershipState:
         """Follows the newest view, however old it is: without a newer one there is nobody else to follow."""
         view, problem = self._following.view, self._following.problem
         if problem:
-            return Standing("unknown", why=problem)
+            return LeadershipState("unknown", why=problem)
         if view is None:
-            return Standing("unknown", why="no peer has told this node of a master yet")
+            return LeadershipState("unknown", why="no peer has told this node of a master yet")
         if view.master == self._network.node:
             # It was a voter once, or another node of its name is.
-            return Standing(
+            return LeadershipState(
                 "unknown", view.epoch, why="the others take this node for the master, but it has no vote"
             )
-        return Standing("follower", view.epoch, view.master, f"{view.master} is the master: {view.why}")
+        return LeadershipState(
+            "follower", view.epoch, view.master, f"{view.master} is the master: {view.why}"
+        )
 
-    async def run(self, changed: Callable[[Standing], None]) -> None:
+    async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """Works until it is cancelled."""
 
         def tell() -> None:
-            self._network.standing = self.standing
-            changed(self.standing)
+            self._network.leadership = self.leadership
+            changed(self.leadership)
 
         tell()
         await self._following.run(tell)

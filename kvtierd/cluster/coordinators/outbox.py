@@ -9,7 +9,7 @@ from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
-MOST_SENDS = (
+MAX_SENDS = (
     8  # to one voter that have not been answered; one too many gets lost, as the network might lose it
 )
 REACH_SECONDS = 2.0
@@ -32,7 +32,7 @@ class Outbox:
 
     def send(self, to: str, message: AnyMessage) -> None:
         """Sends it; whether it arrives is not known."""
-        if sum(receiver == to for receiver in self._sends.values()) >= MOST_SENDS:
+        if sum(receiver == to for receiver in self._sends.values()) >= MAX_SENDS:
             return
         task = asyncio.create_task(self._exchange(to, message))
         self._sends[task] = to

@@ -17,7 +17,7 @@ import structlog
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
-from kvtierd.cluster.leadership import FOREVER, ClusterView, PeerContact, Standing
+from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 
@@ -67,22 +67,22 @@ class StaticCoordinator:
         self._lock = asyncio.Lock()  # one word at a time
         self._telling: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
-        self._changed: Callable[[Standing], None] = lambda standing: None
-        self._told: Standing | None = None
-        network.desk.take_over = self.take_over
-        network.board.listeners.append(self._wake.set)
-        network.board.on_conflict = self._on_conflict
+        self._changed: Callable[[LeadershipState], None] = lambda leadership: None
+        self._told: LeadershipState | None = None
+        network.handlers.apply_plan = self.apply_plan
+        network.leader_cache.listeners.append(self._wake.set)
+        network.leader_cache.on_conflict = self._on_conflict
 
     # -- the coordinator
 
     @property
-    def standing(self) -> Standing:
+    def leadership(self) -> LeadershipState:
         """Where this node stands now."""
         record = self._record
         if record is None:
-            return Standing("unknown", why=self._problem)
+            return LeadershipState("unknown", why=self._problem)
         if self._serving:
-            return Standing(
+            return LeadershipState(
                 "master",
                 record.epoch,
                 self._node,
@@ -91,18 +91,18 @@ class StaticCoordinator:
                 self._serve_after_seconds,
             )
         if record.master == self._node:
-            return Standing("unknown", record.epoch, "", self._problem or self._why_unfit)
+            return LeadershipState("unknown", record.epoch, "", self._problem or self._why_unfit)
         if not record.master:
             why = f"the settings name {self._named} now, from which no word has come yet"
-            return Standing("follower", record.epoch, "", why)
-        view = self._network.board.newest
+            return LeadershipState("follower", record.epoch, "", why)
+        view = self._network.leader_cache.newest
         why = view.why if view is not None and view.epoch == record.epoch else ""
         why = f"{record.master} is the master: {why or 'as last known'}"
-        return Standing(
+        return LeadershipState(
             "follower", record.epoch, record.master, "; ".join(filter(None, (why, self._problem)))
         )
 
-    async def run(self, changed: Callable[[Standing], None]) -> None:
+    async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """Works until it is cancelled."""
         self._changed = changed
         try:
@@ -151,8 +151,8 @@ class StaticCoordinator:
                 )
             epoch = await self._ask_to_take_over(to, record.epoch)
             self._serving = False
-            self._network.board.withdraw()
-            self._network.board.seed(epoch, to, f"{self._node} handed over to it")
+            self._network.leader_cache.withdraw()
+            self._network.leader_cache.seed(epoch, to, f"{self._node} handed over to it")
             await self._note(MasterRecord(epoch, to, self._named))
 
     async def promote(self) -> None:
@@ -166,10 +166,10 @@ class StaticCoordinator:
             if self._serving:
                 return
             self._check_may_serve()
-            replaced = self._network.board.newest
+            replaced = self._network.leader_cache.newest
             reached = await self._network.greet(self._network.links, self._ask_seconds)
             assert self._record is not None
-            epoch = max(self._record.epoch, self._network.board.posted.order[0]) + 1
+            epoch = max(self._record.epoch, self._network.leader_cache.posted.order[0]) + 1
             # Who was reached stops what it runs when it hears of this; who was not is the operator's concern.
             stops = replaced is not None and replaced.master in reached
             unreached = sorted(set(self._network.links) - reached)
@@ -182,7 +182,7 @@ class StaticCoordinator:
         """Nothing is held."""
         await asyncio.sleep(0)
 
-    async def take_over(self, sender: str, epoch: int) -> int:
+    async def apply_plan(self, sender: str, epoch: int) -> int:
         """The present master wants this node to be the next one. The epoch that is on disk now.
 
         Asked twice, it answers the same: the first answer may have been lost.
@@ -226,7 +226,7 @@ class StaticCoordinator:
         self._problem = ""
         self._record = record
         if record.master and record.named == self._named:
-            self._network.board.seed(record.epoch, record.master, "as last known before a restart")
+            self._network.leader_cache.seed(record.epoch, record.master, "as last known before a restart")
 
     async def _consider(self) -> None:
         """What the record, the settings and the board say, and what follows from it."""
@@ -236,7 +236,7 @@ class StaticCoordinator:
                 await self._note(self._record)
             if self._record.named != self._named:
                 await self._renamed()
-            view = self._network.board.newest
+            view = self._network.leader_cache.newest
             record = self._record
             if view is not None and (
                 view.epoch > record.epoch or (view.epoch == record.epoch and not record.master)
@@ -255,7 +255,7 @@ class StaticCoordinator:
         self._tell()
         reached = await self._network.greet(self._network.links, self._ask_seconds)
         self._problem = ""
-        newest = self._network.board.newest
+        newest = self._network.leader_cache.newest
         if newest is not None and newest.epoch >= self._record.epoch and newest.master != self._node:
             await self._note(MasterRecord(newest.epoch, newest.master, self._named))
             return
@@ -276,7 +276,7 @@ class StaticCoordinator:
         self._problem = "named anew in the settings: asks the other nodes for the highest epoch"
         self._tell()
         await self._network.greet(self._network.links, self._ask_seconds)
-        epoch = max(record.epoch, self._network.board.posted.order[0]) + 1
+        epoch = max(record.epoch, self._network.leader_cache.posted.order[0]) + 1
         self._problem = ""
         try:
             await self._become(epoch, "named anew in the settings", REPLACED_STOPS_SECONDS)
@@ -289,10 +289,10 @@ class StaticCoordinator:
         await asyncio.to_thread(self._store.save, record)
         self._record, self._unsaved, self._problem, self._why = record, False, "", why
         self._serve(wait_seconds)
-        if not self._network.board.mine:
+        if not self._network.leader_cache.mine:
             raise ClusterError(
                 "a later master has been named at the same time",
-                why=f"epoch {self._network.board.posted.order[0]} is known now, and this was to be {epoch}",
+                why=f"epoch {self._network.leader_cache.posted.order[0]} is known now, and this was to be {epoch}",
                 hint="see kvtierctl status; try again if it is still wanted",
                 code="cluster.superseded",
             )
@@ -302,7 +302,7 @@ class StaticCoordinator:
         assert record is not None
         view = ClusterView(record.epoch, self._node, since_unix_seconds=time.time(), why=self._why)
         self._serve_after_seconds = self._now() + wait_seconds if wait_seconds else 0.0
-        self._serving = self._network.board.publish(view)
+        self._serving = self._network.leader_cache.publish(view)
         self._tell()
         if self._serving:
             if self._telling is not None:
@@ -325,12 +325,12 @@ class StaticCoordinator:
         network = self._network
         for last in (False, True):
             try:
-                return await network.take_over(to, epoch, HAND_OVER_SECONDS)
+                return await network.apply_plan(to, epoch, HAND_OVER_SECONDS)
             except ClusterError as error:
                 if error.stable_code != "cluster.unreachable":
                     raise
                 await network.reach(to, HAND_OVER_SECONDS)
-                newest = network.board.newest
+                newest = network.leader_cache.newest
                 if newest is not None and newest.epoch == epoch + 1 and newest.master == to:
                     return newest.epoch
                 if last:
@@ -382,7 +382,7 @@ class StaticCoordinator:
                 self._problem = str(error)
 
     def _tell(self) -> None:
-        standing = self.standing
-        if standing != self._told:
-            self._told = self._network.standing = standing
-            self._changed(standing)
+        leadership = self.leadership
+        if leadership != self._told:
+            self._told = self._network.leadership = leadership
+            self._changed(leadership)

@@ -19,19 +19,19 @@ from kvtierd.cluster.election.messages import (
     HeldLease,
     LeaseGained,
     LeaseLost,
+    LeaseRefusal,
     LeaseRenewed,
+    LeaseRequest,
     Persist,
     Probe,
-    Refusal,
     Release,
-    Request,
     Send,
     Willing,
 )
 from kvtierd.cluster.election.view import Role, in_words
 from kvtierd.cluster.election.voter import Voter
 
-MOST_ROUNDS = 8  # a master remembers so many requests that are still without a majority
+MAX_ROUNDS = 8  # a master remembers so many requests that are still without a majority
 LONGEST_BACKOFF = 4  # failed attempts after which waiting gets no longer
 PROBING = -1  # instead of the epoch of a round that asks for no lease
 
@@ -48,7 +48,7 @@ class Round:
         self.epoch = epoch
         self.sent_at_seconds = sent_at_seconds
         self.yes = {node}
-        self.no: dict[str, Refusal] = {}
+        self.no: dict[str, LeaseRefusal] = {}
         self.idle_seconds = idle_seconds
 
 
@@ -63,7 +63,7 @@ class Candidate:
     """
 
     def __init__(
-        self, config: ElectorConfig, voter: Voter, draws: Iterator[float], booted_at_seconds: float
+        self, config: ElectorConfig, voter: Voter, random_source: Iterator[float], booted_at_seconds: float
     ) -> None:
         self.config = config
         self.voter = voter
@@ -71,10 +71,10 @@ class Candidate:
         self.epoch = 0
         # An answer to a request of an earlier process must not pass for one to a request of this one: its lease would
         # be counted from too late. So the numbers start somewhere else each time.
-        self.number = int(next(draws) * 2**31) << 32
+        self.number = int(next(random_source) * 2**31) << 32
         self.until_seconds = 0.0
-        self.refusals: dict[str, Refusal] = {}
-        self._draws = draws
+        self.refusals: dict[str, LeaseRefusal] = {}
+        self._random_source = random_source
         self._asking_epoch = 0
         self._extending = False
         self._highest = 0  # the highest epoch any voter has spoken of
@@ -83,7 +83,7 @@ class Candidate:
         self._rounds: dict[int, Round] = {}
         self._due_at_seconds = 0.0  # the next renewal, or when a candidate stops waiting
         self._attempts = 0
-        self._jitter = next(draws)
+        self._jitter = next(random_source)
         self.campaign_at_seconds = booted_at_seconds + self._jitter * config.spread_seconds
         self._chosen_until_seconds = booted_at_seconds
         self._deferred = False
@@ -130,7 +130,7 @@ class Candidate:
             return
         if self.role == "master":
             self._ask_for_lease(now_seconds, effects)
-            while len(self._rounds) > MOST_ROUNDS:
+            while len(self._rounds) > MAX_ROUNDS:
                 del self._rounds[next(iter(self._rounds))]
             self._due_at_seconds = now_seconds + self.config.retry_seconds
         else:
@@ -149,7 +149,7 @@ class Candidate:
         """This node's voter has granted a lease to somebody else."""
         if new_term:
             self.become_follower()
-            self._jitter = next(self._draws)
+            self._jitter = next(self._random_source)
             self._attempts = 0
             self._deferred = False
             self.refusals.clear()
@@ -237,7 +237,7 @@ class Candidate:
         """A new term or a renewal. The node's own vote comes first, and is written down like any other."""
         config, state = self.config, self.voter.state
         assert state is not None
-        request = Request(
+        request = LeaseRequest(
             config.cluster,
             config.digest,
             config.node,
@@ -306,7 +306,7 @@ class Candidate:
         wait_seconds = max(0.0, config.kill_margin_seconds * config.stretch - asked.idle_seconds)
         effects.append(LeaseGained(self.epoch, until_seconds, now_seconds + wait_seconds))
 
-    def on_refusal(self, refusal: Refusal, now_seconds: float, effects: list[Effect]) -> None:
+    def on_refusal(self, refusal: LeaseRefusal, now_seconds: float, effects: list[Effect]) -> None:
         """Remembers why; gives up when a majority is out of reach."""
         asked = self._rounds.get(refusal.number)
         if asked is None or refusal.sender not in self.config.others:
@@ -331,7 +331,7 @@ class Candidate:
         self._attempts += 1
         if now_seconds < self._chosen_until_seconds:
             # The target of a switchover: the others may just not have heard of it yet.
-            self.campaign_at_seconds = now_seconds + next(self._draws) * config.spread_seconds / 4
+            self.campaign_at_seconds = now_seconds + next(self._random_source) * config.spread_seconds / 4
             return
         self._waits_for = {refusal.holder for refusal in asked.no.values()}
         hints = sorted(refusal.remaining_seconds for refusal in asked.no.values())
@@ -340,7 +340,7 @@ class Candidate:
         if 0 < missing <= len(hints):
             wait_seconds = min(max(0.0, hints[missing - 1]), config.promise_seconds)
         spread_seconds = config.spread_seconds * (1 + min(self._attempts, LONGEST_BACKOFF))
-        self.campaign_at_seconds = now_seconds + wait_seconds + next(self._draws) * spread_seconds
+        self.campaign_at_seconds = now_seconds + wait_seconds + next(self._random_source) * spread_seconds
 
     # -- being the master, and no longer
 
@@ -380,7 +380,7 @@ class Candidate:
 
     def _campaign_soon(self, now_seconds: float) -> None:
         self._waits_for.clear()
-        self.campaign_at_seconds = now_seconds + next(self._draws) * self.config.spread_seconds
+        self.campaign_at_seconds = now_seconds + next(self._random_source) * self.config.spread_seconds
 
     def _release(self, epoch: int, successor: str, now_seconds: float, effects: list[Effect]) -> None:
         sends = self._release_to(self.config.others, epoch, successor)

@@ -17,7 +17,7 @@ from typing import Literal
 
 from kvtierd.cluster.election.candidate import Candidate
 from kvtierd.cluster.election.config import ElectorConfig
-from kvtierd.cluster.election.epoch_recovery import Recollection
+from kvtierd.cluster.election.epoch_recovery import EpochRecovery
 from kvtierd.cluster.election.messages import (
     AnyMessage,
     Effect,
@@ -27,11 +27,11 @@ from kvtierd.cluster.election.messages import (
     Grant,
     HeldLease,
     LeaseLost,
+    LeaseRefusal,
+    LeaseRequest,
     Persist,
     Probe,
-    Refusal,
     Release,
-    Request,
     Send,
     Willing,
 )
@@ -51,7 +51,7 @@ class Elector:
         persisted: EpochState | None,
         *,
         booted_at_seconds: float,
-        draws: Iterator[float],
+        random_source: Iterator[float],
         held: HeldLease | None = None,
     ) -> None:
         """A voter that starts.
@@ -60,16 +60,16 @@ class Elector:
             config: The same on every voter but for ``node`` and the lease.
             persisted: What the epoch file holds; ``None`` when there is none. A damaged file is no reason for ``None``.
             booted_at_seconds: Now. What the process before this one promised is not known.
-            draws: Endless numbers from 0 to 1 (1 excluded) that differ from process to process.
+            random_source: Endless numbers from 0 to 1 (1 excluded) that differ from process to process.
             held: The lease that the guard of this boot still enforces for a MetaService of this node that runs on.
         """
         self.config = config
         self.voter = Voter(config, persisted, booted_at_seconds)
-        self.candidate = Candidate(config, self.voter, draws, booted_at_seconds)
-        self._draws = draws
+        self.candidate = Candidate(config, self.voter, random_source, booted_at_seconds)
+        self._random_source = random_source
         self._fit = True
         self._why_unfit = ""
-        self._recollection = Recollection(config)
+        self._epoch_recovery = EpochRecovery(config)
         self._booted_at_seconds = booted_at_seconds
         self._first_number = self.candidate.number
         self._query_at_seconds = booted_at_seconds
@@ -113,7 +113,7 @@ class Elector:
             pass
         elif message.digest != config.digest or message.cluster != config.cluster:
             self._mismatch(message, effects)
-        elif isinstance(message, Request):
+        elif isinstance(message, LeaseRequest):
             self._on_request(message, now_seconds, effects)
         elif isinstance(message, Grant):
             self.candidate.on_grant(message, now_seconds, effects)
@@ -121,7 +121,7 @@ class Elector:
             self._on_probe(message, now_seconds, effects)
         elif isinstance(message, Willing):
             self.candidate.on_willing(message, now_seconds, effects)
-        elif isinstance(message, Refusal):
+        elif isinstance(message, LeaseRefusal):
             self.candidate.on_refusal(message, now_seconds, effects)
         elif isinstance(message, Release):
             if self.voter.release(message, now_seconds):
@@ -194,7 +194,7 @@ class Elector:
         self.candidate.expire(now_seconds, effects)
         return effects
 
-    def _on_request(self, request: Request, now_seconds: float, effects: list[Effect]) -> None:
+    def _on_request(self, request: LeaseRequest, now_seconds: float, effects: list[Effect]) -> None:
         refusal = self.voter.refusal(request, now_seconds)
         if refusal is not None:
             effects.append(Send(request.sender, refusal))
@@ -220,11 +220,11 @@ class Elector:
         reason: Literal["cluster-differs", "digest-differs"] = (
             "digest-differs" if message.cluster == config.cluster else "cluster-differs"
         )
-        if isinstance(message, Probe | Request | EpochQuery):
-            refusal = Refusal(config.cluster, config.digest, config.node, 0, message.number, reason)
+        if isinstance(message, Probe | LeaseRequest | EpochQuery):
+            refusal = LeaseRefusal(config.cluster, config.digest, config.node, 0, message.number, reason)
             effects.append(Send(message.sender, refusal))
         elif message.sender in config.others:
-            refusal = Refusal(config.cluster, config.digest, message.sender, 0, message.number, reason)
+            refusal = LeaseRefusal(config.cluster, config.digest, message.sender, 0, message.number, reason)
             self.candidate.refusals[message.sender] = refusal
 
     # -- without a memory
@@ -232,7 +232,7 @@ class Elector:
     def _must_ask(self) -> bool:
         """The file is missing; or nothing was ever granted, and then all voters must have their files first."""
         state = self.voter.state
-        return state is None or (state.epoch == 0 and not self._recollection.everybody_has_a_file())
+        return state is None or (state.epoch == 0 and not self._epoch_recovery.everybody_has_a_file())
 
     def _ask_for_epoch(self, now_seconds: float, effects: list[Effect]) -> None:
         if now_seconds < self._query_at_seconds:
@@ -247,26 +247,26 @@ class Elector:
         # Only this process's questions count: those of an earlier one were asked before the silence.
         if not self._first_number < answer.number <= self.candidate.number:
             return
-        self._recollection.note(answer)
+        self._epoch_recovery.note(answer)
         if self.voter.state is not None:
             return
-        silent_until_seconds = self._booted_at_seconds + self._recollection.promise_seconds
+        silent_until_seconds = self._booted_at_seconds + self._epoch_recovery.promise_seconds
         if now_seconds < silent_until_seconds:  # the lease was longer once: the silence must be too
-            self._recollection.forget()
+            self._epoch_recovery.forget()
             self._first_number = self.candidate.number
             self._query_at_seconds = self.voter.promise_until_seconds = silent_until_seconds
             return
-        epoch = self._recollection.epoch()
+        epoch = self._epoch_recovery.epoch()
         if epoch is None:
             return
-        effects.append(Persist(self.voter.learn(epoch, int(next(self._draws) * 2**53), now_seconds)))
+        effects.append(Persist(self.voter.learn(epoch, int(next(self._random_source) * 2**53), now_seconds)))
         self.candidate.learned(epoch, now_seconds)
 
     def _why_not(self, now_seconds: float) -> str:
         if self.candidate.role == "master":
             return ""
         state = self.voter.state
-        missing = ", ".join(self._recollection.waits_for())
+        missing = ", ".join(self._epoch_recovery.waits_for())
         if state is None and now_seconds < self.voter.promise_until_seconds:
             return "the epoch file is missing: silent after the start, then it asks the other voters"
         if state is None:

@@ -22,7 +22,7 @@ from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.messages import EpochAnswer
 
 
-class Recollection:
+class EpochRecovery:
     """Collects the answers of the other voters."""
 
     def __init__(self, config: ElectorConfig) -> None:

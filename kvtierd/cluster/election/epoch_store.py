@@ -8,7 +8,7 @@ A file is written to a temporary name, synced, renamed, and its directory synced
 old or the new one. A disk can still give back something else; the checksum says so, and then the file is refused:
 neither zeroed nor guessed. A voter's file that is *missing* is a different matter. It may never have been, or be lost
 with its disk, and nothing on this host can tell which. So a voter without a file does not vote until the other voters
-have told it enough (``recollection``); that makes a first start and a replaced disk safe without anybody's help. Only
+have told it enough (``epoch_recovery``); that makes a first start and a replaced disk safe without anybody's help. Only
 when a majority of the voters lost their files must somebody say which epoch to go on from (``EpochStore.create``).
 
 What no checksum can tell is an *old* file: a state directory restored from a backup or a snapshot makes a voter forget

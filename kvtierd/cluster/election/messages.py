@@ -84,7 +84,7 @@ class Willing(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Request(Message):
+class LeaseRequest(Message):
     """Promise not to grant a lease to anybody else: a new term, or a renewal when ``epoch`` is the one held."""
 
     incarnation: int
@@ -99,7 +99,7 @@ class Grant(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Refusal(Message):
+class LeaseRefusal(Message):
     """No, and why. ``epoch`` is the voter's highest; ``remaining_seconds`` says when asking again makes sense."""
 
     reason: Reason
@@ -131,7 +131,9 @@ class EpochAnswer(Message):
     promise_seconds: float
 
 
-AnyMessage: TypeAlias = Probe | Willing | Request | Grant | Refusal | Release | EpochQuery | EpochAnswer
+AnyMessage: TypeAlias = (
+    Probe | Willing | LeaseRequest | Grant | LeaseRefusal | Release | EpochQuery | EpochAnswer
+)
 
 
 # -- effects: carried out in the order of the list

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
-from kvtierd.cluster.election.messages import Refusal
+from kvtierd.cluster.election.messages import LeaseRefusal
 
 Role = Literal["follower", "probing", "requesting", "master"]
 
@@ -30,7 +30,7 @@ class ElectorView:
     refusals: dict[str, str]
 
 
-def in_words(refusal: Refusal) -> str:
+def in_words(refusal: LeaseRefusal) -> str:
     """A refusal as an operator reads it."""
     seconds = f"for {refusal.remaining_seconds:.1f} s"
     return {

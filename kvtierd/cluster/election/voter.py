@@ -15,11 +15,11 @@ from kvtierd.cluster.election.messages import (
     EpochQuery,
     EpochState,
     Grant,
+    LeaseRefusal,
+    LeaseRequest,
     Probe,
     Reason,
-    Refusal,
     Release,
-    Request,
     Willing,
 )
 
@@ -53,7 +53,7 @@ class Voter:
 
     # -- questions
 
-    def refusal(self, message: Probe | Request, now_seconds: float) -> Refusal | None:
+    def refusal(self, message: Probe | LeaseRequest, now_seconds: float) -> LeaseRefusal | None:
         """Why this cannot be granted, or ``None`` when it can. The caller has compared cluster and digest."""
         state, sender = self.state, message.sender
         if state is None:
@@ -72,7 +72,7 @@ class Voter:
             return self._refuse(
                 message, "reserved", self.reserved_for, self.reserved_until_seconds - now_seconds
             )
-        if type(message) is Request and (
+        if type(message) is LeaseRequest and (
             message.epoch < state.epoch
             # One epoch goes to one node, and one that was given back is over: a request for it comes late.
             or (message.epoch == state.epoch and (self.released or not is_holder))
@@ -100,7 +100,7 @@ class Voter:
 
     # -- answers
 
-    def grant(self, request: Request, now_seconds: float) -> tuple[Grant, EpochState | None]:
+    def grant(self, request: LeaseRequest, now_seconds: float) -> tuple[Grant, EpochState | None]:
         """Promises; ``refusal`` was ``None``. The state, when there is one, must be on disk before the answer leaves."""
         state, config = self.state, self.config
         assert state is not None
@@ -195,10 +195,10 @@ class Voter:
         return self.state
 
     def _refuse(
-        self, message: Probe | Request, reason: Reason, holder: str = "", remaining: float = 0.0
-    ) -> Refusal:
+        self, message: Probe | LeaseRequest, reason: Reason, holder: str = "", remaining: float = 0.0
+    ) -> LeaseRefusal:
         config = self.config
         epoch = self.state.epoch if self.state is not None else 0
-        return Refusal(
+        return LeaseRefusal(
             config.cluster, config.digest, config.node, epoch, message.number, reason, holder, remaining
         )

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 
-from kvtierd.cluster.leadership import ClusterView, Standing
+from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.network import PeerNetwork
 
 _log = logging.getLogger(__name__)
@@ -24,24 +24,24 @@ class Announcer:
         self._said_epoch = 0
         self._greetings: set[asyncio.Task[set[str]]] = set()
 
-    def hear(self, standing: Standing) -> None:
+    def hear(self, leadership: LeadershipState) -> None:
         """A standing is in force from now on."""
         network = self._network
-        network.standing = standing
-        if standing.role != "master":
-            network.board.withdraw()
+        network.leadership = leadership
+        if leadership.role != "master":
+            network.leader_cache.withdraw()
             self._said_epoch = 0
-            if standing.master:
-                network.set_hint(standing.master)
+            if leadership.master:
+                network.set_hint(leadership.master)
             return
         # What the board says in this node's name counts no longer than the lease, whoever is late to take it down.
-        network.board.mine_until_seconds = standing.until_seconds
-        if standing.epoch == self._said_epoch:
+        network.leader_cache.mine_until_seconds = leadership.until_seconds
+        if leadership.epoch == self._said_epoch:
             return
-        self._said_epoch = standing.epoch
-        view = ClusterView(standing.epoch, network.node, since_unix_seconds=time.time(), why=standing.why)
-        if not network.board.publish(view):
-            _log.error("a later epoch than this node's own is known: %s", network.board.newest)
+        self._said_epoch = leadership.epoch
+        view = ClusterView(leadership.epoch, network.node, since_unix_seconds=time.time(), why=leadership.why)
+        if not network.leader_cache.publish(view):
+            _log.error("a later epoch than this node's own is known: %s", network.leader_cache.newest)
         telling = asyncio.create_task(network.greet(network.links))
         self._greetings.add(telling)
         telling.add_done_callback(self._greetings.discard)

@@ -27,9 +27,9 @@ from typing import Any
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
-from kvtierd.cluster.etcd.keys import Holder, Keys, Snapshot
+from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState
 from kvtierd.cluster.etcd.terms import Term, TermOverError, Terms
-from kvtierd.cluster.leadership import PeerContact, Standing
+from kvtierd.cluster.leadership import LeadershipState, PeerContact
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import EtcdTlsSettings
@@ -74,7 +74,7 @@ class EtcdCoordinator:
         highest_master: str = "",
         held_epoch: int = 0,
         fence: Callable[[], tuple[int, str]] = lambda: (0, ""),
-        heard: Callable[[Standing], None] = lambda standing: None,
+        heard: Callable[[LeadershipState], None] = lambda leadership: None,
         boot: str = "",
         client: EtcdClient | None = None,
         clock: Callable[[], float] = boottime_seconds,
@@ -105,7 +105,7 @@ class EtcdCoordinator:
         self._highest_master = highest_master
         self._held_epoch = held_epoch
         self._fence, self._heard = fence, heard
-        self._standing = Standing("unknown", highest_epoch, why="etcd has not answered yet")
+        self._leadership = LeadershipState("unknown", highest_epoch, why="etcd has not answered yet")
         self._term: Term | None = None
         self._fit = True
         self._why_unfit = ""
@@ -114,7 +114,7 @@ class EtcdCoordinator:
         self._out_of_touch = False
         self._failures = 0
         self._problem = ""
-        self._changed: Callable[[Standing], None] = lambda standing: None
+        self._changed: Callable[[LeadershipState], None] = lambda leadership: None
         self._bell = asyncio.Event()
         self._lock = asyncio.Lock()  # one conversation with etcd at a time; the watch only rings the bell
         self._alarm: asyncio.TimerHandle | None = None
@@ -122,12 +122,12 @@ class EtcdCoordinator:
     # -- Coordinator
 
     @property
-    def standing(self) -> Standing:
+    def leadership(self) -> LeadershipState:
         """Where this node stands now; a term that has run out by the clock is over, whoever was busy meanwhile."""
         self._expire()
-        return self._standing
+        return self._leadership
 
-    async def run(self, changed: Callable[[Standing], None]) -> None:
+    async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """See ``Coordinator``. Cancelling it leaves the lease to run out, so that a restart can go on with it."""
         self._changed = changed
         watch = asyncio.create_task(self._watch())
@@ -248,7 +248,7 @@ class EtcdCoordinator:
         self._follow("", self._unfit())
         return False
 
-    async def _vacancy(self, seen: Snapshot) -> bool:
+    async def _vacancy(self, seen: KeyState) -> bool:
         if not self._fit:
             self._follow("", self._unfit())
         elif seen.successor not in {"", self.config.node}:
@@ -259,11 +259,11 @@ class EtcdCoordinator:
             return self._begin(await self._terms.campaign(seen, self._highest_epoch))
         return False
 
-    def _is_outdated(self, holder: Holder) -> bool:
+    def _is_outdated(self, holder: KeyHolder) -> bool:
         known = (self._highest_epoch, self._highest_master or holder.node)
         return holder.epoch < known[0] or (holder.epoch == known[0] and holder.node != known[1])
 
-    async def _resume(self, holder: Holder, last: str) -> bool:
+    async def _resume(self, holder: KeyHolder, last: str) -> bool:
         serve_after = None
         if self._former is not None and self._former.holder.create_revision == holder.create_revision:
             serve_after = self._former.serve_after_seconds
@@ -324,7 +324,7 @@ class EtcdCoordinator:
 
     def _publish_term(self, term: Term) -> None:
         self._publish(
-            Standing(
+            LeadershipState(
                 "master",
                 term.holder.epoch,
                 self.config.node,
@@ -362,13 +362,13 @@ class EtcdCoordinator:
 
     def _lose(self, why: str) -> None:
         self._former, self._term = self._term, None
-        self._publish(Standing("follower", self._highest_epoch, why=why))
+        self._publish(LeadershipState("follower", self._highest_epoch, why=why))
 
     def _unfit(self) -> str:
         return self._why_unfit or "this node is not fit to be the master"
 
     def _follow(self, master: str, why: str) -> None:
-        self._publish(Standing("follower", self._highest_epoch, master, why))
+        self._publish(LeadershipState("follower", self._highest_epoch, master, why))
 
     def _failed(self, why: str) -> float:
         """One attempt has failed; seconds until the next one."""
@@ -377,8 +377,8 @@ class EtcdCoordinator:
         out_of_touch = now - self._in_touch_seconds >= self.config.lease_seconds
         if self._term is None and out_of_touch and not self._out_of_touch:
             # What was known last stays: engines go on with that master's MetaService.
-            known, self._out_of_touch = self._standing, True
-            self._publish(Standing("unknown", known.epoch, known.master, why))
+            known, self._out_of_touch = self._leadership, True
+            self._publish(LeadershipState("unknown", known.epoch, known.master, why))
         self._failures += 1
         rounds = self._failures // len(self.config.endpoints)
         if self._failures % len(self.config.endpoints):
@@ -388,11 +388,11 @@ class EtcdCoordinator:
         )
         return pause_seconds * random.uniform(0.5, 1.0)
 
-    def _publish(self, standing: Standing) -> None:
-        if standing != self._standing:
-            self._standing = standing
-            self._heard(standing)
-            self._changed(standing)
+    def _publish(self, leadership: LeadershipState) -> None:
+        if leadership != self._leadership:
+            self._leadership = leadership
+            self._heard(leadership)
+            self._changed(leadership)
 
     async def _watch(self) -> None:
         """Rings the bell when something changes. What it was is read afresh, so nothing depends on this but speed."""

@@ -29,7 +29,7 @@ UNSURE = "unsure"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Holder:
+class KeyHolder:
     """Who holds the leader key."""
 
     node: str
@@ -41,7 +41,7 @@ class Holder:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Snapshot:
+class KeyState:
     """All keys of the cluster at one revision.
 
     Attributes:
@@ -55,7 +55,7 @@ class Snapshot:
 
     revision: int
     raft_term: int
-    holder: Holder | None
+    holder: KeyHolder | None
     last: str
     successor: str
     base: int
@@ -87,7 +87,7 @@ class Keys:
             create_request=pb.WatchCreateRequest(key=self.first, range_end=self.end)
         )  # fmt: skip
 
-    def snapshot(self, header: pb.ResponseHeader, found: pb.RangeResponse) -> Snapshot:
+    def snapshot(self, header: pb.ResponseHeader, found: pb.RangeResponse) -> KeyState:
         """What an answer to ``read`` says.
 
         Raises:
@@ -106,7 +106,7 @@ class Keys:
             ) from None
         holder = None
         if (leader := at.get(self.leader)) is not None:
-            holder = Holder(
+            holder = KeyHolder(
                 node=_text(leader.value),
                 boot=_text(at.get(self.boot, nothing).value),
                 create_revision=leader.create_revision,
@@ -114,7 +114,7 @@ class Keys:
                 lease=leader.lease,
                 epoch=base_epoch + leader.create_revision,
             )
-        return Snapshot(
+        return KeyState(
             revision=header.revision,
             raft_term=header.raft_term,
             holder=holder,
@@ -127,7 +127,7 @@ class Keys:
         )
 
     def gain(
-        self, seen: Snapshot, node: str, boot: str, lease: int, *, base: int, last: str
+        self, seen: KeyState, node: str, boot: str, lease: int, *, base: int, last: str
     ) -> pb.TxnRequest:
         """Makes this node the master if nobody is and nothing else has changed since ``seen``."""
         changes = [
@@ -146,7 +146,7 @@ class Keys:
         ]
         return self._transaction(conditions, changes)
 
-    def attach(self, holder: Holder, lease: int) -> pb.TxnRequest:
+    def attach(self, holder: KeyHolder, lease: int) -> pb.TxnRequest:
         """Gives the holder's key another lease; its create revision stays.
 
         The condition is on the last change: an earlier attempt that was taken for lost and comes through late must not
@@ -155,11 +155,11 @@ class Keys:
         changes = [_put(self.leader, holder.node, lease), _put(self.boot, holder.boot, lease)]
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
-    def settle(self, holder: Holder) -> pb.TxnRequest:
+    def settle(self, holder: KeyHolder) -> pb.TxnRequest:
         """The holder has waited long enough for whatever may have been before it."""
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], [_put(self.last, HELD)])
 
-    def release(self, holder: Holder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:
+    def release(self, holder: KeyHolder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:
         """Ends the holder's term, whose MetaService has been stopped; the other node has a head start of that lease.
 
         ``served`` false: it has not begun to serve, so its successor must wait for what it had to wait for.
@@ -169,7 +169,7 @@ class Keys:
             changes.append(_put(self.last, RELEASED))
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
-    def depose(self, holder: Holder) -> pb.TxnRequest:
+    def depose(self, holder: KeyHolder) -> pb.TxnRequest:
         """Ends a term of an epoch that nobody may follow. Its holder may not know yet, and serve for a while."""
         changes = [_delete(self.leader), _delete(self.boot), _put(self.last, UNSURE)]
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
-from kvtierd.cluster.etcd.keys import HELD, RELEASED, UNSURE, Holder, Keys, Snapshot
+from kvtierd.cluster.etcd.keys import HELD, RELEASED, UNSURE, KeyHolder, Keys, KeyState
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class Term:
         unsure: etcd says that there may have been a master it knows nothing of.
     """
 
-    holder: Holder
+    holder: KeyHolder
     raft_term: int
     until_seconds: float
     serve_after_seconds: float
@@ -37,7 +37,7 @@ class Term:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Proof:
+class TermProof:
     """That a term goes on."""
 
     until_seconds: float
@@ -57,16 +57,16 @@ class Terms:
         self._clock = clock
         self._keys = Keys(config.prefix, config.cluster)
 
-    async def read(self) -> Snapshot:
+    async def read(self) -> KeyState:
         """What a majority of etcd's members agree on now. Raises ``ClusterError`` when it makes no sense."""
         found = await self._client.read(self._keys.read())
         return self._keys.snapshot(found.header, found)
 
-    def is_own(self, holder: Holder) -> bool:
+    def is_own(self, holder: KeyHolder) -> bool:
         """Whether it is this node, since it was booted."""
         return (holder.node, holder.boot) == (self._config.node, self._boot)
 
-    async def campaign(self, seen: Snapshot, highest_epoch: int) -> Term | None:
+    async def campaign(self, seen: KeyState, highest_epoch: int) -> Term | None:
         """A new term, if nothing has changed since ``seen``. Its epoch is above ``highest_epoch``."""
         config = self._config
         went_back = seen.base + seen.revision < highest_epoch
@@ -88,7 +88,7 @@ class Terms:
             return None
         revision = answer.header.revision
         return Term(
-            holder=Holder(config.node, self._boot, revision, revision, lease.ID, base + revision),
+            holder=KeyHolder(config.node, self._boot, revision, revision, lease.ID, base + revision),
             raft_term=answer.header.raft_term,
             until_seconds=sent + config.term_seconds(lease.TTL),
             serve_after_seconds=self._clock() + wait_seconds if wait_seconds else 0.0,
@@ -96,7 +96,7 @@ class Terms:
             unsure=last == UNSURE,
         )
 
-    async def resume(self, holder: Holder, last: str, serve_after_seconds: float | None) -> Term | None:
+    async def resume(self, holder: KeyHolder, last: str, serve_after_seconds: float | None) -> Term | None:
         """Goes on with a term of this boot that nobody has ended. ``None``: somebody has, just now.
 
         Args:
@@ -122,7 +122,7 @@ class Terms:
         )
         return term
 
-    async def prove(self, term: Term, sent_seconds: float) -> Proof:
+    async def prove(self, term: Term, sent_seconds: float) -> TermProof:
         """Renews the lease and makes sure that it counts.
 
         After a change of etcd's leader it counts only with a new lease: one from before may still be ended by the leader
@@ -157,7 +157,7 @@ class Terms:
             else:
                 if not attached:
                     raise EtcdError("the key in etcd has changed meanwhile")
-        return Proof(sent_seconds + self._config.term_seconds(kept.TTL))
+        return TermProof(sent_seconds + self._config.term_seconds(kept.TTL))
 
     async def tend(self, term: Term) -> None:
         """Writes what is due; it does not matter to the term when that fails, and is due again next time."""
@@ -183,7 +183,7 @@ class Terms:
         answer = await self._client.change(self._keys.release(term.holder, to, lease, served=served))
         return answer.succeeded
 
-    async def depose(self, holder: Holder) -> None:
+    async def depose(self, holder: KeyHolder) -> None:
         """Ends somebody else's term whose epoch is older than one that was followed already."""
         await self._client.change(self._keys.depose(holder))
 

@@ -9,14 +9,14 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.events import Event, Severity
 from kvtierd.readable import readable
 
-MOST_EVENTS = 200  # of one node in one answer
+MAX_EVENTS = 200  # of one node in one answer
 _ROOM_BYTES = MAX_MESSAGE_BYTES - 1024
 _SEVERITIES: dict[str, Severity] = {"info": "info", "warning": "warning", "error": "error"}
 
 
 def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.PeerEventsReply:
     """The newest of them that fit into one message."""
-    most = min(last or MOST_EVENTS, MOST_EVENTS)
+    most = min(last or MAX_EVENTS, MAX_EVENTS)
     taken: list[pb.PeerEvent] = []
     room = _ROOM_BYTES
     for event in reversed([e for e in events if e.id > after_id][-most:]):
@@ -33,7 +33,7 @@ def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.Peer
 
 def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
     """Oldest first. Raises ``ClusterError`` ``cluster.malformed``."""
-    if len(reply.events) > MOST_EVENTS:
+    if len(reply.events) > MAX_EVENTS:
         raise malformed(f"{len(reply.events)} events")
     found = []
     for wire in reply.events:

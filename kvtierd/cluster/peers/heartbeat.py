@@ -12,14 +12,14 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.wire import facts_to_wire, view_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 
 ROUND_SECONDS = 10.0
-MOST_GREETINGS_PER_SECOND = 10.0  # that a master gets from all others together
+MAX_GREETINGS_PER_SECOND = 10.0  # that a master gets from all others together
 HELLO_SECONDS = 2.0  # deadline of one
 SMALL_CLUSTER = 8
 OTHERS_PER_ROUND = 2
@@ -28,10 +28,10 @@ AT_ONCE = 32
 
 def round_seconds(nodes: int) -> float:
     """Time between a node's rounds in a cluster of so many."""
-    return max(ROUND_SECONDS, nodes / MOST_GREETINGS_PER_SECOND)
+    return max(ROUND_SECONDS, nodes / MAX_GREETINGS_PER_SECOND)
 
 
-class Greeter:
+class Heartbeat:
     """One node's greetings.
 
     Args:
@@ -43,14 +43,14 @@ class Greeter:
         self,
         cluster: str,
         links: Mapping[str, PeerLink],
-        board: ViewBoard,
+        leader_cache: LeaderCache,
         facts: Callable[[], NodeFacts],
         *,
         round_seconds: float = ROUND_SECONDS,
     ) -> None:
         self._cluster = cluster
         self._links = links
-        self._board = board
+        self._leader_cache = leader_cache
         self._facts = facts
         self._round_seconds = round_seconds
         self._turn: list[str] = []
@@ -72,18 +72,20 @@ class Greeter:
         return set(await asyncio.gather(*(one(name) for name in names if name in self._links))) - {""}
 
     async def _hello(self, name: str, timeout_seconds: float) -> bool:
-        board = self._board
+        leader_cache = self._leader_cache
         request = pb.HelloRequest(
             cluster=self._cluster,
             facts=facts_to_wire(self._facts()),
-            view=view_to_wire(self._cluster, board.newest, board.posted.revision, board.age_seconds()),
+            view=view_to_wire(
+                self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
+            ),
         )
         try:
             greeting = await self._links[name].hello(request, timeout_seconds)
         except ClusterError:
             return False  # the link says why
         offer = greeting.offer
-        board.offer(offer.view, offer.revision, offer.age_seconds, name)
+        leader_cache.offer(offer.view, offer.revision, offer.age_seconds, name)
         return True
 
     def _next(self) -> list[str]:
@@ -93,7 +95,7 @@ class Greeter:
         if len(self._turn) < OTHERS_PER_ROUND:
             self._turn = random.sample(list(self._links), len(self._links))
         chosen, self._turn = self._turn[:OTHERS_PER_ROUND], self._turn[OTHERS_PER_ROUND:]
-        newest = self._board.newest
+        newest = self._leader_cache.newest
         if newest is not None and newest.master in self._links and newest.master not in chosen:
             chosen.append(newest.master)
         return chosen

@@ -22,7 +22,7 @@ BARE = 0  # revision of a view of which only epoch and master are known
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Posted:
+class CachedView:
     """What is on the board: a view (``None``: no master is known) and its revision within the epoch."""
 
     view: ClusterView | None = None
@@ -34,7 +34,7 @@ class Posted:
         return (self.view.epoch if self.view else 0), self.revision
 
 
-class ViewBoard:
+class LeaderCache:
     """One node's board. All calls come from one asyncio loop.
 
     Args:
@@ -64,7 +64,7 @@ class ViewBoard:
         self._confirmed_seconds = now()
         self._highest_of: dict[str, int] = {}
         self._bell = asyncio.Event()
-        self.posted = Posted()
+        self.posted = CachedView()
         self.mine_until_seconds = FOREVER
         self.listeners: list[Callable[[], None]] = []
         self.on_conflict: Callable[[ClusterView, str], None] = lambda view, source: None
@@ -155,7 +155,7 @@ class ViewBoard:
         self._post(view, revision)
         return True
 
-    async def changed(self, since: Posted, seconds: float) -> Posted:
+    async def changed(self, since: CachedView, seconds: float) -> CachedView:
         """What is posted when it is no longer ``since``, or when the time is up."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -174,7 +174,7 @@ class ViewBoard:
         self._confirmed_seconds = max(self._confirmed_seconds, self._now() - age_seconds)
 
     def _post(self, view: ClusterView, revision: int) -> None:
-        self.posted = Posted(view, revision)
+        self.posted = CachedView(view, revision)
         bell, self._bell = self._bell, asyncio.Event()
         bell.set()
         self._tell()

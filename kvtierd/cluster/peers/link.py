@@ -37,7 +37,7 @@ from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event
 
-MOST_ANSWERS = 16  # to one election message
+MAX_ANSWERS = 16  # to one election message
 Reply = TypeVar("Reply")
 
 
@@ -119,7 +119,7 @@ class PeerLink:
     async def elect(self, message: AnyMessage, timeout_seconds: float) -> list[AnyMessage]:
         """Sends an election message; the answers, all from this peer."""
         reply = await self._call("Elect", election_to_wire(message), pb.ElectionReply, timeout_seconds)
-        if len(reply.answers) > MOST_ANSWERS:
+        if len(reply.answers) > MAX_ANSWERS:
             raise self._bad(malformed(f"{len(reply.answers)} answers"))
         answers = [self._read(election_from_wire, answer) for answer in reply.answers]
         for answer in answers:
@@ -139,7 +139,7 @@ class PeerLink:
         self.clock.add(asked, reply.received_unix_seconds, reply.sent_unix_seconds, elapsed)
         return greeting
 
-    async def take_over(self, under_epoch: int, timeout_seconds: float) -> int:
+    async def apply_plan(self, under_epoch: int, timeout_seconds: float) -> int:
         """Makes the peer the master after this node; the new epoch, which it has on disk."""
         request = pb.TakeOverRequest(cluster=self._cluster, sender=self._node, epoch=under_epoch)
         reply = await self._call("TakeOver", request, pb.TakeOverReply, timeout_seconds)

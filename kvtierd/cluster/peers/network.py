@@ -11,14 +11,14 @@ import structlog
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.election.messages import AnyMessage
-from kvtierd.cluster.leadership import PeerContact, Standing
+from kvtierd.cluster.leadership import LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts, differences
-from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, Greeter, round_seconds
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, Heartbeat, round_seconds
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink, close_all
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.security import PeerSecurity
-from kvtierd.cluster.peers.server import Desk, PeerServer
+from kvtierd.cluster.peers.server import PeerServer, RpcHandlers
 from kvtierd.cluster.peers.view_stream import ViewStream
 from kvtierd.cluster.peers.wire import KEEPALIVE_SECONDS, LARGE_CLUSTER, LARGE_CLUSTER_KEEPALIVE_SECONDS
 from kvtierd.errors import ClusterError
@@ -37,12 +37,12 @@ class PeerNetwork:
 
     Args:
         settings: ``[cluster]``; its peers contain this node.
-        facts: What this node says of itself; role, epoch and master are filled in from ``standing``.
+        facts: What this node says of itself; role, epoch and master are filled in from ``leadership``.
         host: Where to listen; default: this node's address in the settings.
         greet_seconds: Between two rounds of greetings.
 
     Attributes:
-        standing: Set by whoever runs the coordinator, for the facts.
+        leadership: Set by whoever runs the coordinator, for the facts.
         problem: Why this node cannot be reached by the others; "" when it can.
     """
 
@@ -59,7 +59,7 @@ class PeerNetwork:
     ) -> None:
         self.settings = settings
         self.node = node
-        self.standing = Standing("unknown")
+        self.leadership = LeadershipState("unknown")
         self.problem = ""
         self.refusals = Refusals(now)
         self._listening = False
@@ -88,22 +88,24 @@ class PeerNetwork:
             for peer in settings.peers
             if peer.name != node
         }
-        self.board = ViewBoard(
+        self.leader_cache = LeaderCache(
             node, {peer.name for peer in settings.peers if not peer.witness}, self.refusals, now=now
         )
-        self.desk = Desk(self.facts)
-        self.stream = ViewStream(node, self.links, self.board, first=voters, hint=lambda: self.hint, now=now)
+        self.handlers = RpcHandlers(self.facts)
+        self.stream = ViewStream(
+            node, self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now
+        )
         self.hint = ""
-        self.greeter = Greeter(
-            settings.name, self.links, self.board, self.facts,
+        self.heartbeat = Heartbeat(
+            settings.name, self.links, self.leader_cache, self.facts,
             round_seconds=round_seconds(len(settings.peers)) if greet_seconds is None else greet_seconds,
         )  # fmt: skip
         self.server = PeerServer(
             settings.name,
             host or next(peer.address for peer in settings.peers if peer.name == node),
             settings.port,
-            desk=self.desk,
-            board=self.board,
+            handlers=self.handlers,
+            leader_cache=self.leader_cache,
             links=self.links,
             security=security,
             refusals=self.refusals,
@@ -115,7 +117,7 @@ class PeerNetwork:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._serve())
             tasks.create_task(self.stream.run())
-            tasks.create_task(self.greeter.run())
+            tasks.create_task(self.heartbeat.run())
 
     async def close(self) -> None:
         """Stops listening and hangs up. ``run`` has been cancelled before."""
@@ -134,7 +136,7 @@ class PeerNetwork:
 
     async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Tells these peers the news and learns theirs; those that answered."""
-        return await self.greeter.greet(names, timeout_seconds)
+        return await self.heartbeat.greet(names, timeout_seconds)
 
     async def reach(self, name: str, seconds: float) -> bool:
         """Whether this peer answers within that time; one that has just come up may need a second attempt."""
@@ -150,13 +152,13 @@ class PeerNetwork:
         facts = self.links[name].facts
         return facts.uptime_seconds if facts is not None else 0.0
 
-    async def take_over(self, to: str, epoch: int, timeout_seconds: float) -> int:
+    async def apply_plan(self, to: str, epoch: int, timeout_seconds: float) -> int:
         """Makes a peer the master after this one; the new epoch.
 
         Raises:
             ClusterError: it refuses, or cannot be reached.
         """
-        return await self.links[to].take_over(epoch, timeout_seconds)
+        return await self.links[to].apply_plan(epoch, timeout_seconds)
 
     async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Has a peer start the MetaService that it will need as the next master; returns when it answers.
@@ -207,13 +209,13 @@ class PeerNetwork:
 
     def facts(self) -> NodeFacts:
         """What this node says of itself now."""
-        standing = self.standing
+        leadership = self.leadership
         return dataclasses.replace(
             self._facts(),
             node=self.node,
-            role=standing.role,
-            epoch=standing.epoch,
-            master=standing.master,
+            role=leadership.role,
+            epoch=leadership.epoch,
+            master=leadership.master,
             uptime_seconds=time.monotonic() - self._started_seconds,
         )
 

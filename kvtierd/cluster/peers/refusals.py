@@ -13,7 +13,7 @@ import structlog
 from kvtierd.cluster.clock import boottime_seconds
 
 QUIET_SECONDS = 600.0
-MOST_PAIRS = 512  # whoever makes names up gets no more memory than that
+MAX_PAIRS = 512  # whoever makes names up gets no more memory than that
 OTHERS = "(others)"
 
 _log = structlog.get_logger(__name__)
@@ -35,7 +35,7 @@ class Refusals:
     def note(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:
         """Counts a refusal (or another trouble, if ``what`` says so) and logs it unless that was done lately."""
         key = (peer, cause)
-        if key not in self._counts and len(self._counts) >= MOST_PAIRS:
+        if key not in self._counts and len(self._counts) >= MAX_PAIRS:
             key = (OTHERS, cause)
         now = self._now()
         last = self._last_seconds.get(key)

@@ -20,11 +20,11 @@ from grpc_health.v1 import _async as health_async
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.election.messages import AnyMessage, Refusal
+from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.handshakes import Handshakes
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.security import PeerSecurity
@@ -83,12 +83,12 @@ class HolderChange:
 
 
 @dataclasses.dataclass(slots=True)
-class Desk:
+class RpcHandlers:
     """Who answers in this node; what is ``None`` is refused: this way of naming a master has no such thing."""
 
     facts: Callable[[], NodeFacts]
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
-    take_over: Callable[[str, int], Awaitable[int]] | None = None
+    apply_plan: Callable[[str, int], Awaitable[int]] | None = None
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
@@ -141,8 +141,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     def __init__(
         self,
         cluster: str,
-        desk: Desk,
-        board: ViewBoard,
+        handlers: RpcHandlers,
+        leader_cache: LeaderCache,
         links: Mapping[str, PeerLink],
         security: PeerSecurity,
         refusals: Refusals,
@@ -150,8 +150,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         now: Callable[[], float],
     ) -> None:
         self._cluster = cluster
-        self._desk = desk
-        self._board = board
+        self._handlers = handlers
+        self._leader_cache = leader_cache
         self._links = links
         self._security = security
         self._refusals = refusals
@@ -163,14 +163,14 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
         # The cluster's name and the digest are the elector's business: it answers why it does not count this vote.
         peer = await self._admit(context, request.sender)
-        if self._desk.elect is None:
+        if self._handlers.elect is None:
             await self._refuse(context, peer, "no-elections", "this node takes no part in elections")
         try:
-            answers = await self._desk.elect(election_from_wire(request))
+            answers = await self._handlers.elect(election_from_wire(request))
         except ClusterError as error:
             await self._abort(context, peer, error)
         for answer in answers:
-            if isinstance(answer, Refusal) and answer.reason in _WRONG:
+            if isinstance(answer, LeaseRefusal) and answer.reason in _WRONG:
                 self._refusals.note(peer, answer.reason, _WRONG[answer.reason])
         return pb.ElectionReply(answers=[election_to_wire(answer) for answer in answers])
 
@@ -182,9 +182,9 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort(context, peer, error)
         self._links[peer].met(facts)
-        self._board.offer(view, request.view.revision, request.view.age_seconds, peer)
+        self._leader_cache.offer(view, request.view.revision, request.view.age_seconds, peer)
         return pb.HelloReply(
-            facts=facts_to_wire(self._desk.facts()),
+            facts=facts_to_wire(self._handlers.facts()),
             view=self._view(),
             received_unix_seconds=received,
             sent_unix_seconds=time.time(),
@@ -192,38 +192,40 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)
-        if self._desk.take_over is None:
+        if self._handlers.apply_plan is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
             # A caller that hangs up must not leave the new epoch half taken.
-            epoch = await asyncio.shield(asyncio.ensure_future(self._desk.take_over(peer, request.epoch)))
+            epoch = await asyncio.shield(
+                asyncio.ensure_future(self._handlers.apply_plan(peer, request.epoch))
+            )
         except KvtierError as error:
             return pb.TakeOverReply(**_refusal(error))
         return pb.TakeOverReply(epoch=epoch)
 
     async def Prepare(self, request: pb.PrepareRequest, context: Context) -> pb.PrepareReply:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)
-        if self._desk.prepare is None:
+        if self._handlers.prepare is None:
             await self._refuse(context, peer, "no-prepare", "this node cannot become the master")
         try:
             seconds = permitted("seconds", request.seconds)
         except ClusterError as error:
             await self._abort(context, peer, error)
         try:
-            await self._desk.prepare(peer, request.epoch, seconds)
+            await self._handlers.prepare(peer, request.epoch, seconds)
         except KvtierError as error:
             return pb.PrepareReply(**_refusal(error))
         return pb.PrepareReply()
 
     async def Events(self, request: pb.PeerEventsRequest, context: Context) -> pb.PeerEventsReply:  # noqa: N802
         await self._admit(context, request.sender, request.cluster)
-        return events_to_wire(self._desk.events(), request.last, request.after_id)
+        return events_to_wire(self._handlers.events(), request.last, request.after_id)
 
     async def ChangeHolders(  # noqa: N802
         self, request: pb.ChangeHoldersRequest, context: Context
     ) -> pb.ChangeHoldersReply:
         peer = await self._admit(context, request.sender, request.cluster)
-        if self._desk.change_holders is None:
+        if self._handlers.change_holders is None:
             await self._refuse(context, peer, "no-holders", "this node holds nothing of the pool")
         try:
             change = HolderChange(
@@ -239,7 +241,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         try:
             # A caller that hangs up must not leave it half done.
             unit, memory_bytes = await asyncio.shield(
-                asyncio.ensure_future(self._desk.change_holders(change))
+                asyncio.ensure_future(self._handlers.change_holders(change))
             )
         except KvtierError as error:
             return pb.ChangeHoldersReply(**_refusal(error))
@@ -255,7 +257,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             older.set()
         try:
             while not over.is_set():
-                posted = self._board.posted
+                posted = self._leader_cache.posted
                 try:
                     async with asyncio.timeout(SLOW_SECONDS):
                         await context.write(self._view())
@@ -265,15 +267,17 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                     )
                     return
                 # Not all at the same moment: watchers that came at once would make a wave every few seconds.
-                await self._board.changed(posted, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
+                await self._leader_cache.changed(posted, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
         finally:
             mine.remove(over)
             if not mine:
                 self.streams.pop(peer, None)
 
     def _view(self) -> pb.View:
-        board = self._board
-        return view_to_wire(self._cluster, board.newest, board.posted.revision, board.age_seconds())
+        leader_cache = self._leader_cache
+        return view_to_wire(
+            self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
+        )
 
     # -- the door
 
@@ -369,8 +373,8 @@ class PeerServer:
         host: str,
         port: int,
         *,
-        desk: Desk,
-        board: ViewBoard,
+        handlers: RpcHandlers,
+        leader_cache: LeaderCache,
         links: Mapping[str, PeerLink],
         security: PeerSecurity,
         refusals: Refusals,
@@ -379,7 +383,9 @@ class PeerServer:
         self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._security = security
         self.handshakes = Handshakes(lambda: security.handshakes, refusals)
-        self._servicer = _Servicer(cluster, desk, board, links, security, refusals, self.handshakes, now)
+        self._servicer = _Servicer(
+            cluster, handlers, leader_cache, links, security, refusals, self.handshakes, now
+        )
         self._server = grpc.aio.server(
             options=SERVER_OPTIONS,
             interceptors=(_Arrivals(refusals),),

@@ -13,7 +13,7 @@ import random
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import Offer, PeerLink
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
 from kvtierd.errors import ClusterError
@@ -26,7 +26,7 @@ IDLE_SECONDS = 5.0  # looks again this often when nothing calls for it sooner
 
 
 class ViewStream:
-    """Keeps ``board`` up to date.
+    """Keeps ``leader_cache`` up to date.
 
     Args:
         links: By name, all peers.
@@ -42,7 +42,7 @@ class ViewStream:
         self,
         node: str,
         links: Mapping[str, PeerLink],
-        board: ViewBoard,
+        leader_cache: LeaderCache,
         *,
         first: Sequence[str] = (),
         hint: Callable[[], str] = lambda: "",
@@ -51,7 +51,7 @@ class ViewStream:
     ) -> None:
         self._node = node
         self._links = links
-        self._board = board
+        self._leader_cache = leader_cache
         self._first = [name for name in first if name in links]
         self._hint = hint
         self._now = now
@@ -63,7 +63,7 @@ class ViewStream:
         self._wake = asyncio.Event()
         self.source = ""
         self.opened = 0
-        board.listeners.append(self._wake.set)
+        leader_cache.listeners.append(self._wake.set)
 
     def look_again(self) -> None:
         """The hint has changed."""
@@ -72,7 +72,7 @@ class ViewStream:
     async def run(self) -> None:
         """Works until it is cancelled."""
         while True:
-            target = "" if self._board.mine else self._choose()
+            target = "" if self._leader_cache.mine else self._choose()
             if target:
                 await self._watch(target)
             else:
@@ -82,7 +82,7 @@ class ViewStream:
 
     def _master(self) -> str:
         """Whom to watch rather than anybody else, as far as is known."""
-        for name in (self._hint(), self._board.newest.master if self._board.newest else ""):
+        for name in (self._hint(), self._leader_cache.newest.master if self._leader_cache.newest else ""):
             if name in self._links:
                 return name
         return ""
@@ -106,7 +106,7 @@ class ViewStream:
         return contact is not None and contact > failed
 
     def _next_try_seconds(self) -> float:
-        if self._board.mine or not self._retry_seconds:
+        if self._leader_cache.mine or not self._retry_seconds:
             return IDLE_SECONDS
         return min(IDLE_SECONDS, max(0.05, min(self._retry_seconds.values()) - self._now()))
 
@@ -119,7 +119,7 @@ class ViewStream:
 
     def _should_move(self, target: str) -> bool:
         """The master is somebody else and may be reachable, or is this node itself."""
-        if self._board.mine:
+        if self._leader_cache.mine:
             return True
         master = self._master()
         return master not in {"", target} and self._is_due(master)
@@ -133,7 +133,7 @@ class ViewStream:
         opened_seconds = heard_seconds = self._now()
         try:
             while True:
-                ignorant = self._board.newest is None
+                ignorant = self._leader_cache.newest is None
                 await self._sleep(
                     min(self._patience_seconds(target), IGNORANT_SECONDS if ignorant else math.inf)
                 )
@@ -141,7 +141,7 @@ class ViewStream:
                     offer = reading.result()
                     heard_seconds = self._now()
                     self._succeeded(target)
-                    self._board.offer(offer.view, offer.revision, offer.age_seconds, target)
+                    self._leader_cache.offer(offer.view, offer.revision, offer.age_seconds, target)
                     reading = self._read(stream)
                 elif self._now() - heard_seconds >= self._silence_seconds:
                     # Even a view on which nothing changes comes every few seconds.

@@ -15,11 +15,11 @@ from kvtierd.cluster.election.messages import (
     EpochAnswer,
     EpochQuery,
     Grant,
+    LeaseRefusal,
+    LeaseRequest,
     Probe,
     Reason,
-    Refusal,
     Release,
-    Request,
     Willing,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
@@ -32,9 +32,9 @@ _T = TypeVar("_T")
 SENDER_KEY = "kvtierd-node"  # metadata: who calls, for the record when the message itself cannot be read
 MAX_MESSAGE_BYTES = 256 * 1024
 MAX_TEXT_CHARS = 2048
-MOST_RANKS = 1024  # the largest world_size
-MOST_HOLDERS = 64  # added ones, of a node
-MOST_ENGINES = 64  # of a node
+MAX_RANKS = 1024  # the largest world_size
+MAX_HOLDERS = 64  # added ones, of a node
+MAX_ENGINES = 64  # of a node
 MAX_EPOCH = 2**53
 LONGEST_PERMIT_SECONDS = 60.0
 KEEPALIVE_SECONDS = 1.0  # a dead peer is found within this and the next one
@@ -111,11 +111,11 @@ def election_to_wire(message: AnyMessage) -> pb.ElectionMessage:
     )
     if isinstance(message, Probe):
         wire.probe.incarnation, wire.probe.lease_seconds = message.incarnation, message.lease_seconds
-    elif isinstance(message, Request):
+    elif isinstance(message, LeaseRequest):
         wire.request.incarnation, wire.request.lease_seconds = message.incarnation, message.lease_seconds
     elif isinstance(message, Grant):
         wire.grant.idle_seconds = message.idle_seconds
-    elif isinstance(message, Refusal):
+    elif isinstance(message, LeaseRefusal):
         wire.refusal.reason, wire.refusal.holder = message.reason, message.holder
         wire.refusal.remaining_seconds = message.remaining_seconds
     elif isinstance(message, Release):
@@ -131,9 +131,9 @@ def election_to_wire(message: AnyMessage) -> pb.ElectionMessage:
 _BODIES: dict[type, str] = {
     Probe: "probe",
     Willing: "willing",
-    Request: "request",
+    LeaseRequest: "request",
     Grant: "grant",
-    Refusal: "refusal",
+    LeaseRefusal: "refusal",
     Release: "release",
     EpochQuery: "epoch_query",
     EpochAnswer: "epoch_answer",
@@ -159,14 +159,14 @@ def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
     if body == "willing":
         return Willing(*base)
     if body == "request":
-        return Request(*base, wire.request.incarnation, seconds("lease", wire.request.lease_seconds))
+        return LeaseRequest(*base, wire.request.incarnation, seconds("lease", wire.request.lease_seconds))
     if body == "grant":
         return Grant(*base, seconds("idle", wire.grant.idle_seconds))
     if body == "refusal":
         refusal = wire.refusal
         if refusal.reason not in get_args(Reason):
             raise malformed(f"{refusal.reason[:40]!r} is no reason")
-        return Refusal(
+        return LeaseRefusal(
             *base,
             refusal.reason,  # type: ignore[arg-type]  # one of them, see above
             text("holder", refusal.holder),
@@ -204,7 +204,7 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
         age_seconds=age_seconds,
         pool_ranks=[
             pb.PoolRank(rank=r.rank, role=r.role, active=r.active, memory_bytes=r.memory_bytes)
-            for r in view.pool_ranks[:MOST_RANKS]
+            for r in view.pool_ranks[:MAX_RANKS]
         ],
     )
 
@@ -218,7 +218,7 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
     if wire.epoch == 0:
         return None
     seconds("age", wire.age_seconds)
-    if len(wire.pool_ranks) > MOST_RANKS:
+    if len(wire.pool_ranks) > MAX_RANKS:
         raise malformed(f"a view with {len(wire.pool_ranks)} ranks")
     if not wire.master or wire.revision > 2**62:
         raise malformed("a view without a master, or with an impossible revision")
@@ -259,15 +259,15 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         survivors_missing=facts.survivors_missing,
         clean_epoch=facts.clean_epoch,
         memory=None if facts.memory is None else _memory_to_wire(facts.memory),
-        ranks=[pb.OwnRank(rank=r.rank, unit=r.unit) for r in facts.ranks[:MOST_RANKS]],
+        ranks=[pb.OwnRank(rank=r.rank, unit=r.unit) for r in facts.ranks[:MAX_RANKS]],
         engines=[
             pb.EngineIdentity(
                 unit=e.unit, group=e.group, hash_seed=e.hash_seed, model=e.model[:MAX_TEXT_CHARS],
                 block_tokens=e.block_tokens,
             )
-            for e in facts.engines[:MOST_ENGINES]
+            for e in facts.engines[:MAX_ENGINES]
         ],
-        busy_groups=facts.busy_groups[:MOST_ENGINES],
+        busy_groups=facts.busy_groups[:MAX_ENGINES],
     )  # fmt: skip
 
 
@@ -277,7 +277,7 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
         total_bytes=memory.total_bytes,
         headroom_bytes=memory.headroom_bytes,
         room_bytes=memory.room_bytes,
-        holders=memory.holders[:MOST_HOLDERS],
+        holders=memory.holders[:MAX_HOLDERS],
     )
 
 
@@ -303,7 +303,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         survivors_missing=wire.survivors_missing,
         clean_epoch=epoch("clean_epoch", wire.clean_epoch),
         memory=_memory_from_wire(wire.memory) if wire.HasField("memory") else None,
-        ranks=tuple(OwnRank(r.rank, text("unit", r.unit)) for r in few("ranks", wire.ranks, MOST_RANKS)),
+        ranks=tuple(OwnRank(r.rank, text("unit", r.unit)) for r in few("ranks", wire.ranks, MAX_RANKS)),
         engines=tuple(
             EngineFacts(
                 text("unit", e.unit),
@@ -312,9 +312,9 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
                 text("model", e.model),
                 e.block_tokens if e.HasField("block_tokens") else None,
             )
-            for e in few("engines", wire.engines, MOST_ENGINES)
+            for e in few("engines", wire.engines, MAX_ENGINES)
         ),
-        busy_groups=tuple(text("group", g) for g in few("busy groups", wire.busy_groups, MOST_ENGINES)),
+        busy_groups=tuple(text("group", g) for g in few("busy groups", wire.busy_groups, MAX_ENGINES)),
     )
 
 
@@ -324,7 +324,7 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
         wire.total_bytes,
         wire.headroom_bytes,
         wire.room_bytes if wire.HasField("room_bytes") else None,
-        tuple(text("holder", h) for h in few("holders", wire.holders, MOST_HOLDERS)),
+        tuple(text("holder", h) for h in few("holders", wire.holders, MAX_HOLDERS)),
     )
 
 

@@ -21,19 +21,19 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     Severity,
 )
-from kvtierd.observe.snapshot import EnginePicture, Picture
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_duration
 
-MOST_WAIT_SECONDS = 86400.0
+MAX_WAIT_SECONDS = 86400.0
 
 
-def engine_unregistered(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def engine_unregistered(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """A ready engine that has no links with the MetaService."""
     rule = "engine-unregistered"
-    using = [e for e in picture.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
+    using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
     lost = [e for e in using if e.registered is False]
-    for engine in picture.engines:
-        why = engine_problem(engine, picture, policy)
+    for engine in snapshot.engines:
+        why = engine_problem(engine, snapshot, policy)
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
         elif why:
@@ -42,14 +42,14 @@ def engine_unregistered(picture: Picture, policy: Policy, _memory: Memory) -> It
             yield Finding(rule, engine.unit, "unknown", "whether it is registered cannot be seen")
         elif engine.registered:
             yield Finding(rule, engine.unit, "clear", "it is registered with the MetaService")
-        elif _pool_away(picture):
-            yield Finding(rule, engine.unit, "unknown", f"it is not registered; but {_pool_away(picture)}")
+        elif _pool_away(snapshot):
+            yield Finding(rule, engine.unit, "unknown", f"it is not registered; but {_pool_away(snapshot)}")
         else:
             text = f"{engine.unit} is ready and has no registration with the MetaService"
             action: Action
             if len(lost) == len(using) > 1:
                 action = Advise(
-                    f"all {len(using)} engines of {picture.node} lost their registration: see its endpoint and the"
+                    f"all {len(using)} engines of {snapshot.node} lost their registration: see its endpoint and the"
                     " MetaService, not the engines"
                 )
             else:
@@ -64,15 +64,15 @@ def engine_unregistered(picture: Picture, policy: Policy, _memory: Memory) -> It
             )  # fmt: skip
 
 
-def _pool_away(picture: Picture) -> str:
-    if not picture.master:
+def _pool_away(snapshot: Snapshot) -> str:
+    if not snapshot.master:
         return "there is no master"
-    if picture.is_master and (picture.pool is None or picture.pool.hung_seconds):
+    if snapshot.is_master and (snapshot.pool is None or snapshot.pool.hung_seconds):
         return "the MetaService does not answer"
     return ""
 
 
-def _cure(engine: EnginePicture, how: str, advice: str) -> Action:
+def _cure(engine: EngineSnapshot, how: str, advice: str) -> Action:
     if how == "advise":
         return Advise(f"{engine.unit}: {advice}")
     if how == "detach" and engine.can_switch_l3:
@@ -80,12 +80,12 @@ def _cure(engine: EnginePicture, how: str, advice: str) -> Action:
     return RestartUnit(engine.unit, drained=True, rolling=True)
 
 
-def _failing(picture: Picture, policy: Policy) -> tuple[list[EnginePicture], int]:
+def _failing(snapshot: Snapshot, policy: Policy) -> tuple[list[EngineSnapshot], int]:
     """Engines whose loads go on failing, and how many use the pool and can be seen."""
     seen = [
         e
-        for e in picture.engines
-        if e.uses_pool and not e.l3_detached and not engine_problem(e, picture, policy)
+        for e in snapshot.engines
+        if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
     ]
     bad = [
         e for e in seen if (known(e.failed_loads_windows.get(policy.window)) or 0) >= policy.failed_loads_most
@@ -93,14 +93,14 @@ def _failing(picture: Picture, policy: Policy) -> tuple[list[EnginePicture], int
     return bad, len(seen)
 
 
-def failed_loads(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def failed_loads(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """Loads from L3 that failed: said at the first, acted on when they go on."""
     rule = "failed-loads"
-    bad, seen = _failing(picture, policy)
+    bad, seen = _failing(snapshot, policy)
     left = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
-    for engine in picture.engines:
+    for engine in snapshot.engines:
         first = f"{engine.unit} first"
-        why = engine_problem(engine, picture, policy)
+        why = engine_problem(engine, snapshot, policy)
         failed = known(engine.failed_loads_windows.get(policy.window))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
@@ -140,10 +140,10 @@ def failed_loads(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[
             )  # fmt: skip
 
 
-def failed_loads_everywhere(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def failed_loads_everywhere(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """All engines' loads fail: the pool is at fault."""
     rule = "failed-loads-everywhere"
-    bad, seen = _failing(picture, policy)
+    bad, seen = _failing(snapshot, policy)
     if not seen:
         yield Finding(rule, POOL, "unknown", "no engine that uses L3 can be seen")
         return
@@ -154,8 +154,8 @@ def failed_loads_everywhere(picture: Picture, policy: Policy, _memory: Memory) -
         yield Finding(rule, POOL, "clear", text)
     elif len(bad) < seen:
         yield Finding(rule, POOL, "between", text)
-    elif policy.failed_loads_everywhere == "purge" and picture.is_master:
-        if isinstance(pool := pool_of(picture, policy), str):
+    elif policy.failed_loads_everywhere == "purge" and snapshot.is_master:
+        if isinstance(pool := pool_of(snapshot, policy), str):
             # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
             yield Finding(rule, POOL, "unknown", f"{text}; but {pool}")
             return
@@ -176,25 +176,25 @@ def failed_loads_everywhere(picture: Picture, policy: Policy, _memory: Memory) -
         )
 
 
-def l3_attach(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def l3_attach(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
     """An engine whose L3 was taken away by a rule gets it back after a while, later each time."""
     rule = "l3-attach"
-    for engine in picture.engines:
+    for engine in snapshot.engines:
         kept = memory.detached.get(engine.unit)
-        why = engine_problem(engine, picture, policy)
+        why = engine_problem(engine, snapshot, policy)
         if kept is None or kept.attached or not engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "no rule has detached its L3")
             continue
-        if why or not engine.can_switch_l3 or _pool_away(picture):
+        if why or not engine.can_switch_l3 or _pool_away(snapshot):
             yield Finding(
                 rule,
                 engine.unit,
                 "unknown",
-                why or _pool_away(picture) or "its L3 cannot be switched while it runs",
+                why or _pool_away(snapshot) or "its L3 cannot be switched while it runs",
             )
             continue
-        wait = min(policy.attach_after_seconds * 2 ** min(kept.times - 1, 20), MOST_WAIT_SECONDS)
-        gone = picture.now_seconds - kept.at_seconds
+        wait = min(policy.attach_after_seconds * 2 ** min(kept.times - 1, 20), MAX_WAIT_SECONDS)
+        gone = snapshot.now_seconds - kept.at_seconds
         text = f"{engine.unit} has been without L3 for {format_duration(max(gone, 0.0))} of {format_duration(wait)}"
         failed = known(engine.failed_loads_windows.get(policy.window))
         if gone < wait or failed:
@@ -208,7 +208,7 @@ def l3_attach(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Find
 
 def _finding(
     rule: str,
-    engine: EnginePicture,
+    engine: EngineSnapshot,
     action: Action,
     text: str,
     numbers: dict[str, float | int | str],

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from kvtierd.decide.finding import Finding, Memory, unit_group
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Proposal, RestartUnit
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 
 
-def engine_hung(picture: Picture, _policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def engine_hung(snapshot: Snapshot, _policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """Without a drain: its requests would never end."""
     rule = "engine-hung"
-    for engine in picture.engines:
+    for engine in snapshot.engines:
         if engine.instance is None:
             yield Finding(rule, engine.unit, "unknown", "it does not run")
         elif not engine.hung:

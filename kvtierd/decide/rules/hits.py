@@ -21,7 +21,7 @@ from kvtierd.decide.finding import (
 )
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Advise, Proposal
-from kvtierd.observe.snapshot import EnginePicture, Picture
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import GIB, format_size
 
 
@@ -36,11 +36,11 @@ class _Identity:
     block_tokens: int | None
 
 
-def zero_hits(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def zero_hits(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """L3 is asked for much and never hits, while L1 or L2 show that prefixes repeat."""
     rule = "zero-hits"
-    for engine in picture.engines:
-        why = engine_problem(engine, picture, policy)
+    for engine in snapshot.engines:
+        why = engine_problem(engine, snapshot, policy)
         asked, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
@@ -59,7 +59,7 @@ def zero_hits(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Fin
             seen = "are not known to repeat" if repeats is None else f"repeat at {repeats:.0%}"
             yield Finding(rule, engine.unit, "between", f"{text}; prefixes {seen}")
             continue
-        cause = zero_hits_cause(engine, picture, policy)
+        cause = zero_hits_cause(engine, snapshot, policy)
         text = f"{text}, though its own tiers hit {repeats:.0%}"
         yield Finding(rule, engine.unit, "holds", text, Proposal(
             rule, engine.unit, Advise(f"{engine.unit} never hits in L3: {cause}"), text, group=unit_group(engine),
@@ -67,7 +67,7 @@ def zero_hits(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Fin
         ))  # fmt: skip
 
 
-def _repeats(engine: EnginePicture) -> float | None:
+def _repeats(engine: EngineSnapshot) -> float | None:
     rates = []
     for tier in ("L1", "L2"):
         asked, hit = tokens(tier_of(engine, HOUR_SECONDS, tier))
@@ -76,10 +76,10 @@ def _repeats(engine: EnginePicture) -> float | None:
     return max(rates, default=None)
 
 
-def zero_hits_cause(engine: EnginePicture, picture: Picture, policy: Policy) -> str:
+def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: Policy) -> str:
     """Why, in words: the surest cause first."""
     own = _Identity(engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens)
-    others = list(_others(engine, picture))
+    others = list(_others(engine, snapshot))
     if own.hash_seed in {"", "random"}:
         return (
             "PYTHONHASHSEED is not set to a number in its process, so each process makes other keys; set the same number"
@@ -98,19 +98,19 @@ def zero_hits_cause(engine: EnginePicture, picture: Picture, policy: Policy) -> 
     for other in same_model:
         if own.block_tokens and other.block_tokens not in {None, own.block_tokens}:
             return f"its blocks have {own.block_tokens} tokens, those of {other.where} {other.block_tokens}"
-    return _cause_in_pool(picture, policy)
+    return _cause_in_pool(snapshot, policy)
 
 
-def _others(engine: EnginePicture, picture: Picture) -> Iterable[_Identity]:
-    for e in picture.engines:
+def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_Identity]:
+    for e in snapshot.engines:
         if e.unit != engine.unit:
             yield _Identity(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
-    for o in picture.engines_elsewhere:
+    for o in snapshot.engines_elsewhere:
         yield _Identity(f"{o.unit} on {o.node}", o.group, o.hash_seed, o.model, o.block_tokens)
 
 
-def _cause_in_pool(picture: Picture, policy: Policy) -> str:
-    pool = pool_of(picture, policy)
+def _cause_in_pool(snapshot: Snapshot, policy: Policy) -> str:
+    pool = pool_of(snapshot, policy)
     if not isinstance(pool, str):
         if pool.capacity_bytes == 0:
             return "the pool has no memory: no pool holder has joined"
@@ -127,20 +127,20 @@ def _cause_in_pool(picture: Picture, policy: Policy) -> str:
     )
 
 
-def l2_costs(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def l2_costs(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """Host memory in L2 that hits far less than the same memory does in the pool.
 
     The node's own hits are held against the whole pool, which speaks for L2 where there are other nodes.
     """
     rule = "l2-costs"
-    pool = pool_of(picture, policy)
-    for engine in picture.engines:
+    pool = pool_of(snapshot, policy)
+    for engine in snapshot.engines:
         if not engine.l2_capacity_bytes:
             yield Finding(rule, engine.unit, "clear", "it has no L2, or its size is not known")
             continue
-        why = engine_problem(engine, picture, policy)
+        why = engine_problem(engine, snapshot, policy)
         asked, hit = tokens(tier_of(engine, HOUR_SECONDS, "L2"))
-        _, pool_hit = tokens(picture.tiers.get(HOUR_SECONDS, {}).get("L3"))
+        _, pool_hit = tokens(snapshot.tiers.get(HOUR_SECONDS, {}).get("L3"))
         capacity = None if isinstance(pool, str) else known(pool.capacity_bytes)
         if why or asked is None or hit is None or pool_hit is None or not capacity:
             yield Finding(

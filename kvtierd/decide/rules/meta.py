@@ -12,7 +12,7 @@ from kvtierd.decide.finding import Finding, Memory, known, share, watched_pool
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import POOL, Advise, Proposal, RestartUnit
 from kvtierd.decide.rules.thresholds import LEAST_ALLOCATIONS
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID
 from kvtierd.quantities import format_duration
 
@@ -20,13 +20,15 @@ ROOM_SHARE = 0.8  # of evict_low: below it there is room, and no reason for an a
 DEFAULT_LOW_PERCENT = 80
 
 
-def meta_hung(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def meta_hung(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """It runs and does not answer."""
     rule = "meta-hung"
-    pool = picture.pool
+    pool = snapshot.pool
     hung = None if pool is None else known(pool.hung_seconds)
-    if not picture.is_master or hung is None:
-        why = "the MetaService has not answered yet" if picture.is_master else "no MetaService is wanted here"
+    if not snapshot.is_master or hung is None:
+        why = (
+            "the MetaService has not answered yet" if snapshot.is_master else "no MetaService is wanted here"
+        )
         yield Finding(rule, POOL, "unknown", why)
     elif hung == 0:
         yield Finding(rule, POOL, "clear", "the MetaService answers")
@@ -42,10 +44,10 @@ def meta_hung(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Fin
         ))  # fmt: skip
 
 
-def alloc_failing(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def alloc_failing(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """Allocations fail though there is room for them."""
     rule = "alloc-failing"
-    watched = watched_pool(picture, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return

@@ -34,7 +34,7 @@ from kvtierd.decide.proposals import (
     Severity,
     direction_of,
 )
-from kvtierd.observe.snapshot import HostPicture, Picture, PoolPicture
+from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
 from kvtierd.quantities import format_size
 
 CLEAR_HIT_RATE = 0.05  # so much above grow_hit_rate it is over
@@ -45,10 +45,10 @@ UNBALANCED_CLEAR = 0.6  # of the difference at which it fires
 LEAST_STEP = 0.5  # of the step: a smaller holder is not worth a rank
 
 
-def pool_small(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def pool_small(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
     """Sustained turnover with a poor or falling hit rate."""
     rule = "pool-small"
-    watched = watched_pool(picture, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
@@ -90,11 +90,11 @@ def pool_small(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Fin
             "capacity_bytes": int(capacity),
             "query_keys": int(queries),
         }
-        yield _grow(picture, policy, memory, text, step, numbers)
+        yield _grow(snapshot, policy, memory, text, step, numbers)
 
 
 def _grow(
-    picture: Picture,
+    snapshot: Snapshot,
     policy: Policy,
     memory: Memory,
     text: str,
@@ -102,16 +102,16 @@ def _grow(
     numbers: dict[str, float | int | str],
 ) -> Finding:
     action: Action
-    if memory.futile_until_seconds > picture.now_seconds:
+    if memory.futile_until_seconds > snapshot.now_seconds:
         action = Advise(
             "more memory did not raise the hit rate lately: prefixes repeat too rarely for this pool, or too far apart; "
             "see which engine asks for what never comes back"
         )
     else:
-        place = place_for_holder(picture, policy, memory, step, least_bytes=int(step * LEAST_STEP))
+        place = place_for_holder(snapshot, policy, memory, step, least_bytes=int(step * LEAST_STEP))
         if isinstance(place, AddHolder):
             action = place
-        elif any(h.room_bytes is not None for h in hosts_of(picture, policy)):
+        elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
             action = Advise(f"the pool is too small and no host has room for more: {place}")
         else:
             return Finding("pool-small", POOL, "unknown", f"{text}; but {place}")
@@ -121,10 +121,10 @@ def _grow(
     )  # fmt: skip
 
 
-def pool_idle(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def pool_idle(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """Hardly used and nothing evicted: an added holder can go back to its host."""
     rule = "pool-idle"
-    watched = watched_pool(picture, policy, HOUR_SECONDS)
+    watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
@@ -140,7 +140,7 @@ def pool_idle(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Fin
     if use > policy.idle_use or turnovers > IDLE_TURNOVERS:
         yield Finding(rule, POOL, "between", text)
         return
-    victims = (holder for host in hosts_of(picture, policy) for holder in holders_of(host, pool))
+    victims = (holder for host in hosts_of(snapshot, policy) for holder in holders_of(host, pool))
     victim = min((v for v in victims if v.bytes), key=lambda v: (v.used_bytes, v.unit), default=None)
     numbers: dict[str, float | int | str] = {"use": use, "turnovers_per_hour": turnovers}
     if victim is None:
@@ -158,14 +158,14 @@ def pool_idle(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Fin
     )  # fmt: skip
 
 
-def host_short(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def host_short(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
     """A host has less memory than must stay for it: an added holder there goes, or moves to a host with room."""
     rule = "host-short"
-    pool = pool_of(picture, policy)
+    pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
         yield Finding(rule, POOL, "unknown", pool)
         return
-    for host in hosts_of(picture, policy):
+    for host in hosts_of(snapshot, policy):
         available = known(host.available_bytes)
         if available is None:
             yield Finding(rule, POOL, "unknown", f"{host.node}: its memory is not known", key=host.node)
@@ -180,7 +180,7 @@ def host_short(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Fin
             yield Finding(rule, POOL, "between", text, key=host.node)
         else:
             yield _finding(
-                rule, _relieve(host, pool, picture, policy, memory), text, key=host.node, severity="error", urgent=True,
+                rule, _relieve(host, pool, snapshot, policy, memory), text, key=host.node, severity="error", urgent=True,
                 numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
                 expected="the host has its reserve again",
                 verified_by="the holder's segment is gone and the host's available memory rises",
@@ -188,7 +188,7 @@ def host_short(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Fin
 
 
 def _relieve(
-    host: HostPicture, pool: PoolPicture, picture: Picture, policy: Policy, memory: Memory
+    host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: Policy, memory: Memory
 ) -> Action:
     victim = holder_to_relieve(
         host, pool, host.headroom_bytes * SHORT_CLEAR - (known(host.available_bytes) or 0)
@@ -201,17 +201,17 @@ def _relieve(
     turnovers = known(window.turnovers_per_hour) if window else None
     if victim.bytes and turnovers is not None and turnovers >= policy.grow_turnovers / 2:
         place = place_for_holder(
-            picture, policy, memory, victim.bytes, least_bytes=int(victim.bytes * LEAST_STEP), but=host.node
+            snapshot, policy, memory, victim.bytes, least_bytes=int(victim.bytes * LEAST_STEP), but=host.node
         )
         if isinstance(place, AddHolder):
             return Rebalance(place, victim.removal)
     return victim.removal
 
 
-def pool_unbalanced(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def pool_unbalanced(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
     """One node's segments are full and evict while another's have room."""
     rule = "pool-unbalanced"
-    watched = watched_pool(picture, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
@@ -233,7 +233,7 @@ def pool_unbalanced(picture: Picture, policy: Policy, memory: Memory) -> Iterato
         yield Finding(rule, POOL, "between", text)
     else:
         yield _finding(
-            rule, _balance(full, idle, pool, picture, policy, memory), text,
+            rule, _balance(full, idle, pool, snapshot, policy, memory), text,
             numbers={"most_used": most, "least_used": least, "evicted_keys_per_second": evicted},
             expected=f"{full} evicts less", verified_by="the difference in use between the two nodes falls",
         )  # fmt: skip
@@ -243,7 +243,7 @@ def _by_use(item: tuple[str, float]) -> tuple[float, str]:
     return (item[1], item[0])
 
 
-def _use_by_node(pool: PoolPicture) -> dict[str, float] | None:
+def _use_by_node(pool: PoolSnapshot) -> dict[str, float] | None:
     total: dict[str, int] = {}
     used: dict[str, int] = {}
     for segment in pool.segments:
@@ -255,12 +255,12 @@ def _use_by_node(pool: PoolPicture) -> dict[str, float] | None:
 
 
 def _balance(
-    full: str, idle: str, pool: PoolPicture, picture: Picture, policy: Policy, memory: Memory
+    full: str, idle: str, pool: PoolSnapshot, snapshot: Snapshot, policy: Policy, memory: Memory
 ) -> Action:
-    host = next((h for h in hosts_of(picture, policy) if h.node == idle), None)
+    host = next((h for h in hosts_of(snapshot, policy) if h.node == idle), None)
     spare = next((h for h in holders_of(host, pool) if h.bytes), None) if host else None
     size = spare.bytes if spare else step_bytes(pool.capacity_bytes or 0, policy)
-    place = place_for_holder(picture, policy, memory, size, least_bytes=int(size * LEAST_STEP), on=full)
+    place = place_for_holder(snapshot, policy, memory, size, least_bytes=int(size * LEAST_STEP), on=full)
     if not isinstance(place, AddHolder):
         return Advise(
             f"the pool's memory is on {idle} and its writers on {full}, which cannot take more: {place}; move an engine"
@@ -269,16 +269,16 @@ def _balance(
     return Rebalance(place, spare.removal) if spare else place
 
 
-def idle_memory(picture: Picture, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def idle_memory(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
     """A host's memory lies idle for good while the pool evicts: the settings could give it to the pool."""
     rule = "idle-memory"
-    watched = watched_pool(picture, policy, HOUR_SECONDS)
+    watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
     _, window = watched
     turnovers = known(window.turnovers_per_hour)
-    for host in hosts_of(picture, policy):
+    for host in hosts_of(snapshot, policy):
         room, of = known(host.room_bytes), share(host.room_bytes, host.total_bytes)
         if turnovers is None or room is None or of is None:
             yield Finding(

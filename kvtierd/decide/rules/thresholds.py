@@ -20,7 +20,7 @@ from kvtierd.decide.finding import (
 )
 from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import POOL, Action, Advise, Proposal, SetThresholds, Severity, direction_of
-from kvtierd.observe.snapshot import Picture, PoolPicture, PoolWindow
+from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow, Snapshot
 from kvtierd.quantities import format_size
 
 RULE = "thresholds"
@@ -30,9 +30,9 @@ RAISE_MARGIN = 2.0  # so many times what the values need must stay free after ra
 RAISE_TURNOVERS = 0.25  # an hour: a pool that evicts less gains nothing
 
 
-def thresholds(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def thresholds(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
     """Lower them when values fail for lack of room above them; raise them when much is free for nothing."""
-    watched = watched_pool(picture, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window)
     if isinstance(watched, str):
         yield Finding(RULE, POOL, "unknown", watched, key="lower")
         return
@@ -48,7 +48,7 @@ def thresholds(picture: Picture, policy: Policy, memory: Memory) -> Iterator[Fin
     yield _raise(pool, window, policy, memory, high, low, need)
 
 
-def _need_percent(pool: PoolPicture, policy: Policy) -> float | None:
+def _need_percent(pool: PoolSnapshot, policy: Policy) -> float | None:
     """The room that values need above the threshold, in percent of the smallest segment."""
     mean = known(pool.mean_value_bytes)
     smallest = min((s.total_bytes for s in pool.segments if s.total_bytes > 0), default=0)
@@ -59,7 +59,7 @@ def _need_percent(pool: PoolPicture, policy: Policy) -> float | None:
 
 
 def _lower(
-    pool: PoolPicture, window: PoolWindow, policy: Policy, high: int, low: int, need: float
+    pool: PoolSnapshot, window: PoolWindow, policy: Policy, high: int, low: int, need: float
 ) -> Finding:
     asked, failing = (
         known(window.allocations),
@@ -94,7 +94,7 @@ def _lower(
 
 
 def _raise(
-    pool: PoolPicture, window: PoolWindow, policy: Policy, memory: Memory, high: int, low: int, need: float
+    pool: PoolSnapshot, window: PoolWindow, policy: Policy, memory: Memory, high: int, low: int, need: float
 ) -> Finding:
     hour = pool.windows.get(HOUR_SECONDS)
     turnovers = known(hour.turnovers_per_hour) if hour else None

@@ -7,9 +7,9 @@ from typing import Final
 
 from kvtierd.checks import (
     CannotTellError,
+    CheckContext,
     Group,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -27,9 +27,9 @@ GROUP = Group("ascend")
 TOOLKIT_INFO: Final = "ascend_toolkit_install.info"
 
 
-def no_npus(patient: Patient) -> str:
+def no_npus(context: CheckContext) -> str:
     """Why nothing of Ascend is to be expected here; empty when it is."""
-    settings, view = patient.settings, patient.view
+    settings, view = context.settings, context.view
     if settings is not None and settings.node.series == "emulated":
         return "the series is emulated"
     marks = (INSTALL_INFO, f"{DEFAULT_HOME}/driver", "/dev/davinci_manager", "/dev/davinci0")
@@ -47,9 +47,9 @@ def no_npus(patient: Patient) -> str:
     blocks=("pool", "engine"),
     unless=no_npus,
 )
-def driver(patient: Patient) -> Outcome:
+def driver(context: CheckContext) -> Outcome:
     """As MemCache looks for it."""
-    view, found = patient.view, find_ascend(patient.view)
+    view, found = context.view, find_ascend(context.view)
     about = [p for p in found.problems if "CANN" not in p]
     if about:
         mounts = "mount /etc/ascend_install.info into the container (docker run -v /etc/ascend_install.info:/etc/ascend_install.info:ro)"
@@ -68,9 +68,9 @@ def driver(patient: Patient) -> Outcome:
     fix="install the driver again: Ascend-hdk-*-npu-driver_*.run --full --install-for-all, then reboot",
     unless=no_npus,
 )
-def install(patient: Patient) -> Outcome:
+def install(context: CheckContext) -> Outcome:
     """Driver_Install_Status, Driver_Install_Mode and the path in /etc/ascend_install.info."""
-    values = _install_info(patient)
+    values = _install_info(context)
     home, mode = values.get("Driver_Install_Path_Param", ""), values.get("Driver_Install_Mode", "")
     found = []
     status = values.get("Driver_Install_Status")
@@ -78,7 +78,7 @@ def install(patient: Patient) -> Outcome:
         found.append(warn(f"Driver_Install_Status is {status}"))
     if not home:
         found.append(warn(f"{INSTALL_INFO} has no Driver_Install_Path_Param"))
-    elif not patient.view.exists(home):
+    elif not context.view.exists(home):
         found.append(fail(f"Driver_Install_Path_Param is {home}, which does not exist"))
     if mode == "vnpu_guest":
         found.append(
@@ -105,17 +105,17 @@ def install(patient: Patient) -> Outcome:
     fix="install the firmware of the driver's own release (Ascend-hdk-*-npu-firmware_*.run --upgrade), then reboot",
     unless=no_npus,
 )
-def firmware(patient: Patient) -> Outcome:
+def firmware(context: CheckContext) -> Outcome:
     """compatible_version_fw in driver/version.info against firmware/version.info."""
-    home = find_ascend(patient.view).install.driver_home
+    home = find_ascend(context.view).install.driver_home
     if home is None:
         raise CannotTellError("there is no driver")
     ranges = re.findall(
         r"\[\s*([^,\]\s]+)\s*,\s*([^,\]\s]+)\s*\]",
-        _values(patient, f"{home}/driver/version.info").get("compatible_version_fw", ""),
+        _values(context, f"{home}/driver/version.info").get("compatible_version_fw", ""),
     )
-    place = _firmware_home(patient, home)
-    version = _values(patient, f"{place}/firmware/version.info").get("Version", "")
+    place = _firmware_home(context, home)
+    version = _values(context, f"{place}/firmware/version.info").get("Version", "")
     if not ranges or not version:
         return unknown("the driver names no firmware versions" if version else "the firmware has no version")
     numbers = _numbers(version)
@@ -133,14 +133,14 @@ def firmware(patient: Patient) -> Outcome:
     fix="install Ascend-cann-toolkit for this machine type into /usr/local/Ascend",
     unless=no_npus,
 )
-def cann(patient: Patient) -> Outcome:
+def cann(context: CheckContext) -> Outcome:
     """As kvtierd looks for it when it plans."""
-    found = find_ascend(patient.view)
+    found = find_ascend(context.view)
     about = [p for p in found.problems if "CANN" in p]
     home, version = found.install.cann_home, found.install.cann_version
     if home is not None:
         return note("; ".join(about)) if about else ok(f"{version} in {home}")
-    settings = patient.settings
+    settings = context.settings
     runners = [settings.meta.runner, *(e.runner for e in settings.engine)] if settings else ["host"]
     if set(runners) == {"docker"}:
         return ok("none on the host: MemCache and engines run in containers")
@@ -156,12 +156,12 @@ def cann(patient: Patient) -> Outcome:
     fix="install the driver that CANN's release notes name, or the CANN of the driver's release",
     unless=no_npus,
 )
-def cann_driver(patient: Patient) -> Outcome:
+def cann_driver(context: CheckContext) -> Outcome:
     """compatible_version of the toolkit against the driver's Innerversion."""
-    found = find_ascend(patient.view).install
+    found = find_ascend(context.view).install
     if found.cann_home is None or not found.driver_inner_version:
         raise CannotTellError("CANN or the driver's version is missing")
-    text = patient.view.text(f"{found.cann_home}/{patient.view.machine}-linux/{TOOLKIT_INFO}") or ""
+    text = context.view.text(f"{found.cann_home}/{context.view.machine}-linux/{TOOLKIT_INFO}") or ""
     names = re.findall(r"\[([A-Z0-9]+)\]", parse_info(text).get("compatible_version", ""))
     if not names:
         return absent(f"CANN {found.cann_version} names no drivers")
@@ -181,9 +181,9 @@ def cann_driver(patient: Patient) -> Outcome:
     blocks=("pool",),
     unless=no_npus,
 )
-async def home_path(patient: Patient) -> Outcome:
+async def home_path(context: CheckContext) -> Outcome:
     """The environment of planned pool holders and engines that run on the host."""
-    plan = await patient.plan()
+    plan = await context.plan()
     if plan is None:
         return absent("no valid settings")
     found, homes = [], set()
@@ -193,7 +193,7 @@ async def home_path(patient: Patient) -> Outcome:
         home = unit.env.get("ASCEND_HOME_PATH")
         if home is None:
             found.append(fail(f"{unit.id} has no ASCEND_HOME_PATH"))
-        elif not patient.view.exists(home):
+        elif not context.view.exists(home):
             found.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist"))
         else:
             homes.add(home)
@@ -210,13 +210,13 @@ async def home_path(patient: Patient) -> Outcome:
     fix='write [node] series as it is, or "auto"',
     unless=no_npus,
 )
-async def series(patient: Patient) -> Outcome:
+async def series(context: CheckContext) -> Outcome:
     """[node] series against the chips' names. 300I A2 and 800I A2 carry the same chips."""
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
     guess = detect_series(inventory.npus)
-    wanted = patient.settings.node.series if patient.settings else "auto"
+    wanted = context.settings.node.series if context.settings else "auto"
     if wanted == "auto":
         if guess.series is None:
             return note(str(guess.note), "MemCache's device protocols need A2, A3 or A5 (950)")
@@ -239,12 +239,12 @@ async def series(patient: Patient) -> Outcome:
     blocks=("pool", "engine"),
     unless=no_npus,
 )
-async def protocol(patient: Patient) -> Outcome:
+async def protocol(context: CheckContext) -> Outcome:
     """[pool] protocol against what the chips can."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None:
         return absent("no valid settings")
-    found = detect_series((await patient.inventory()).npus).series
+    found = detect_series((await context.inventory()).npus).series
     real = found or (settings.node.series if settings.node.series != "auto" else None)
     if real is None:
         raise CannotTellError("the hardware series is not known")
@@ -256,16 +256,16 @@ async def protocol(patient: Patient) -> Outcome:
     return note(f"{wanted} on {real}, where {facts.protocol} is what it is made for")
 
 
-def _install_info(patient: Patient) -> dict[str, str]:
-    return _values(patient, INSTALL_INFO)
+def _install_info(context: CheckContext) -> dict[str, str]:
+    return _values(context, INSTALL_INFO)
 
 
-def _values(patient: Patient, name: str) -> dict[str, str]:
-    return parse_info(patient.read(name))
+def _values(context: CheckContext, name: str) -> dict[str, str]:
+    return parse_info(context.read(name))
 
 
-def _firmware_home(patient: Patient, driver_home: str) -> str:
-    values = parse_info(patient.view.text(INSTALL_INFO) or "")
+def _firmware_home(context: CheckContext, driver_home: str) -> str:
+    values = parse_info(context.view.text(INSTALL_INFO) or "")
     return values.get("Firmware_Install_Path_Param", "").rstrip("/") or driver_home
 
 

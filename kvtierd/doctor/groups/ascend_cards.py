@@ -9,8 +9,8 @@ from typing import Final
 
 from kvtierd.checks import (
     CannotTellError,
+    CheckContext,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -44,9 +44,9 @@ _OF_NPUS: Final = re.compile(r"npu-smi|NPU")
     fix="npu-smi info by hand; dmesg | grep -i -e davinci -e devmm; a driver that hangs needs a reboot",
     unless=no_npus,
 )
-async def npu_smi(patient: Patient) -> Outcome:
+async def npu_smi(context: CheckContext) -> Outcome:
     """Whether it answered in time, and with dies. What it says is checked elsewhere."""
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     problems = [p for p in inventory.problems if _OF_NPUS.search(p)]
     if inventory.npus:
         cards = len({npu.card for npu in inventory.npus})
@@ -67,9 +67,9 @@ async def npu_smi(patient: Patient) -> Outcome:
     fix="npu-smi info -t health -i CARD names the error; reset the card or have it replaced",
     unless=no_npus,
 )
-async def health(patient: Patient) -> Outcome:
+async def health(context: CheckContext) -> Outcome:
     """The health column."""
-    inventory = await _with_npus(patient)
+    inventory = await _with_npus(context)
     found = []
     for npu in inventory.npus:
         if npu.health is None or npu.health.upper() == "OK":
@@ -91,15 +91,15 @@ async def health(patient: Patient) -> Outcome:
     " -i CARD when nobody is left",
     unless=no_npus,
 )
-async def hbm(patient: Patient) -> Outcome:
+async def hbm(context: CheckContext) -> Outcome:
     """Used memory per die against npu-smi's processes, and these against /proc."""
-    inventory = await _with_npus(patient)
-    planned = {device for unit in await _engines(patient) for device in unit.devices}
-    boxed = container_mark(patient.view) is not None
+    inventory = await _with_npus(context)
+    planned = {device for unit in await _engines(context) for device in unit.devices}
+    boxed = container_mark(context.view) is not None
     found, busy = [], 0
     for npu in inventory.npus:
         held = [p for p in inventory.npu_processes if (p.card, p.chip) == (npu.card, npu.chip)]
-        gone = [p for p in held if not patient.view.exists(f"/proc/{p.pid}")]
+        gone = [p for p in held if not context.view.exists(f"/proc/{p.pid}")]
         for process in gone:
             told = (
                 f"device {npu.device} is held by pid {process.pid} ({process.name or '?'}), which is not here"
@@ -127,9 +127,9 @@ async def hbm(patient: Patient) -> Outcome:
     fix="end the process named, then kvtierctl reload",
     unless=no_npus,
 )
-async def held(patient: Patient) -> Outcome:
+async def held(context: CheckContext) -> Outcome:
     """What the planner found: processes of kvtierd's own units do not count."""
-    engines = [unit for unit in await _engines(patient) if unit.devices]
+    engines = [unit for unit in await _engines(context) if unit.devices]
     if not engines:
         return absent("no engine is planned")
     return worst(
@@ -146,18 +146,18 @@ async def held(patient: Patient) -> Outcome:
     fix="lspci -d 19e5: against npu-smi info -m; dmesg | grep -i davinci; reboot",
     unless=no_npus,
 )
-async def cards(patient: Patient) -> Outcome:
+async def cards(context: CheckContext) -> Outcome:
     """The PCI bus and /dev/davinci* against npu-smi."""
-    inventory = await _with_npus(patient)
+    inventory = await _with_npus(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
-    on_bus = _accelerators(patient)
+    on_bus = _accelerators(context)
     found = []
     if lost := sorted(on_bus - listed) if listed else []:
         found.append(warn(f"on the PCI bus and not in npu-smi: {', '.join(lost)}"))
-    files = {int(n[7:]) for n in patient.view.names("/dev") if re.fullmatch(r"davinci\d+", n)}
+    files = {int(n[7:]) for n in context.view.names("/dev") if re.fullmatch(r"davinci\d+", n)}
     if files and len(files) < len(inventory.npus):
         found.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
-    wanted = {device for unit in await _engines(patient) for device in unit.devices}
+    wanted = {device for unit in await _engines(context) for device in unit.devices}
     if missing := sorted(wanted - {npu.device for npu in inventory.npus}):
         found.append(fail(f"planned devices that are not there: {', '.join(map(str, missing))}"))
     return worst(found, f"{len(inventory.npus)} dies")
@@ -172,10 +172,10 @@ async def cards(patient: Patient) -> Outcome:
     " on a host: modprobe drv_davinci, or install the driver again",
     unless=no_npus,
 )
-async def devices(patient: Patient) -> Outcome:
+async def devices(context: CheckContext) -> Outcome:
     """Presence, by name, of those that this series has."""
-    shared, wanted = await _device_files(patient)
-    names = set(patient.view.names("/dev"))
+    shared, wanted = await _device_files(context)
+    names = set(context.view.names("/dev"))
     dies = sorted(int(n[7:]) for n in names if re.fullmatch(r"davinci\d+", n))
     missing = [f"/dev/{name}" for name in shared if name not in names]
     if not dies:
@@ -195,14 +195,14 @@ async def devices(patient: Patient) -> Outcome:
     fix="usermod -aG HwHiAiUser USER, or install the driver with --install-for-all",
     unless=no_npus,
 )
-async def device_access(patient: Patient) -> Outcome:
+async def device_access(context: CheckContext) -> Outcome:
     """Owner, group and mode by ``ls -ln /dev``, against the users of planned engines."""
-    engines = await _engines(patient)
+    engines = await _engines(context)
     if not engines:
         return absent("no engine is planned")
-    listing = await patient.run("ls", "-ln", "/dev")
+    listing = await context.run("ls", "-ln", "/dev")
     files = {row[-1]: row for row in (line.split() for line in listing.stdout.splitlines()) if len(row) > 4}
-    shared, dies = await _device_files(patient)
+    shared, dies = await _device_files(context)
     seen = [files[name] for name in (*shared, *dies) if name in files]
     seen = [row for row in seen if not (row[-1] in UB_DEVICES and row[0].startswith("d"))]
     if not seen:
@@ -211,7 +211,7 @@ async def device_access(patient: Patient) -> Outcome:
     for user in sorted({unit.user or "root" for unit in engines}):
         if user == "root":
             continue
-        identity = await patient.look("/etc/passwd", functools.partial(_identity, patient, user))
+        identity = await context.look("/etc/passwd", functools.partial(_identity, context, user))
         if identity is None:
             found.append(warn(f"{user} is not in /etc/passwd"))
             continue
@@ -224,30 +224,30 @@ async def device_access(patient: Patient) -> Outcome:
     return worst(found, f"{len(seen)} files for {', '.join(sorted({u.user or 'root' for u in engines}))}")
 
 
-async def _device_files(patient: Patient) -> tuple[tuple[str, ...], tuple[str, ...]]:
+async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Names in /dev: those that all dies share, and those of the planned engines' dies."""
     try:
-        npus = (await patient.inventory()).npus
+        npus = (await context.inventory()).npus
     except CannotTellError:
         npus = ()
-    configured = patient.settings.node.series if patient.settings else "auto"
+    configured = context.settings.node.series if context.settings else "auto"
     series = detect_series(npus).series if configured == "auto" else configured
-    if series is None and not npus and any(patient.view.exists(f"/dev/{name}") for name in UB_DEVICES):
+    if series is None and not npus and any(context.view.exists(f"/dev/{name}") for name in UB_DEVICES):
         series = "A5"
-    planned = sorted({device for unit in await _engines(patient) for device in unit.devices})
+    planned = sorted({device for unit in await _engines(context) for device in unit.devices})
     return shared_devices(series), die_devices(planned, npus)
 
 
-async def _with_npus(patient: Patient) -> Inventory:
-    inventory = await patient.inventory()
+async def _with_npus(context: CheckContext) -> Inventory:
+    inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
     return inventory
 
 
-async def _engines(patient: Patient) -> tuple[UnitSpec, ...]:
+async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     try:
-        plan = await patient.plan()
+        plan = await context.plan()
     except CannotTellError:  # settings.plan says so
         return ()
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
@@ -257,9 +257,9 @@ def _names(npus: Iterable[Npu]) -> str:
     return ", ".join(sorted({npu.name or "unnamed" for npu in npus}))
 
 
-def _accelerators(patient: Patient) -> set[str]:
+def _accelerators(context: CheckContext) -> set[str]:
     """Huawei's accelerators on the PCI bus, by address."""
-    view, base = patient.view, "/sys/bus/pci/devices"
+    view, base = context.view, "/sys/bus/pci/devices"
     return {
         name.lower()
         for name in view.names(base)
@@ -268,14 +268,14 @@ def _accelerators(patient: Patient) -> set[str]:
     }
 
 
-def _identity(patient: Patient, user: str) -> tuple[int, frozenset[int]] | None:
+def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | None:
     """A user's number and groups, from /etc/passwd and /etc/group."""
-    entries = [line.split(":") for line in (patient.view.text("/etc/passwd") or "").splitlines()]
+    entries = [line.split(":") for line in (context.view.text("/etc/passwd") or "").splitlines()]
     mine = next((e for e in entries if e[0] == user and len(e) > 3), None)
     if mine is None or not mine[2].isdecimal() or not mine[3].isdecimal():
         return None
     groups = {int(mine[3])}
-    for line in (patient.view.text("/etc/group") or "").splitlines():
+    for line in (context.view.text("/etc/group") or "").splitlines():
         fields = line.split(":")
         if len(fields) > 3 and user in fields[3].split(",") and fields[2].isdecimal():
             groups.add(int(fields[2]))

@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import check_identity
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.peers.facts import WRONG_CLOCK_SECONDS
@@ -29,12 +29,12 @@ FINE_FOR_A_WHILE = ("version",)
     why="A node that does not find itself among the peers belongs to no cluster: it plans as if it were alone, or not at all.",
     fix='[node] name = "..." as in [cluster] peers; the host name counts when it is not written',
 )
-async def self_(patient: Patient) -> Outcome:
+async def self_(context: CheckContext) -> Outcome:
     """By name, or by an address of this host."""
-    cluster = _cluster(patient)
+    cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
-    name = await _own_name(patient)
+    name = await _own_name(context)
     names = [peer.name for peer in cluster.peers]
     return ok(name) if name in names else fail(f"{name} is not one of {', '.join(names)}")
 
@@ -45,9 +45,9 @@ async def self_(patient: Patient) -> Outcome:
     why="127.0.0.1 means another host on each node: it finds itself there, and the cluster never forms.",
     fix="write the address of the cluster's own network for each peer",
 )
-def addresses(patient: Patient) -> Outcome:
+def addresses(context: CheckContext) -> Outcome:
     """Loopback, unspecified and doubled addresses. Names are not resolved."""
-    cluster = _cluster(patient)
+    cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     found, seen = [], dict[str, str]()
@@ -69,9 +69,9 @@ def addresses(patient: Patient) -> Outcome:
     fix='a third machine without NPUs as { name = "...", address = "...", witness = true } and mode = "lease"; until then, when'
     " the master is lost: kvtierctl promote --force",
 )
-def voters(patient: Patient) -> Outcome:
+def voters(context: CheckContext) -> Outcome:
     """Mode, number of voters, and voters that fall together."""
-    cluster = _cluster(patient)
+    cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     if cluster.mode == "static":
@@ -98,9 +98,9 @@ def voters(patient: Patient) -> Outcome:
     " lost packet costs the master; and as long as it lasts nobody else may serve.",
     fix='[cluster] lease = "6s"; lower it only in a quiet network with disks that sync in milliseconds',
 )
-def lease(patient: Patient) -> Outcome:
+def lease(context: CheckContext) -> Outcome:
     """The times that follow from [cluster] lease."""
-    cluster = _cluster(patient)
+    cluster = _cluster(context)
     if cluster is None or cluster.mode not in {"lease", "etcd"}:
         return absent("no lease: mode is " + (cluster.mode if cluster else "standalone"))
     if cluster.mode == "etcd":
@@ -132,9 +132,9 @@ def lease(patient: Patient) -> Outcome:
     " take mastership.",
     fix="kvtierctl certs init; kvtierctl certs issue for each node; then remove insecure",
 )
-def insecure(patient: Patient) -> Outcome:
+def insecure(context: CheckContext) -> Outcome:
     """[cluster] insecure, and etcd without TLS beyond loopback."""
-    cluster = _cluster(patient)
+    cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     found = [warn("[cluster] insecure = true")] if cluster.insecure else []
@@ -153,34 +153,34 @@ def insecure(patient: Patient) -> Outcome:
     " shows at the next restart or switchover, when it is needed.",
     fix="kvtierctl certs show FILE; kvtierctl certs issue NODE makes a new one; no restart is needed",
 )
-async def certificate(patient: Patient) -> Outcome:
+async def certificate(context: CheckContext) -> Outcome:
     """The node shakes hands with itself; who can read the key is another check's."""
-    settings, cluster = patient.settings, _cluster(patient)
+    settings, cluster = context.settings, _cluster(context)
     if settings is None or cluster is None or cluster.insecure:
         return absent("no certificates are used")
-    name = await _own_name(patient)
-    looked_at = _on_this_machine(patient, settings)
-    problems = await patient.look(
-        "cluster.certificate", lambda: check_identity(looked_at, node=name, now_unix_seconds=patient.now_unix)
+    name = await _own_name(context)
+    looked_at = _on_this_machine(context, settings)
+    problems = await context.look(
+        "cluster.certificate", lambda: check_identity(looked_at, node=name, now_unix_seconds=context.now_unix)
     )
     found = []
     for problem in problems:
-        text = shown(patient.view, problem.message)
+        text = shown(context.view, problem.message)
         if problem.code == "certs.key-readable":
             continue
         if problem.code == "certs.unreadable" and "Permission denied" in text:
             found.append(unknown(text, "run it as root"))
         else:
-            found.append((fail if problem.fatal else warn)(text, shown(patient.view, problem.hint)))
+            found.append((fail if problem.fatal else warn)(text, shown(context.view, problem.hint)))
     return worst(found, cluster.tls.cert)
 
 
-def _on_this_machine(patient: Patient, settings: Settings) -> Settings:
+def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
     """The same settings with the certificates' files where they are on the machine that doctor runs on."""
-    if patient.view.live:
+    if context.view.live:
         return settings
     tls = settings.cluster.tls
-    places = {name: str(here(patient.view, getattr(tls, name))) for name in ("ca", "cert", "key")}
+    places = {name: str(here(context.view, getattr(tls, name))) for name in ("ca", "cert", "key")}
     cluster = settings.cluster.model_copy(update={"tls": tls.model_copy(update=places)})
     return settings.model_copy(update={"cluster": cluster})
 
@@ -192,9 +192,9 @@ def _on_this_machine(patient: Patient, settings: Settings) -> Settings:
     " world_size or protocol do not find each other; another version of MemCache may not speak with this one.",
     fix="the same settings file and packages on every node, then kvtierctl reload; kvtierctl peers shows what differs",
 )
-def agree(patient: Patient) -> Outcome:
+def agree(context: CheckContext) -> Outcome:
     """What a running kvtierd knows of the others' seed, world size, protocol, settings and versions."""
-    peers = _peers(patient)
+    peers = _peers(context)
     if not peers:
         return absent("no kvtierd of a cluster answers here")
     found = []
@@ -212,15 +212,15 @@ def agree(patient: Patient) -> Outcome:
     why="A node that is not reached takes no part: its memory is missing from the pool, and with too few of them there is no master.",
     fix="kvtierctl peers on that node; systemctl status kvtierd; the ports of [cluster] port and endpoint_port in the firewall",
 )
-def reached(patient: Patient) -> Outcome:
+def reached(context: CheckContext) -> Outcome:
     """By a running kvtierd's word."""
-    peers = _peers(patient)
-    if not peers or patient.daemon is None:
+    peers = _peers(context)
+    if not peers or context.daemon is None:
         return absent("no kvtierd of a cluster answers here")
     found = [warn(f"{p.get('name')}: {p['problem']}") for p in peers if p.get("problem")]
-    master = patient.daemon.peers.get("master")
+    master = context.daemon.peers.get("master")
     if not master:
-        found.append(fail(f"no master is known: {patient.daemon.peers.get('why') or 'no reason is known'}"))
+        found.append(fail(f"no master is known: {context.daemon.peers.get('why') or 'no reason is known'}"))
     return worst(found, f"{len(peers)} nodes, master {master}")
 
 
@@ -230,11 +230,11 @@ def reached(patient: Patient) -> Outcome:
     why="Leases do not mind. Certificates do, and whoever reads the logs of two nodes side by side.",
     fix="systemctl enable --now chronyd on every node, with the same servers",
 )
-def clock(patient: Patient) -> Outcome:
+def clock(context: CheckContext) -> Outcome:
     """Offsets that a running kvtierd has measured."""
     offsets = {
         str(p.get("name")): float(p["clock_offset_seconds"])
-        for p in _peers(patient)
+        for p in _peers(context)
         if p.get("clock_offset_seconds") is not None
     }
     if not offsets:
@@ -247,20 +247,20 @@ def clock(patient: Patient) -> Outcome:
     return worst(bad, f"at most {max(map(abs, offsets.values())):.2f} s apart")
 
 
-def _cluster(patient: Patient) -> ClusterSettings | None:
-    settings = patient.settings
+def _cluster(context: CheckContext) -> ClusterSettings | None:
+    settings = context.settings
     return None if settings is None or settings.cluster.mode == "standalone" else settings.cluster
 
 
-def _peers(patient: Patient) -> list[Mapping[str, Any]]:
-    peers = patient.daemon.peers.get("peers") if patient.daemon is not None else None
+def _peers(context: CheckContext) -> list[Mapping[str, Any]]:
+    peers = context.daemon.peers.get("peers") if context.daemon is not None else None
     return [peer for peer in peers or () if isinstance(peer, Mapping)]
 
 
-async def _own_name(patient: Patient) -> str:
-    inventory = await patient.inventory()
+async def _own_name(context: CheckContext) -> str:
+    inventory = await context.inventory()
     mine = frozenset(address for nic in inventory.nics for address in nic.addresses)
-    return own_name(patient, inventory.hostname, mine)
+    return own_name(context, inventory.hostname, mine)
 
 
 def _reach(address: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.doctor.looking import file_facts, mount_of, mounts, nearest, present, resolved
 from kvtierd.quantities import format_size
 from kvtierd.settings.model import PathsSettings
@@ -30,10 +30,10 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
     " their output.",
     fix="du -xh --max-depth 2 /var | sort -h; journalctl --vacuum-size=2G; delete old logs of MemCache",
 )
-async def space(patient: Patient) -> Outcome:
+async def space(context: CheckContext) -> Outcome:
     """``df -kP`` of each directory, or of the nearest one above it that is there."""
     found, well = [], []
-    for room in await _rooms(patient, "-kP"):
+    for room in await _rooms(context, "-kP"):
         if isinstance(room, Outcome):
             found.append(room)
             continue
@@ -54,10 +54,10 @@ async def space(patient: Patient) -> Outcome:
     why="Without inodes no file can be made although df shows room: the same failures, with 'No space left on device'.",
     fix="df -i; find the directory with millions of files (often a cache or spool) and empty it",
 )
-async def inodes(patient: Patient) -> Outcome:
+async def inodes(context: CheckContext) -> Outcome:
     """``df -iP``; file systems without a fixed number of inodes have no limit."""
     found, well = [], []
-    for room in await _rooms(patient, "-iP"):
+    for room in await _rooms(context, "-iP"):
         if isinstance(room, Outcome):
             found.append(room)
             continue
@@ -84,12 +84,12 @@ class _Room(NamedTuple):
     whose: tuple[str, ...] = ()
 
 
-async def _rooms(patient: Patient, option: str) -> list[_Room | Outcome]:
+async def _rooms(context: CheckContext, option: str) -> list[_Room | Outcome]:
     """One entry for each file system, and one for each directory of which ``df`` says nothing."""
     rooms: dict[str, _Room] = {}
     unsaid: list[Outcome] = []
-    for path, whose in _directories(patient).items():
-        answer = await _df(patient, option, path)
+    for path, whose in _directories(context).items():
+        answer = await _df(context, option, path)
         if isinstance(answer, Outcome):
             unsaid.append(answer)
             continue
@@ -98,9 +98,9 @@ async def _rooms(patient: Patient, option: str) -> list[_Room | Outcome]:
     return [*rooms.values(), *unsaid]
 
 
-async def _df(patient: Patient, option: str, path: str) -> _Room | Outcome:
+async def _df(context: CheckContext, option: str, path: str) -> _Room | Outcome:
     """What it says of one directory, or why it says nothing."""
-    result = await patient.run("df", option, path)
+    result = await context.run("df", option, path)
     line = result.stdout.strip().splitlines()[-1:] if result.ok else []
     match = re.fullmatch(r".*?\s(\d+|-)\s+(\d+|-)\s+(\d+|-)\s+(\d+%|-)\s+(/.*)", line[0]) if line else None
     if not match:
@@ -115,14 +115,14 @@ async def _df(patient: Patient, option: str, path: str) -> _Room | Outcome:
     why="A kernel that found an error on a disk makes it read-only: everything looks as before, and nothing is kept.",
     fix="dmesg | grep -i 'remount'; check the disk, then fsck; in a container: mount the directory writable",
 )
-def read_only(patient: Patient) -> Outcome:
+def read_only(context: CheckContext) -> Outcome:
     """/proc/mounts."""
-    table = mounts(patient.view)
+    table = mounts(context.view)
     if not any(mount.directory == "/" for mount in table):
         return unknown("/proc/mounts has no /")
     found = []
-    for what, path in _wanted(patient).items():
-        mount = mount_of(table, resolved(patient.view, path))
+    for what, path in _wanted(context).items():
+        mount = mount_of(table, resolved(context.view, path))
         if mount is not None and mount.read_only:
             found.append(fail(f"{path} ({what}) is on {mount.directory} ({mount.kind}), which is read-only"))
     return worst(found, "all of them")
@@ -134,16 +134,16 @@ def read_only(patient: Patient) -> Outcome:
     why="MemCache renames its log at every start and deletes none; at level debug it writes gigabytes a day.",
     fix='[meta] log_level = "info"; remove old files; logrotate with copytruncate for what is written to all the time',
 )
-async def logs(patient: Patient) -> Outcome:
+async def logs(context: CheckContext) -> Outcome:
     """Sizes by ``du``; no log is read."""
-    view = patient.view
-    own = patient.settings.paths.logs if patient.settings is not None else "/var/log/kvtierd"
+    view = context.view
+    own = context.settings.paths.logs if context.settings is not None else "/var/log/kvtierd"
     directories = [d for d in dict.fromkeys((own, *MEMCACHE_LOGS)) if present(view, d)]
     if not directories:
         return absent("there are no logs yet")
     found, total = [], 0
     for directory in directories:
-        result = await patient.run("du", "-ak", "--threshold=1M", directory)
+        result = await context.run("du", "-ak", "--threshold=1M", directory)
         if not result.ok:
             found.append(unknown(result.describe()))
             continue
@@ -168,16 +168,16 @@ async def logs(patient: Patient) -> Outcome:
     " none that can be used the tier is memory only, and says so in its log alone.",
     fix="lsblk -f shows what is on a disk; wipefs -a DISK once you are sure; then the path in [meta] local_conf",
 )
-async def ssd(patient: Patient) -> Outcome:
+async def ssd(context: CheckContext) -> Outcome:
     """ubsio.disk.path of [meta] local_conf: block devices, not mounted, on disks without mounted partitions."""
-    settings = patient.settings
+    settings = context.settings
     written = settings.meta.local_conf.get(DISK_KEY, "") if settings is not None else ""
     disks = [disk for disk in re.split(r"[\s,;:]+", written) if disk]
     if not disks:
         return absent("no SSD tier is set up")
-    table, found = mounts(patient.view), []
+    table, found = mounts(context.view), []
     for disk in disks:
-        facts = await file_facts(patient, disk, follow=True)
+        facts = await file_facts(context, disk, follow=True)
         used = sorted(m.directory for m in table if re.fullmatch(re.escape(disk) + r"(?:p?\d+)?", m.device))
         if facts is None:
             found.append(fail(f"{disk} does not exist"))
@@ -195,9 +195,9 @@ async def ssd(patient: Patient) -> Outcome:
     " written.",
     fix="systemd-coredump with ExternalSizeMax=, or sysctl kernel.core_pattern='|/bin/false'; or a large disk of its own",
 )
-async def core_dumps(patient: Patient) -> Outcome:
+async def core_dumps(context: CheckContext) -> Outcome:
     """kernel.core_pattern, and the room where it leads."""
-    pattern = patient.view.text("/proc/sys/kernel/core_pattern")
+    pattern = context.view.text("/proc/sys/kernel/core_pattern")
     if pattern is None:
         return unknown("/proc/sys/kernel/core_pattern cannot be read")
     if pattern.startswith("|"):
@@ -206,8 +206,8 @@ async def core_dumps(patient: Patient) -> Outcome:
         )
     if not pattern.startswith("/"):
         return note(f"cores go to the working directory ({pattern or 'core'}), for units /")
-    directory = nearest(patient.view, pattern.rpartition("/")[0] or "/")
-    answer = await _df(patient, "-kP", directory)
+    directory = nearest(context.view, pattern.rpartition("/")[0] or "/")
+    answer = await _df(context, "-kP", directory)
     if isinstance(answer, Outcome):
         return answer
     free = answer.free * KIB
@@ -215,15 +215,15 @@ async def core_dumps(patient: Patient) -> Outcome:
     return note(told) if free < CORE_ROOM_BYTES else ok(told)
 
 
-def _wanted(patient: Patient) -> dict[str, str]:
+def _wanted(context: CheckContext) -> dict[str, str]:
     """What kvtierd and MemCache keep -> where."""
-    paths = patient.settings.paths if patient.settings is not None else PathsSettings()
+    paths = context.settings.paths if context.settings is not None else PathsSettings()
     return {"state": paths.state, "logs": paths.logs, "runtime": paths.runtime, "/tmp": "/tmp"}
 
 
-def _directories(patient: Patient) -> dict[str, list[str]]:
+def _directories(context: CheckContext) -> dict[str, list[str]]:
     """Directory that is there -> what is kept in it."""
     found: dict[str, list[str]] = {}
-    for what, path in _wanted(patient).items():
-        found.setdefault(nearest(patient.view, path), []).append(what)
+    for what, path in _wanted(context).items():
+        found.setdefault(nearest(context.view, path), []).append(what)
     return found

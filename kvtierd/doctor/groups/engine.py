@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, unknown, warn, worst
 from kvtierd.doctor.engine_lines import STORES, EngineLine, engine_lines, running_lines
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
@@ -42,11 +42,11 @@ def version_of(text: str | None) -> Version | None:
     " start. A connector of another name, or none, gives an engine that works and reuses nothing.",
     fix="write the engine under [[engine]]: kvtierd renders the JSON from checked values",
 )
-async def command(patient: Patient) -> Outcome:
+async def command(context: CheckContext) -> Outcome:
     """Whether it is an engine's, whether its JSON can be read, which L3 it has."""
     found: list[Outcome] = []
-    lines = await engine_lines(patient)
-    if patient.engine_argv and not any(line.source == "given" for line in lines):
+    lines = await engine_lines(context)
+    if context.engine_argv and not any(line.source == "given" for line in lines):
         found.append(
             note(
                 "the command line is none of vllm serve, python -m vllm.entrypoints..., sglang.launch_server"
@@ -65,14 +65,14 @@ async def command(patient: Patient) -> Outcome:
     why="An engine stops at an option, value or key that its version does not have, after the one before it was ended.",
     fix="write what the message names; the engine's --help lists its options",
 )
-async def options(patient: Patient) -> Outcome:
+async def options(context: CheckContext) -> Outcome:
     """What this version of the engine would say to the command line after ``--``. The plan's own are checked with the plan."""
-    line = next((line for line in await engine_lines(patient) if line.source == "given"), None)
+    line = next((line for line in await engine_lines(context) if line.source == "given"), None)
     if line is None:
         return absent("no command line of an engine was given")
     package = _PACKAGES[line.kind]
     version = line.versions.get(package)
-    profile = (await patient.inventory()).profile_in(line.python or "", package)
+    profile = (await context.inventory()).profile_in(line.python or "", package)
     if profile is None or not profile.options:
         drivers = load_plugins().bounded.values()
         profile = next(
@@ -139,9 +139,9 @@ def _told(line: EngineLine) -> str:
     " socket, or a policy has no effect. vllm-ascend works with the vLLM of its own number only.",
     fix='leave these options to kvtierd and say the version: version = "0.23.0" in [[engine]]',
 )
-async def versions(patient: Patient) -> Outcome:
+async def versions(context: CheckContext) -> Outcome:
     """vllm against vllm-ascend, option names against the release, MemCache's oldest that reconnects."""
-    lines = await engine_lines(patient)
+    lines = await engine_lines(context)
     if not lines:
         return absent(NONE)
     found: list[Outcome] = []
@@ -200,9 +200,9 @@ def _versions_told(line: EngineLine) -> str:
     fix="use tensor or data parallelism: --pipeline-parallel-size 1",
     blocks=("engine",),
 )
-async def pipeline(patient: Patient) -> Outcome:
+async def pipeline(context: CheckContext) -> Outcome:
     """--pipeline-parallel-size of engines whose L3 is MemCache."""
-    lines = [line for line in await engine_lines(patient) if line.kind == "vllm" and line.uses_memcache]
+    lines = [line for line in await engine_lines(context) if line.kind == "vllm" and line.uses_memcache]
     if not lines:
         return absent("no vLLM over MemCache")
     sizes = [(line, line.number("pipeline-parallel-size", 1)) for line in lines]
@@ -220,9 +220,9 @@ async def pipeline(patient: Patient) -> Outcome:
     " at all, and a MultiConnector reads it from the outermost connector only.",
     fix='"kv_load_failure_policy": "fail", on the outermost connector',
 )
-async def failure_policy(patient: Patient) -> Outcome:
+async def failure_policy(context: CheckContext) -> Outcome:
     """Where the policy stands, and whether it can work with this model."""
-    lines = [line for line in await engine_lines(patient) if line.connectors]
+    lines = [line for line in await engine_lines(context) if line.connectors]
     if not lines:
         return absent("no KV connector")
     found: list[Outcome] = []
@@ -253,15 +253,15 @@ async def failure_policy(patient: Patient) -> Outcome:
     " MetaService with status 0; SGLang stays up and never answers.",
     fix="--port 8113 for the engine, or [meta] metrics_port",
 )
-async def port(patient: Patient) -> Outcome:
+async def port(context: CheckContext) -> Outcome:
     """Ports of the engines against each other, against MemCache's (of the plan or of --conf files), and against listeners."""
-    lines = await engine_lines(patient)
+    lines = await engine_lines(context)
     if not lines:
         return absent(NONE)
-    listening = {owner.port for owner in (await patient.inventory()).ports_in_use}
-    plan = await patient.plan() if patient.settings else None
+    listening = {owner.port for owner in (await context.inventory()).ports_in_use}
+    plan = await context.plan() if context.settings else None
     ours = {use.port: f"{use.unit} ({use.purpose})" for use in plan.ports} if plan else {}
-    metrics = await patient.look("--conf files", lambda: _metrics_ports(patient))
+    metrics = await context.look("--conf files", lambda: _metrics_ports(context))
     found: list[Outcome] = []
     for line in lines:
         told = f"{line.who}: port {line.port}"
@@ -282,10 +282,10 @@ async def port(patient: Patient) -> Outcome:
     return worst(found, ", ".join(f"{line.who}: {line.port}" for line in lines))
 
 
-def _metrics_ports(patient: Patient) -> dict[int, str]:
+def _metrics_ports(context: CheckContext) -> dict[int, str]:
     """HTTP ports in hand-written MetaService files."""
     ports: dict[int, str] = {}
-    for path in patient.confs:
+    for path in context.confs:
         try:
             with path.open("rb") as stream:
                 data = stream.read(READ_LIMIT_BYTES)
@@ -305,10 +305,10 @@ def _metrics_ports(patient: Patient) -> dict[int, str]:
     " with the same number answer each other's lookups: blocks are loaded that are not there.",
     fix='"lookup_rpc_port": "1" for the second engine, and so on; kvtierd numbers its engines',
 )
-async def lookup_port(patient: Patient) -> Outcome:
+async def lookup_port(context: CheckContext) -> Outcome:
     """The port of every engine over the store: planned, given, running."""
-    lines = [line for line in await engine_lines(patient) if line.store is not None]
-    running = [line for line in await running_lines(patient) if line.store is not None]
+    lines = [line for line in await engine_lines(context) if line.store is not None]
+    running = [line for line in await running_lines(context) if line.store is not None]
     if not lines and not running:
         return absent("no engine over vllm-ascend's store")
     # Planned engines may be the very ones that run: those two are not compared with each other.
@@ -332,9 +332,9 @@ async def lookup_port(patient: Patient) -> Outcome:
     " one of k blocks and a token hits k. Hybrid models have blocks of about 2,000 tokens. A hit rate of 0 % is then true.",
     fix="measure with prompts of several blocks and one token more; kvtierctl verify does",
 )
-async def reuse(patient: Patient) -> Outcome:
+async def reuse(context: CheckContext) -> Outcome:
     """Block size, prefix caching, and the model's kind."""
-    lines = await engine_lines(patient)
+    lines = await engine_lines(context)
     if not lines:
         return absent(NONE)
     found: list[Outcome] = []
@@ -374,9 +374,9 @@ def _block(line: EngineLine) -> str:
     " (CVE-2025-32444, CVE-2025-29783): whoever reaches the port runs code.",
     fix="pip install 'vllm>=0.8.5'",
 )
-async def advisories(patient: Patient) -> Outcome:
+async def advisories(context: CheckContext) -> Outcome:
     """Version floors of vLLM, where its version is known."""
-    lines = [line for line in await engine_lines(patient) if line.kind == "vllm"]
+    lines = [line for line in await engine_lines(context) if line.kind == "vllm"]
     if not lines:
         return absent("no vLLM")
     found: list[Outcome] = []

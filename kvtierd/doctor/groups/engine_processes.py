@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtierd.checks import Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.doctor.engine_lines import EngineLine, engine_lines, planned_engines, processes
 from kvtierd.doctor.groups.engine import GROUP
 from kvtierd.doctor.processes import SEED, Process, engine_processes, families, orphans
@@ -21,12 +21,12 @@ _FIX = "PYTHONHASHSEED=0 in the environment in which each engine is started, on 
     fix=_FIX,
     blocks=("engine",),
 )
-async def hash_seed(patient: Patient) -> Outcome:
+async def hash_seed(context: CheckContext) -> Outcome:
     """The environment of planned engines, and what stands before the given command."""
-    units = {f"engine {unit.name}": unit for unit in await planned_engines(patient) if unit.uses_pool}
+    units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
     lines = [
         line
-        for line in await engine_lines(patient)
+        for line in await engine_lines(context)
         if line.who in units or (line.source == "given" and (line.connectors or line.uses_memcache))
     ]
     if not lines:
@@ -59,9 +59,9 @@ def _seed_of(line: EngineLine) -> Outcome | None:
     " another way can miss it. The hit rate between engines is then 0 % without an error.",
     fix=_FIX + "; then restart the engines",
 )
-async def running_seed(patient: Patient) -> Outcome:
+async def running_seed(context: CheckContext) -> Outcome:
     """/proc/PID/environ of API servers and workers."""
-    found = [p for p in engine_processes(await processes(patient)) if "sglang" not in p.command]
+    found = [p for p in engine_processes(await processes(context)) if "sglang" not in p.command]
     if not found:
         return absent("no vLLM runs here")
     hidden = [p for p in found if p.env is None]
@@ -88,10 +88,10 @@ async def running_seed(patient: Patient) -> Outcome:
     ' start gets far, and ends with "Available memory: 0" or "No available memory for the cache blocks".',
     fix="kill the processes named (kill PID; kill -9 PID), then kvtierctl reload; engines under kvtierd are ended as one group",
 )
-async def stale_workers(patient: Patient) -> Outcome:
+async def stale_workers(context: CheckContext) -> Outcome:
     """Workers whose parents lead to process 1 with no API server between, and npu-smi's cards that they hold."""
-    table = await processes(patient)
-    inventory = await patient.inventory()
+    table = await processes(context)
+    inventory = await context.inventory()
     devices = {(npu.card, npu.chip): npu.device for npu in inventory.npus}
     found: list[Outcome] = []
     left = orphans(table)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvtierd.checks import Outcome, Patient, absent, fail, note, warn, worst
+from kvtierd.checks import CheckContext, Outcome, absent, fail, note, warn, worst
 from kvtierd.doctor.engine_lines import EngineLine, engine_lines
 from kvtierd.doctor.groups.engine import version_of
 from kvtierd.doctor.groups.engine_processes import GROUP
@@ -24,8 +24,8 @@ RESERVE_BYTES: Final = 10 * GIB  # what SGLang keeps back of the host's memory
 _EXTRA: Final = "hicache-storage-backend-extra-config"
 
 
-async def _lines(patient: Patient) -> list[EngineLine]:
-    return [line for line in await engine_lines(patient) if line.kind == "sglang"]
+async def _lines(context: CheckContext) -> list[EngineLine]:
+    return [line for line in await engine_lines(context) if line.kind == "sglang"]
 
 
 @GROUP.check(
@@ -35,9 +35,9 @@ async def _lines(patient: Patient) -> list[EngineLine]:
     " works looks like one that does not.",
     fix="--enable-metrics --enable-cache-report; requests add return_cached_tokens_details: true to see the tiers",
 )
-async def sglang_report(patient: Patient) -> Outcome:
+async def sglang_report(context: CheckContext) -> Outcome:
     """The two flags."""
-    lines = await _lines(patient)
+    lines = await _lines(context)
     if not lines:
         return absent("no SGLang")
     found = []
@@ -57,12 +57,12 @@ async def sglang_report(patient: Patient) -> Outcome:
     " comment as in the upstream sample, ends the start.",
     fix='write the engine under [[engine]] plugin = "sglang": kvtierd renders the JSON from checked values',
 )
-async def sglang_storage(patient: Patient) -> Outcome:
+async def sglang_storage(context: CheckContext) -> Outcome:
     """--hicache-storage-backend with what it needs, and its JSON."""
-    lines = [line for line in await _lines(patient) if "hicache-storage-backend" in line.flags]
+    lines = [line for line in await _lines(context) if "hicache-storage-backend" in line.flags]
     if not lines:
         return absent("no SGLang with an L3")
-    a3 = detect_series((await patient.inventory()).npus).series == "A3"
+    a3 = detect_series((await context.inventory()).npus).series == "A3"
     found: list[Outcome] = []
     for line in lines:
         backend = line.flags["hicache-storage-backend"]
@@ -102,9 +102,9 @@ def _json(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
     " timeout, waits for a second or more, by the prompt's length.",
     fix="--hicache-write-policy write_through --hicache-storage-prefetch-policy wait_complete",
 )
-async def sglang_policy(patient: Patient) -> Outcome:
+async def sglang_policy(context: CheckContext) -> Outcome:
     """--hicache-write-policy, --hicache-storage-prefetch-policy."""
-    lines = [line for line in await _lines(patient) if "hicache-storage-backend" in line.flags]
+    lines = [line for line in await _lines(context) if "hicache-storage-backend" in line.flags]
     if not lines:
         return absent("no SGLang with an L3")
     found: list[Outcome] = []
@@ -129,13 +129,13 @@ async def sglang_policy(patient: Patient) -> Outcome:
     ' with the free memory, and SGLang keeps 10 GiB back: "Requesting 40.00 GB but only have 44.87 GB free" means that.',
     fix='l2 = "320GiB" in [[engine]] is for the whole engine: kvtierd divides it',
 )
-async def hicache_size(patient: Patient) -> Outcome:
+async def hicache_size(context: CheckContext) -> Outcome:
     """size x ranks (x 2 for hybrid models before 0.5.23) + the plan's pool + 10 GiB against the host's memory."""
-    lines = [line for line in await _lines(patient) if "enable-hierarchical-cache" in line.flags]
+    lines = [line for line in await _lines(context) if "enable-hierarchical-cache" in line.flags]
     if not lines:
         return absent("no SGLang with an L2")
-    inventory = await patient.inventory()
-    plan = await patient.plan() if patient.settings else None
+    inventory = await context.inventory()
+    plan = await context.plan() if context.settings else None
     pool = plan.pool.capacity_bytes if plan else 0
     found: list[Outcome] = []
     told = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.host.memory import parse_meminfo
 from kvtierd.plan.inventory import HugepagePool, Inventory
 from kvtierd.plan.pool import HUGETLB_LIMIT
@@ -37,12 +37,12 @@ class _Setting(NamedTuple):
     " engine has spent minutes on loading its weights.",
     fix="kvtierctl hugepages reserve, early after boot; lower [pool] dram or headroom",
 )
-async def enough(patient: Patient) -> Outcome:
+async def enough(context: CheckContext) -> Outcome:
     """Planned pages against a cgroup's hugetlb limit, free pages, and the memory from which more could be made."""
-    plan = await patient.plan()
+    plan = await context.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs none")
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     size, wanted = plan.hugepages.page_size_bytes, plan.hugepages.pages
     pool = _pool(inventory, size)
     if pool is None:
@@ -71,10 +71,10 @@ async def enough(patient: Patient) -> Outcome:
     " mapping fails (or is killed by SIGBUS later).",
     fix="find who has mapped them: grep -l hugepages /proc/*/maps; end it, or reserve as many more",
 )
-async def reserved(patient: Patient) -> Outcome:
+async def reserved(context: CheckContext) -> Outcome:
     """HugePages_Rsvd against HugePages_Free."""
     found = []
-    for pool in (await patient.inventory()).hugepages:
+    for pool in (await context.inventory()).hugepages:
         if pool.reserved_pages and pool.free_pages:
             text = f"{pool.reserved_pages} of {pool.free_pages} free pages of {format_size(pool.page_size_bytes)} are promised"
             found.append(warn(text) if pool.reserved_pages * 2 > pool.free_pages else note(text))
@@ -90,10 +90,10 @@ async def reserved(patient: Patient) -> Outcome:
     " each sysctl --system takes kvtierd's pages away again.",
     fix="take vm.nr_hugepages out of the files named: kvtierd-hugepages.service reserves the planned number at boot",
 )
-def owner(patient: Patient) -> Outcome:
+def owner(context: CheckContext) -> Outcome:
     """All files that systemd-sysctl reads, in its order, and the kernel's command line."""
-    settings = _settings(patient)
-    ignored = KEY.findall(patient.view.text(SYSCTL_CONF) or "")
+    settings = _settings(context)
+    ignored = KEY.findall(context.view.text(SYSCTL_CONF) or "")
     if ignored and all(s.place != SYSCTL_CONF for s in settings):
         return warn(
             f"{SYSCTL_CONF} ({ignored[-1]}) is not applied at boot, since no link in sysctl.d leads to it;"
@@ -116,11 +116,11 @@ def owner(patient: Patient) -> Outcome:
     " is what such a host shows.",
     fix="echo 1 > /proc/sys/vm/compact_memory and ask again, or reserve at boot; kvtierctl hugepages reserve does both",
 )
-async def granted(patient: Patient) -> Outcome:
+async def granted(context: CheckContext) -> Outcome:
     """The winning setting against the pages that are there."""
-    settings = _settings(patient)
+    settings = _settings(context)
     asked = settings[-1].pages if settings else None
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     pool = _pool(inventory, inventory.default_hugepage_size_bytes)
     if not asked or pool is None:
         return absent("nothing was asked for")
@@ -135,9 +135,9 @@ async def granted(patient: Patient) -> Outcome:
     why="A pool whose pages all lie on one node is slow for the cards of the others, and a rank bound to an empty node fails.",
     fix='[pool] numa = "spread", or kvtierctl hugepages reserve after compacting; see /sys/devices/system/node/node*/hugepages',
 )
-async def numa(patient: Patient) -> Outcome:
+async def numa(context: CheckContext) -> Outcome:
     """Pages by node."""
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     size = inventory.default_hugepage_size_bytes
     nodes = [n for n in inventory.numa_nodes if n.memory_total_bytes]
     if size is None or len(nodes) < 2:
@@ -158,9 +158,9 @@ async def numa(patient: Patient) -> Outcome:
     " 512 times as much memory, and the kernel gives a few pages.",
     fix='take default_hugepagesz=1G off the kernel command line, or set [pool] hugepage_size = "2MiB"',
 )
-async def size(patient: Patient) -> Outcome:
+async def size(context: CheckContext) -> Outcome:
     """The kernel's default, and pages of other sizes that are reserved."""
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     default = inventory.default_hugepage_size_bytes
     if default is None:
         return unknown("the kernel has no default hugepage size")
@@ -182,18 +182,18 @@ async def size(patient: Patient) -> Outcome:
     " grants few pages although memory is free.",
     fix="echo 1 > /proc/sys/vm/compact_memory; if that does not help, reserve at boot (kvtierd-hugepages.service)",
 )
-async def fragmentation(patient: Patient) -> Outcome:
+async def fragmentation(context: CheckContext) -> Outcome:
     """Free pieces of the page's size or larger in /proc/buddyinfo, against what is still missing."""
-    plan = await patient.plan()
+    plan = await context.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs no hugepages")
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     size = plan.hugepages.page_size_bytes
     pool = _pool(inventory, size)
     missing = plan.hugepages.pages - (pool.free_pages if pool else 0)
     if missing <= 0:
         return ok("none is missing")
-    text = patient.view.text("/proc/buddyinfo")
+    text = context.view.text("/proc/buddyinfo")
     if text is None:
         return unknown("/proc/buddyinfo cannot be read")
     pieces = _pieces(text, inventory.kernel_page_size_bytes, size)
@@ -236,9 +236,9 @@ def _boot_pages(cmdline: str, default_bytes: int | None) -> list[int | None]:
     return counts
 
 
-def _settings(patient: Patient) -> list[_Setting]:
+def _settings(context: CheckContext) -> list[_Setting]:
     """Who sets vm.nr_hugepages, in the order of application: kernel command line, then files by name."""
-    view = patient.view
+    view = context.view
     default_bytes = parse_meminfo(view.text("/proc/meminfo") or "").get("Hugepagesize")
     at_boot = _boot_pages(view.text("/proc/cmdline") or "", default_bytes)
     found = [_Setting("the kernel command line", pages) for pages in at_boot]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, warn, worst
 from kvtierd.doctor.known_issues import WORDS, KnownIssue, known_issues, words_that_hold
 from kvtierd.plan.inventory import Inventory
 from kvtierd.settings import Settings
@@ -17,12 +17,12 @@ ENGINES = ("vllm", "vllm-ascend", "sglang")
     why="These are faults of other people's software that somebody has met already; each costs days to find again.",
     fix="kvtierctl doctor --known-issues shows the whole table, with advice and where each was reported",
 )
-async def issues(patient: Patient) -> Outcome:
+async def issues(context: CheckContext) -> Outcome:
     """Issues that kvtierd does not work around, by version and by what the settings ask for."""
-    versions = installed(await patient.inventory(), patient.settings)
+    versions = installed(await context.inventory(), context.settings)
     if not versions:
         return absent("no version of MemCache, an engine, driver or CANN is known")
-    holds = words_that_hold(patient.settings)
+    holds = words_that_hold(context.settings)
     found, handled = [], 0
     for issue in known_issues():
         version = next((v for v in versions.get(issue.component, ()) if issue.concerns(v)), None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from urllib.parse import urlsplit
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
 from kvtierd.doctor.looking import (
     Process,
@@ -57,16 +57,16 @@ _META_WORDS = re.compile(
     " or crashes in native code.",
     fix="PYTHON -m pip install memcache-hybrid==VERSION memfabric-hybrid==VERSION, the same version for both, on every node",
 )
-async def wheels(patient: Patient) -> Outcome:
+async def wheels(context: CheckContext) -> Outcome:
     """What the inventory found in each interpreter and run package."""
-    installs = (await patient.inventory()).memcache
+    installs = (await context.inventory()).memcache
     if not installs:
         return absent("no interpreter on this host is known to hold it")
     found = []
     for install in installs:
         place = install.python or install.home
         if install.problem:
-            make = note if patient.settings is None else fail
+            make = note if context.settings is None else fail
             found.append(make(install.problem))
         elif install.memcache_version != install.memfabric_version:
             found.append(
@@ -87,15 +87,15 @@ async def wheels(patient: Patient) -> Outcome:
     fix="run PYTHON -I -c 'import memcache_hybrid' and read its last line; a library that is missing is named there (C library"
     " 2.28 or later, CANN's set_env.sh for some versions)",
 )
-async def imports(patient: Patient) -> Outcome:
+async def imports(context: CheckContext) -> Outcome:
     """A real import, in a child of each interpreter, with a time limit."""
-    pythons = [i.python for i in (await patient.inventory()).memcache if i.python and not i.problem]
+    pythons = [i.python for i in (await context.inventory()).memcache if i.python and not i.problem]
     if not pythons:
         return absent("no interpreter with the wheel")
-    users = interpreter_users(patient.settings) if patient.settings is not None else {}
+    users = interpreter_users(context.settings) if context.settings is not None else {}
     found = []
     for python in pythons:
-        result = await patient.run(python, "-I", "-c", "import memcache_hybrid", user=users.get(python))
+        result = await context.run(python, "-I", "-c", "import memcache_hybrid", user=users.get(python))
         if not result.ok:
             # Slow is not broken: 1.2.0 imports torch.
             hung = result.timed_out or result.error
@@ -110,14 +110,14 @@ async def imports(patient: Patient) -> Outcome:
     " status 0; a byte order mark or a misspelt prefix it drops without a word and listens elsewhere.",
     fix="kvtierctl conf check FILE says it by line; better, let kvtierd write the files from its settings",
 )
-async def confs(patient: Patient) -> Outcome:
+async def confs(context: CheckContext) -> Outcome:
     """What ``kvtierctl conf check`` finds in the files of ``--conf``."""
-    files = named_confs(patient)
+    files = named_confs(context)
     if not files:
         return absent("no --conf FILE is given")
-    version, a3 = await reader_of(patient)
-    found = await patient.look(
-        "memcache.confs", lambda: [o for conf in files for o in judge(patient.view, conf, version, a3=a3)]
+    version, a3 = await reader_of(context)
+    found = await context.look(
+        "memcache.confs", lambda: [o for conf in files for o in judge(context.view, conf, version, a3=a3)]
     )
     return summed(found, f"{len(files)} file(s) as MemCache {version} reads them")
 
@@ -129,13 +129,13 @@ async def confs(patient: Patient) -> Outcome:
     " run out, or the kernel kills the engine.",
     fix="divide the host's budget by its dies: 640 GB on 16 dies is dram.size = 40GB; kvtierd does so from [pool] dram",
 )
-async def per_rank(patient: Patient) -> Outcome:
+async def per_rank(context: CheckContext) -> Outcome:
     """dram.size of each hand-written local file times the dies, against memory and free hugepages."""
-    files = [conf for conf in named_confs(patient) if conf.kind == "local"]
+    files = [conf for conf in named_confs(context) if conf.kind == "local"]
     if not files:
         return absent("no hand-written mmc-local.conf is given")
-    inventory = await patient.inventory()
-    read = await patient.look(
+    inventory = await context.inventory()
+    read = await context.look(
         "memcache.per-rank", lambda: [(conf, values(conf).get(DRAM, "")) for conf in files]
     )
     ranks = max(1, len(inventory.npus))
@@ -166,11 +166,11 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
     " something invalid works on until the next restart, which then fails.",
     fix="put the file right before the engine is restarted; kvtierctl conf check FILE",
 )
-async def env_confs(patient: Patient) -> Outcome:
+async def env_confs(context: CheckContext) -> Outcome:
     """/proc/PID/environ of every process we may read, and the files it names."""
-    version, a3 = await reader_of(patient)
-    view = patient.view
-    listed = await all_processes(patient)
+    version, a3 = await reader_of(context)
+    view = context.view
+    listed = await all_processes(context)
 
     def look() -> Outcome:
         named = confs_of(view, listed)
@@ -191,7 +191,7 @@ async def env_confs(patient: Patient) -> Outcome:
             )
         return summed(found, f"{len({c for _, _, c in named})} file(s) named by running processes")
 
-    return await patient.look("memcache.env-confs", look)
+    return await context.look("memcache.env-confs", look)
 
 
 @GROUP.check(
@@ -202,18 +202,18 @@ async def env_confs(patient: Patient) -> Outcome:
     fix="stop the other one (systemctl, docker, or kill PID), then rm /tmp/mmc_meta_service.lock when it is left over",
     blocks=("meta",),
 )
-async def one_meta(patient: Patient) -> Outcome:
+async def one_meta(context: CheckContext) -> Outcome:
     """Processes that run a MetaService which is not kvtierd's, and the owner of the lock file."""
-    found = await all_processes(patient)
-    foreign = [p for p in found if _is_meta(p) and not _is_ours(patient, p)]
+    found = await all_processes(context)
+    foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
     if foreign:
         told = ", ".join(f"{p.name} (pid {p.pid})" for p in foreign)
-        make = fail if any(_in_the_way(patient, p) for p in foreign) else note
+        make = fail if any(_in_the_way(context, p) for p in foreign) else note
         return make(f"a MetaService that is not kvtierd's runs: {told}")
     if any(_is_meta(p) for p in found):
         return ok("kvtierd's own runs")
-    facts = await file_facts(patient, LOCK)
-    user = (patient.settings.meta.user if patient.settings else None) or "root"
+    facts = await file_facts(context, LOCK)
+    user = (context.settings.meta.user if context.settings else None) or "root"
     if facts is None:
         return ok("none runs")
     if facts.is_link or user not in {facts.user, "root"}:
@@ -224,16 +224,16 @@ async def one_meta(patient: Patient) -> Outcome:
     return ok(f"none runs; {LOCK} is left over and does no harm")
 
 
-def _in_the_way(patient: Patient, process: Process) -> bool:
+def _in_the_way(context: CheckContext, process: Process) -> bool:
     """Whether kvtierd's own would meet its lock: both on the host, not in a container or the emulation's own /tmp."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None or settings.meta.runner == "docker" or settings.node.series == "emulated":
         return False
     try:
-        theirs = here(patient.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
-        return theirs == here(patient.view, "/proc/1/ns").joinpath("mnt").readlink()
+        theirs = here(context.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
+        return theirs == here(context.view, "/proc/1/ns").joinpath("mnt").readlink()
     except OSError:  # a recorded host
-        return not patient.view.live
+        return not context.view.live
 
 
 def _is_meta(process: Process) -> bool:
@@ -242,12 +242,12 @@ def _is_meta(process: Process) -> bool:
     )
 
 
-def _is_ours(patient: Patient, process: Process) -> bool:
+def _is_ours(context: CheckContext, process: Process) -> bool:
     """By its control group (systemd), by our wrapper, or by the files it was given."""
-    if "/kvtierd.slice/" in (patient.view.text(f"/proc/{process.pid}/cgroup") or ""):
+    if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
     given = (process.environ or {}).get("MMC_META_CONFIG_PATH", "")
-    settings = patient.settings
+    settings = context.settings
     own = (settings.paths.state, settings.paths.runtime) if settings else ("/var/lib/kvtierd", "/run/kvtierd")
     return any("kvtierd" in word and "run_meta" in word for word in process.argv) or any(
         given.startswith(f"{directory}/") for directory in own
@@ -262,15 +262,15 @@ def _is_ours(patient: Patient, process: Process) -> bool:
     fix="write an absolute path of a real, writable directory to ock.mmc.log_path; kvtierd.service has LogsDirectory= for both",
     blocks=("meta",),
 )
-async def log_dir(patient: Patient) -> Outcome:
+async def log_dir(context: CheckContext) -> Outcome:
     """The directories by settings and files: links, read-only mounts, /logs twice."""
-    view = patient.view
+    view = context.view
     wanted = {FABRIC_LOG: "MemFabric's own"}
-    if patient.settings is not None:
-        wanted[f"{patient.settings.paths.logs}/memcache"] = "[paths] logs"
+    if context.settings is not None:
+        wanted[f"{context.settings.paths.logs}/memcache"] = "[paths] logs"
     found = []
-    for conf in named_confs(patient):
-        written = await patient.look(str(conf.path), lambda conf=conf: values(conf).get(LOG_PATH, ""))  # type: ignore[misc]
+    for conf in named_confs(context):
+        written = await context.look(str(conf.path), lambda conf=conf: values(conf).get(LOG_PATH, ""))  # type: ignore[misc]
         if written and not written.startswith("/"):
             found.append(
                 fail(
@@ -298,36 +298,36 @@ async def log_dir(patient: Patient) -> Outcome:
     " status 0; an expired certificate shows only when a client connects.",
     fix="kvtierctl certs issue makes what MemCache takes; chmod 0400 for the key and the certificate",
 )
-async def tls(patient: Patient) -> Outcome:
+async def tls(context: CheckContext) -> Outcome:
     """[meta] tls, and hand-written files with tls.enable: pair, authority, dates, bits, modes."""
     sets: dict[str, tuple[str, str, str]] = {}
-    settings = patient.settings
+    settings = context.settings
     if settings is not None and settings.meta.tls:
         own = settings.cluster.tls
         sets["[meta] tls"] = (own.ca, own.cert, own.key)
-    for conf in named_confs(patient):
-        read = await patient.look(str(conf.path), lambda conf=conf: values(conf))  # type: ignore[misc]
+    for conf in named_confs(context):
+        read = await context.look(str(conf.path), lambda conf=conf: values(conf))  # type: ignore[misc]
         if read.get(f"{TLS}.enable") == "true":
             sets[conf.place] = tuple(read.get(f"{TLS}.{n}.path", "") for n in ("ca", "cert", "key"))  # type: ignore[assignment]
     if not sets:
         return absent("MemCache's TLS is off")
     found: list[Outcome] = []
     for where, (ca, cert, key) in sets.items():
-        found += await _tls_problems(patient, where, ca, cert, key, copied=where == "[meta] tls")
+        found += await _tls_problems(context, where, ca, cert, key, copied=where == "[meta] tls")
     return worst(found, ", ".join(sets))
 
 
 async def _tls_problems(
-    patient: Patient, where: str, ca: str, cert: str, key: str, *, copied: bool
+    context: CheckContext, where: str, ca: str, cert: str, key: str, *, copied: bool
 ) -> list[Outcome]:
     """``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter."""
-    view, found = patient.view, []
+    view, found = context.view, []
     missing = [path or "(not set)" for path in (ca, cert, key) if not path or not present(view, path)]
     if missing:
         return [fail(f"{where}: {', '.join(missing)} is missing")]
     if not copied:
         for path, harm in ((key, fail), (cert, warn)):
-            facts = await file_facts(patient, path)
+            facts = await file_facts(context, path)
             if facts is not None and facts.is_link:
                 found.append(fail(f"{where}: {path} is a symbolic link"))
             elif facts is not None and facts.mode & 0o077:
@@ -336,15 +336,15 @@ async def _tls_problems(
                 )
     ours = TlsSettings(**{n: str(here(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
     try:
-        own = await patient.look(cert, lambda: read_identity(ours))
+        own = await context.look(cert, lambda: read_identity(ours))
     except ClusterError as error:
         return [*found, fail(f"{where}: {shown(view, error.message)}", error.hint)]
     begins, ends = validity(own.certificate)
-    if not begins <= patient.now_unix < ends:
+    if not begins <= context.now_unix < ends:
         found.append(fail(f"{where}: {cert} is not valid at this time"))
-    elif ends - patient.now_unix < EXPIRES_SOON_SECONDS:
-        found.append(warn(f"{where}: {cert} expires in {int((ends - patient.now_unix) / 86400)} days"))
-    result = await patient.run("openssl", "x509", "-noout", "-text", "-in", cert)
+    elif ends - context.now_unix < EXPIRES_SOON_SECONDS:
+        found.append(warn(f"{where}: {cert} expires in {int((ends - context.now_unix) / 86400)} days"))
+    result = await context.run("openssl", "x509", "-noout", "-text", "-in", cert)
     bits = re.search(r"Public-Key: \((\d+) bit\)", result.stdout)
     if bits and int(bits[1]) < LEAST_KEY_BITS:
         found.append(
@@ -359,18 +359,18 @@ async def _tls_problems(
     why="It has no authentication: whoever reaches it lists all keys, and PUT and DELETE change the pool's metadata.",
     fix="metrics_url = http://127.0.0.1:8000; kvtierd's exporter shows the metrics to others, read-only",
 )
-async def exposed(patient: Patient) -> Outcome:
+async def exposed(context: CheckContext) -> Outcome:
     """metrics_url in the files of --conf and in those that running processes name."""
-    listed = await all_processes(patient)
+    listed = await all_processes(context)
 
     def look() -> list[ConfFile]:
-        named = [conf for _, _, conf in confs_of(patient.view, listed)]
-        return list(dict.fromkeys((*named_confs(patient), *named)))
+        named = [conf for _, _, conf in confs_of(context.view, listed)]
+        return list(dict.fromkeys((*named_confs(context), *named)))
 
-    files = [c for c in await patient.look("memcache.exposed", look) if c.kind in {"meta", "sglang-meta"}]
+    files = [c for c in await context.look("memcache.exposed", look) if c.kind in {"meta", "sglang-meta"}]
     found, well = [], []
     for conf in files:
-        read = await patient.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
+        read = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
         url = _url(read)
         if read and url is None:
             found.append(unknown(f"{conf.place}: metrics_url {read!r} is no address"))
@@ -397,11 +397,11 @@ def _url(text: str | None) -> MmcUrl | None:
     " log says why.",
     fix="kvtierctl status says who should hold the pool; start it, or the engines when they hold it themselves",
 )
-async def capacity(patient: Patient) -> Outcome:
+async def capacity(context: CheckContext) -> Outcome:
     """By the daemon's word, else by asking the MetaService on loopback; only reading."""
-    if patient.daemon is not None:
-        state = str(patient.daemon.status.get("tier_state", ""))
-        reasons = "; ".join(map(str, patient.daemon.status.get("tier_reasons") or ()))
+    if context.daemon is not None:
+        state = str(context.daemon.status.get("tier_state", ""))
+        reasons = "; ".join(map(str, context.daemon.status.get("tier_reasons") or ()))
         if state == "meta_up":
             return fail(f"the MetaService runs and the pool is not ready: {reasons or 'no reason is known'}")
         return (
@@ -409,9 +409,9 @@ async def capacity(patient: Patient) -> Outcome:
             if state == "down"
             else ok(f"the pool is {state}")
         )
-    if not patient.view.live:
+    if not context.view.live:
         return absent("nothing runs on a recorded host")
-    plan = await patient.plan()
+    plan = await context.plan()
     url = plan.meta.metrics_url if plan is not None and plan.meta is not None else "http://127.0.0.1:8000"
     if urlsplit(url).scheme != "http":
         return absent("its HTTP service wants a certificate")

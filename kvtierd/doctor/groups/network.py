@@ -8,9 +8,9 @@ from typing import Final
 
 from kvtierd.checks import (
     CannotTellError,
+    CheckContext,
     Group,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -40,10 +40,10 @@ USUAL: Final = {
     " those of a Docker registry (5000), X11 (6000) and vLLM (8000).",
     fix="ss -ltnp names the owner; end it, or write another port under [meta] or [[engine]]",
 )
-async def ports(patient: Patient) -> Outcome:
+async def ports(context: CheckContext) -> Outcome:
     """What the planner refused or moved; without a plan the usual ports."""
-    inventory = await patient.inventory()
-    plan = await patient.plan()
+    inventory = await context.inventory()
+    plan = await context.plan()
     taken = {owner.port for owner in inventory.ports_in_use}
     if plan is None:
         found = [note(f"{port} is taken ({who})") for port, who in USUAL.items() if port in taken]
@@ -65,17 +65,17 @@ async def ports(patient: Patient) -> Outcome:
     " in which the unit restarts, and the unit then fails now and then.",
     fix="sysctl net.ipv4.ip_local_reserved_ports=PORTS, and the same in /etc/sysctl.d; or listen below the range",
 )
-async def ephemeral(patient: Patient) -> Outcome:
+async def ephemeral(context: CheckContext) -> Outcome:
     """Planned ports, those of the peers' links included, against the range and its exceptions."""
-    limits = re.findall(r"\d+", patient.view.text(RANGE) or "")
+    limits = re.findall(r"\d+", context.view.text(RANGE) or "")
     if len(limits) != 2:
         return unknown(f"{RANGE} cannot be read")
-    plan, settings = await patient.plan(), patient.settings
+    plan, settings = await context.plan(), context.settings
     wanted = set(USUAL) - {16666} if plan is None else {use.port for use in plan.ports}
     if settings is not None and settings.cluster.mode != "standalone":
         wanted |= {settings.cluster.port, settings.cluster.endpoint_port}
     low, high = int(limits[0]), int(limits[1])
-    kept = _port_list(patient.view.text(RESERVED) or "")
+    kept = _port_list(context.view.text(RESERVED) or "")
     inside = sorted(port for port in wanted if low <= port <= high and port not in kept)
     told = f"the ephemeral range is {low} to {high}"
     if not inside:
@@ -93,12 +93,12 @@ async def ephemeral(patient: Patient) -> Outcome:
     " initialisation; with one that is down it waits.",
     fix="ip -br link lists them; write [node] nic as it is called there",
 )
-async def nic(patient: Patient) -> Outcome:
+async def nic(context: CheckContext) -> Outcome:
     """[node] nic, else whether any interface but lo is up."""
-    nics = (await patient.inventory()).nics
+    nics = (await context.inventory()).nics
     if not nics:
         raise CannotTellError("no interface is listed")
-    wanted = patient.settings.node.nic if patient.settings else None
+    wanted = context.settings.node.nic if context.settings else None
     names = ", ".join(n.name for n in nics)
     if wanted is None:
         up = [n.name for n in nics if n.up and n.name != "lo"]
@@ -116,30 +116,30 @@ async def nic(patient: Patient) -> Outcome:
     " itself: it elects itself, and engines put KV into the wrong pool.",
     fix="write each node's own address under [cluster] peers; ip route get ADDRESS shows the way",
 )
-async def peers(patient: Patient) -> Outcome:
+async def peers(context: CheckContext) -> Outcome:
     """``ip route get`` for each address: the own one is local, the others are not, and there is a way to them."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
-    plan = await patient.plan()
+    plan = await context.plan()
     here = plan.node if plan else settings.node.name
-    found = [await _peer(patient, peer, ours=peer.name == here) for peer in settings.cluster.peers]
+    found = [await _peer(context, peer, ours=peer.name == here) for peer in settings.cluster.peers]
     addresses = [peer.address for peer in settings.cluster.peers]
     if doubled := sorted({a for a in addresses if addresses.count(a) > 1}):
         found.append(fail(f"the address of two peers: {', '.join(doubled)}"))
     return worst(found, "; ".join(o.found for o in found))
 
 
-async def _peer(patient: Patient, peer: PeerSettings, *, ours: bool) -> Outcome:
-    address = await _numeric(patient, peer.address)
+async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Outcome:
+    address = await _numeric(context, peer.address)
     if address is None:
         return warn(f"{peer.name}: {peer.address} is a name that does not resolve here")
     if ipaddress.ip_address(address).is_loopback:
         return fail(f"{peer.name}: {address} is a loopback address, which is every host's own")
     if ipaddress.ip_address(address).is_unspecified:
         return fail(f"{peer.name}: {address} is no host's address")
-    own = {a for n in (await patient.inventory()).nics for a in n.addresses}
-    route = await patient.run("ip", "route", "get", address)
+    own = {a for n in (await context.inventory()).nics for a in n.addresses}
+    route = await context.run("ip", "route", "get", address)
     if not route.ok and route.code is None:
         return unknown(f"{peer.name}: {route.describe()}")
     local = address in own or route.stdout.lstrip().startswith("local ")
@@ -154,11 +154,11 @@ async def _peer(patient: Patient, peer: PeerSettings, *, ours: bool) -> Outcome:
     return ok(f"{peer.name}: {address} by {device[1] if device else '?'}")
 
 
-async def _numeric(patient: Patient, host: str) -> str | None:
+async def _numeric(context: CheckContext, host: str) -> str | None:
     """The address itself, or what the host's resolver makes of a name."""
     text = host.strip("[]")
     if not _is_address(text):
-        answer = await patient.run("getent", "hosts", host)
+        answer = await context.run("getent", "hosts", host)
         text = answer.stdout.split(None, 1)[0] if answer.ok and answer.stdout.strip() else ""
     return text if _is_address(text) else None
 

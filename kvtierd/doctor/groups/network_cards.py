@@ -11,8 +11,8 @@ from typing import Final
 from kvtierd.checks import (
     COMMAND_SECONDS,
     CannotTellError,
+    CheckContext,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -36,48 +36,48 @@ BUSY_PAUSES_SECONDS: Final = (0.05, 0.1, 0.2, 0.4)
 _NOT_TRIED: Final = {"init", "uninit", "thread wait"}
 
 
-async def _unused(patient: Patient) -> str:
+async def _unused(context: CheckContext) -> str:
     """Why the cards' RoCE ports do not matter here; empty when they do, or may."""
-    if reason := no_npus(patient):
+    if reason := no_npus(context):
         return reason
     try:
-        plan = await patient.plan()
+        plan = await context.plan()
     except CannotTellError:
         plan = None
     if plan is not None and plan.pool.protocol:
         return "" if plan.pool.protocol == "device_rdma" else f"{plan.pool.protocol} does not use RoCE"
-    npus = (await patient.inventory()).npus
+    npus = (await context.inventory()).npus
     series = detect_series(npus).series if npus else None
     if npus and series not in {"300I-A2", "800I-A2"}:
         return f"{series or npus[0].name or 'this hardware'} does not move KV by RoCE"
     return ""
 
 
-async def _devices(patient: Patient) -> tuple[int, ...]:
-    devices = tuple(driver_number(npu) for npu in (await patient.inventory()).npus)
+async def _devices(context: CheckContext) -> tuple[int, ...]:
+    devices = tuple(driver_number(npu) for npu in (await context.inventory()).npus)
     if not devices:
         raise CannotTellError("no NPU is listed")
     return devices
 
 
-async def _conf(patient: Patient) -> dict[int, hccn.CardAddress]:
+async def _conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
     """Raises ``OSError``: the file cannot be read."""
 
     async def asking() -> dict[int, hccn.CardAddress]:
-        return hccn.parse_conf(await patient.look(hccn.CONF, lambda: patient.view.read(hccn.CONF)))
+        return hccn.parse_conf(await context.look(hccn.CONF, lambda: context.view.read(hccn.CONF)))
 
-    found: dict[int, hccn.CardAddress] = await patient.once(hccn.CONF, asking)
+    found: dict[int, hccn.CardAddress] = await context.once(hccn.CONF, asking)
     return found
 
 
-async def _conf_or_none(patient: Patient) -> dict[int, hccn.CardAddress]:
+async def _conf_or_none(context: CheckContext) -> dict[int, hccn.CardAddress]:
     try:
-        return await _conf(patient)
+        return await _conf(context)
     except OSError:
         return {}
 
 
-async def _ask(patient: Patient, *words: str) -> dict[int, CommandResult]:
+async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
     """The same question to every card, one call at a time across all checks: the tool serves only one.
 
     Raises ``CannotTellError`` when the tool is not there.
@@ -87,27 +87,27 @@ async def _ask(patient: Patient, *words: str) -> dict[int, CommandResult]:
         return asyncio.Lock()
 
     program = "hccn_tool"
-    if patient.view.live and shutil.which(program) is None:
+    if context.view.live and shutil.which(program) is None:
         program = _TOOL_HOME
-    devices = await _devices(patient)
+    devices = await _devices(context)
     answers = {}
     # Held for all cards, so that with a slow tool some checks finish instead of none.
-    async with await patient.once("hccn_tool lock", new_lock):
+    async with await context.once("hccn_tool lock", new_lock):
         for device in devices:
             card = ("-i", str(device))
             # The 950's tool takes the verb first.
             argv = (program, *words, *card) if words[0] == "-g" else (program, *card, *words)
-            answers[device] = await _run_tool(patient, argv)
+            answers[device] = await _run_tool(context, argv)
     if all(answer.error for answer in answers.values()):
         raise CannotTellError(answers[devices[0]].describe())
     return answers
 
 
-async def _run_tool(patient: Patient, argv: tuple[str, ...]) -> CommandResult:
+async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResult:
     """One call, repeated while another program, such as an exporter, keeps the tool busy."""
     for pause_seconds in (0.0, *BUSY_PAUSES_SECONDS):
         await asyncio.sleep(pause_seconds)
-        answer = await patient.view.runner.run(argv, timeout_seconds=COMMAND_SECONDS)
+        answer = await context.view.runner.run(argv, timeout_seconds=COMMAND_SECONDS)
         if not hccn.is_busy(answer.stdout + answer.stderr):
             return answer
     return dataclasses.replace(answer, code=None, error="still busy with another program's call; try again")
@@ -120,19 +120,19 @@ async def _run_tool(patient: Patient, argv: tuple[str, ...]) -> CommandResult:
     " not mounted, an engine starts without an error, its first token is wrong and the rest is repetition.",
     fix="hccn_tool -i N -ip -s address A netmask M for each card; in a container mount /etc/hccn.conf and hccn_tool",
 )
-async def hccn_conf(patient: Patient) -> Outcome:
+async def hccn_conf(context: CheckContext) -> Outcome:
     """The file alone: there, complete, no address twice."""
-    if reason := await _unused(patient):
+    if reason := await _unused(context):
         return absent(reason)
     try:
-        cards = await _conf(patient)
+        cards = await _conf(context)
     except OSError as error:
         told = f"{hccn.CONF} cannot be read: {error.strerror or error}"
-        boxed = container_mark(patient.view) is not None
+        boxed = container_mark(context.view) is not None
         mount = "docker run -v /etc/hccn.conf:/etc/hccn.conf:ro -v /usr/local/Ascend/driver:/usr/local/Ascend/driver:ro"
         return fail(told, mount if boxed else "")
     found = []
-    if missing := [str(d) for d in await _devices(patient) if d not in cards]:
+    if missing := [str(d) for d in await _devices(context) if d not in cards]:
         found.append(fail(f"no address for device {', '.join(missing)}"))
     twice = [a for a, n in Counter(card.address for card in cards.values()).items() if n > 1]
     for address in twice:
@@ -147,11 +147,11 @@ async def hccn_conf(patient: Patient) -> Outcome:
     why="Cards of different subnets reach each other through a gateway only, if one is set; else transfers between them time out.",
     fix="hccn_tool -i N -ip -s address A netmask M, or set each card's gateway: hccn_tool -i N -gateway -s gateway G",
 )
-async def hccn_subnet(patient: Patient) -> Outcome:
+async def hccn_subnet(context: CheckContext) -> Outcome:
     """Networks by address and netmask in hccn.conf."""
-    if reason := await _unused(patient):
+    if reason := await _unused(context):
         return absent(reason)
-    cards = await _conf_or_none(patient)
+    cards = await _conf_or_none(context)
     if not cards:
         raise CannotTellError(f"{hccn.CONF} has no addresses")
     if bad := [str(c.device) for c in cards.values() if c.network is None]:
@@ -169,12 +169,12 @@ async def hccn_subnet(patient: Patient) -> Outcome:
     " instead of 5, with no error anywhere.",
     fix="the card is right: write its address into /etc/hccn.conf, or set the card: hccn_tool -i N -ip -s address A netmask M",
 )
-async def hccn_device(patient: Patient) -> Outcome:
+async def hccn_device(context: CheckContext) -> Outcome:
     """``hccn_tool -i N -ip -g`` against the file."""
-    if reason := await _unused(patient):
+    if reason := await _unused(context):
         return absent(reason)
-    cards = await _conf_or_none(patient)
-    answers = await _ask(patient, "-ip", "-g")
+    cards = await _conf_or_none(context)
+    answers = await _ask(context, "-ip", "-g")
     found, alike = [], 0
     for device, answer in answers.items():
         real, written = hccn.parse_address(answer.stdout, device), cards.get(device)
@@ -206,14 +206,14 @@ async def hccn_device(patient: Patient) -> Outcome:
     fix="check cable, module and switch port; hccn_tool -i N -optical -g; for 950: hccn_tool -g -dev_info -i N",
     unless=no_npus,
 )
-async def hccn_link(patient: Patient) -> Outcome:
+async def hccn_link(context: CheckContext) -> Outcome:
     """``-link -g`` per card; on 950, whose tool has other verbs, the ports of ``-g -dev_info``."""
-    npus = (await patient.inventory()).npus
+    npus = (await context.inventory()).npus
     if npus and detect_series(npus).series == "A5":
-        return await _ports_of_950(patient)
-    if reason := await _unused(patient):
+        return await _ports_of_950(context)
+    if reason := await _unused(context):
         return absent(reason)
-    answers = await _ask(patient, "-link", "-g")
+    answers = await _ask(context, "-link", "-g")
     found = []
     for device, answer in answers.items():
         state = hccn.parse_link(answer.stdout)
@@ -224,8 +224,8 @@ async def hccn_link(patient: Patient) -> Outcome:
     return worst(found, f"{len(answers)} links UP")
 
 
-async def _ports_of_950(patient: Patient) -> Outcome:
-    answers = await _ask(patient, "-g", "-dev_info")
+async def _ports_of_950(context: CheckContext) -> Outcome:
+    answers = await _ask(context, "-g", "-dev_info")
     found, up = [], 0
     for device, answer in answers.items():
         ports = hccn.parse_ports(answer.stdout)
@@ -245,11 +245,11 @@ async def _ports_of_950(patient: Patient) -> Outcome:
     why="A link can be up and lead nowhere: a wrong VLAN, or a gateway that does not answer.",
     fix="hccn_tool -i N -netdetect -g names what is pinged; set it to an address that answers: hccn_tool -i N -netdetect -s address A",
 )
-async def hccn_health(patient: Patient) -> Outcome:
+async def hccn_health(context: CheckContext) -> Outcome:
     """``-net_health -g`` per card. It pings the netdetect address, which may be an unlucky choice: never more than a warning."""
-    if reason := await _unused(patient):
+    if reason := await _unused(context):
         return absent(reason)
-    answers = await _ask(patient, "-net_health", "-g")
+    answers = await _ask(context, "-net_health", "-g")
     found = []
     for device, answer in answers.items():
         state = hccn.parse_health(answer.stdout)
@@ -268,12 +268,12 @@ async def hccn_health(patient: Patient) -> Outcome:
     why="Large packets towards the smaller side are dropped: small requests work, and the first large transfer hangs.",
     fix="hccn_tool -i N -mtu -s size 4096 on every card of every host, and switch ports of at least that",
 )
-async def mtu(patient: Patient) -> Outcome:
+async def mtu(context: CheckContext) -> Outcome:
     """``-mtu -g`` per card, and the MTU of [node] nic (else of the fastest interface that is up)."""
-    if reason := await _unused(patient):
+    if reason := await _unused(context):
         return absent(reason)
     sizes: dict[int, list[int]] = {}
-    for device, answer in (await _ask(patient, "-mtu", "-g")).items():
+    for device, answer in (await _ask(context, "-mtu", "-g")).items():
         size = hccn.parse_mtu(answer.stdout)
         if size is not None:
             sizes.setdefault(size, []).append(device)
@@ -283,12 +283,12 @@ async def mtu(patient: Patient) -> Outcome:
         told = "; ".join(f"{size}: device {', '.join(map(str, d))}" for size, d in sorted(sizes.items()))
         return warn(f"the cards' MTUs differ: {told}")
     size = next(iter(sizes))
-    wanted = patient.settings.node.nic if patient.settings else None
-    nics = [n for n in (await patient.inventory()).nics if n.up and n.name != "lo"]
+    wanted = context.settings.node.nic if context.settings else None
+    nics = [n for n in (await context.inventory()).nics if n.up and n.name != "lo"]
     nic = next(
         (n for n in nics if n.name == wanted), max(nics, key=lambda n: n.speed_mbit or 0, default=None)
     )
-    host = patient.view.integer(f"/sys/class/net/{nic.name}/mtu") if nic else None
+    host = context.view.integer(f"/sys/class/net/{nic.name}/mtu") if nic else None
     if nic is None or host is None:
         return ok(f"{size} on every card")
     if host < size:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 from kvtierd.checks import (
+    CheckContext,
     Group,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -32,9 +32,9 @@ LOW_SHARE = 0.05
     why="memcache-hybrid and memfabric-hybrid exist for aarch64 and x86_64 with glibc 2.28 or later, and for nothing else.",
     fix="run kvtierd on an aarch64 or x86_64 host",
 )
-def machine(patient: Patient) -> Outcome:
+def machine(context: CheckContext) -> Outcome:
     """By the kernel's own word: ``uname -i`` is ``unknown`` on many systems."""
-    name = patient.view.machine
+    name = context.view.machine
     return ok(name) if name in {"aarch64", "x86_64"} else fail(f"the machine is {name}")
 
 
@@ -45,9 +45,9 @@ def machine(patient: Patient) -> Outcome:
     " in pages of 2 MiB does not fit them, and small pools round up to whole pages.",
     fix='boot a kernel with 4 KiB pages, or set [pool] hugepage_size = "2MiB" where the kernel has that size',
 )
-async def page_size(patient: Patient) -> Outcome:
+async def page_size(context: CheckContext) -> Outcome:
     """From the kernel's page size and its default hugepage."""
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     page, huge = inventory.kernel_page_size_bytes, inventory.default_hugepage_size_bytes
     found = f"pages of {format_size(page)}, hugepages of {format_size(huge) if huge else 'unknown size'} by default"
     return ok(found) if page == 4096 else warn(found)
@@ -60,9 +60,9 @@ async def page_size(patient: Patient) -> Outcome:
     " it process by process, and a worker that forks meanwhile can survive and keep its card.",
     fix="boot with systemd.unified_cgroup_hierarchy=1",
 )
-def cgroup(patient: Patient) -> Outcome:
+def cgroup(context: CheckContext) -> Outcome:
     """By the files of the mounted hierarchy."""
-    view = patient.view
+    view = context.view
     if view.exists("/sys/fs/cgroup/cgroup.controllers"):
         return ok("version 2")
     if view.names("/sys/fs/cgroup"):
@@ -76,9 +76,9 @@ def cgroup(patient: Patient) -> Outcome:
     why="A host that is short of memory kills the largest process, which is an engine.",
     fix="find what holds it (ps aux --sort -rss); lower [pool] dram or the engines' l2",
 )
-def memory(patient: Patient) -> Outcome:
+def memory(context: CheckContext) -> Outcome:
     """MemAvailable against MemTotal. Hugepages that are reserved already are not in it."""
-    values = parse_meminfo(patient.read("/proc/meminfo"))
+    values = parse_meminfo(context.read("/proc/meminfo"))
     total, free = values.get("MemTotal"), values.get("MemAvailable")
     if not total or free is None:
         return unknown("/proc/meminfo does not say how much memory is available")
@@ -93,9 +93,9 @@ def memory(patient: Patient) -> Outcome:
     fix="look at the firmware's memory settings (numactl -H); a card without a node is a matter of the driver or of a"
     " virtual machine's topology",
 )
-async def numa(patient: Patient) -> Outcome:
+async def numa(context: CheckContext) -> Outcome:
     """From sysfs, by node and by card."""
-    inventory = await patient.inventory()
+    inventory = await context.inventory()
     nodes = inventory.numa_nodes
     bad = [warn(f"node {n.node} has no memory") for n in nodes if n.memory_total_bytes == 0 and n.cpus]
     lost = [str(npu.device) for npu in inventory.npus if npu.numa_node is None]
@@ -111,10 +111,10 @@ async def numa(patient: Patient) -> Outcome:
     " memory is free; with too few mappings allowed, loading a model fails half way.",
     fix="sysctl vm.overcommit_memory=0 vm.max_map_count=262144, and the same in /etc/sysctl.d",
 )
-def overcommit(patient: Patient) -> Outcome:
+def overcommit(context: CheckContext) -> Outcome:
     """vm.overcommit_memory and vm.max_map_count."""
-    mode = patient.view.integer("/proc/sys/vm/overcommit_memory")
-    maps = patient.view.integer("/proc/sys/vm/max_map_count")
+    mode = context.view.integer("/proc/sys/vm/overcommit_memory")
+    maps = context.view.integer("/proc/sys/vm/max_map_count")
     if mode is None or maps is None:
         return unknown("/proc/sys/vm cannot be read")
     found = f"vm.overcommit_memory = {mode}, vm.max_map_count = {maps}"
@@ -128,12 +128,12 @@ def overcommit(patient: Patient) -> Outcome:
     " container 64 MiB unless told otherwise: long prompts then crash the engine.",
     fix="docker run --shm-size 32g (or --ipc=host); on a host: mount -o remount,size=50% /dev/shm",
 )
-async def shm(patient: Patient) -> Outcome:
+async def shm(context: CheckContext) -> Outcome:
     """Its size; 4 GiB are few for engines with several workers."""
-    size = (await patient.inventory()).shm_total_bytes
+    size = (await context.inventory()).shm_total_bytes
     if size is None:
         return unknown("the size of /dev/shm cannot be read")
-    settings = patient.settings
+    settings = context.settings
     needs = settings is None or settings.node.series != "emulated"
     return warn(f"{format_size(size)}") if size < SMALL_SHM_BYTES and needs else ok(format_size(size))
 
@@ -144,9 +144,9 @@ async def shm(patient: Patient) -> Outcome:
     why="Enforcing, it can refuse hugepages, device files and the engines' sockets, and says so in the audit log only.",
     fix="ausearch -m avc -ts recent shows refusals; audit2allow makes a module of them",
 )
-def selinux(patient: Patient) -> Outcome:
+def selinux(context: CheckContext) -> Outcome:
     """Whether it enforces. Its policy is not read."""
-    mode = patient.view.integer("/sys/fs/selinux/enforce")
+    mode = context.view.integer("/sys/fs/selinux/enforce")
     if mode is None:
         return ok("not there")
     return note("enforcing") if mode == 1 else ok("permissive")
@@ -158,13 +158,13 @@ def selinux(patient: Patient) -> Outcome:
     why="Elections do not depend on the clock, but certificates do, and events of several nodes are put in order by it.",
     fix="systemctl enable --now chronyd (or systemd-timesyncd)",
 )
-async def time(patient: Patient) -> Outcome:
+async def time(context: CheckContext) -> Outcome:
     """What timedatectl says, else the mark of systemd-timesyncd."""
-    result = await patient.run("timedatectl", "show", "--property=NTPSynchronized", "--value")
+    result = await context.run("timedatectl", "show", "--property=NTPSynchronized", "--value")
     said = result.stdout.strip() if result.ok else ""
     if said in {"yes", "no"}:
         return ok("synchronised") if said == "yes" else warn("not synchronised")
-    if patient.view.exists("/run/systemd/timesync/synchronized"):
+    if context.view.exists("/run/systemd/timesync/synchronized"):
         return ok("synchronised by systemd-timesyncd")
     return unknown(result.describe() or f"timedatectl said {said!r}")
 
@@ -176,13 +176,13 @@ async def time(patient: Patient) -> Outcome:
     " fail, with nothing in any log.",
     fix="firewall-cmd --permanent --add-port=5500-5501/tcp && firewall-cmd --reload, or the like in nftables, between the peers",
 )
-async def firewall(patient: Patient) -> Outcome:
+async def firewall(context: CheckContext) -> Outcome:
     """Rules of nftables that drop or reject by default, and whether they name our ports."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
     ports = [settings.cluster.port, settings.cluster.endpoint_port]
-    result = await patient.run("nft", "list", "ruleset")
+    result = await context.run("nft", "list", "ruleset")
     if not result.ok:
         return unknown(result.describe())
     rules = result.stdout
@@ -206,7 +206,7 @@ async def firewall(patient: Patient) -> Outcome:
     fix="run kvtierd on the host and the engines by runner = docker; or mount /etc/ascend_install.info, /usr/local/Ascend/driver,"
     " /etc/hccn.conf, /usr/local/bin/npu-smi, /dev/davinci* and /dev/hugepages",
 )
-def container(patient: Patient) -> Outcome:
+def container(context: CheckContext) -> Outcome:
     """By the marks of docker and podman."""
-    mark = container_mark(patient.view)
+    mark = container_mark(context.view)
     return ok("no mark of a container") if mark is None else note(f"this is a container ({mark})")

@@ -8,9 +8,9 @@ from typing import Final
 
 from kvtierd.checks import (
     CannotTellError,
+    CheckContext,
     Group,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -37,12 +37,12 @@ KEY_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$
     why="Who can read a node's key can be that node: read and write all cached KV and take mastership.",
     fix="chown root:root KEY; chmod 600 KEY; and when others could read it for long: a new key (kvtierctl certs issue)",
 )
-async def keys(patient: Patient) -> Outcome:
+async def keys(context: CheckContext) -> Outcome:
     """Mode of each key that the settings name, and of engines' key files."""
-    wanted = _key_files(patient.settings) if patient.settings is not None else {}
+    wanted = _key_files(context.settings) if context.settings is not None else {}
     found, well = [], []
     for path, what in wanted.items():
-        facts = await file_facts(patient, path, follow=True)
+        facts = await file_facts(context, path, follow=True)
         if facts is None:
             continue  # that it is missing is another check's
         if facts.mode & 0o007:
@@ -87,11 +87,11 @@ def _key_files(settings: Settings) -> dict[str, str]:
     why="Whoever can write to it can stop engines, empty the pool and move mastership.",
     fix="systemctl restart kvtierd makes it anew with mode 0660; the group is root's when there is no group kvtierd",
 )
-async def socket(patient: Patient) -> Outcome:
+async def socket(context: CheckContext) -> Outcome:
     """Mode and owner of kvtierd.sock."""
-    runtime = patient.settings.paths.runtime if patient.settings is not None else "/run/kvtierd"
+    runtime = context.settings.paths.runtime if context.settings is not None else "/run/kvtierd"
     path = f"{runtime}/kvtierd.sock"
-    facts = await file_facts(patient, path)
+    facts = await file_facts(context, path)
     if facts is None:
         return absent("kvtierd does not run")
     told = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
@@ -108,9 +108,9 @@ async def socket(patient: Patient) -> Outcome:
     why="kvtierd, which is root, runs programs and reads files from there. Who can write there can be root.",
     fix="chown root:root DIR; chmod 755 DIR",
 )
-async def directories(patient: Patient) -> Outcome:
+async def directories(context: CheckContext) -> Outcome:
     """[paths], as far as they are there."""
-    settings = patient.settings
+    settings = context.settings
     paths = (
         settings.paths.model_dump().values()
         if settings is not None
@@ -118,7 +118,7 @@ async def directories(patient: Patient) -> Outcome:
     )
     found, well = [], []
     for path in paths:
-        facts = await file_facts(patient, path)
+        facts = await file_facts(context, path)
         if facts is None:
             continue
         if facts.is_link:
@@ -142,18 +142,18 @@ async def directories(patient: Patient) -> Outcome:
     why="They name programs that kvtierd starts, as root where no user is written.",
     fix="chown root:root /etc/kvtierd/kvtierd.toml; chmod 644 /etc/kvtierd/kvtierd.toml; the same for its directories (755)",
 )
-async def settings_file(patient: Patient) -> Outcome:
+async def settings_file(context: CheckContext) -> Outcome:
     """The file that is used (on a recorded host: the usual one), its directory and drop-ins."""
     named = (
-        str(patient.settings_file.absolute())
-        if patient.settings_file and patient.view.live
+        str(context.settings_file.absolute())
+        if context.settings_file and context.view.live
         else SETTINGS_FILE
     )
     paths = [named, named.rpartition("/")[0] or "/", *SETTINGS_DIRECTORIES]
-    paths += [f"{d}/{n}" for d in SETTINGS_DIRECTORIES[1:] for n in patient.view.names(d)]
+    paths += [f"{d}/{n}" for d in SETTINGS_DIRECTORIES[1:] for n in context.view.names(d)]
     found, well = [], []
     for path in dict.fromkeys(paths):
-        facts = await file_facts(patient, path, follow=True)
+        facts = await file_facts(context, path, follow=True)
         if facts is None:
             continue
         if facts.mode & 0o002:
@@ -176,9 +176,9 @@ async def settings_file(patient: Patient) -> Outcome:
     " cached KV, which are users' prompts, and join the pool.",
     fix="kvtierd's own plan binds them to 127.0.0.1; find who listens: ss -ltnp; for hand-written files: 127.0.0.1 in the URLs",
 )
-async def listeners(patient: Patient) -> Outcome:
+async def listeners(context: CheckContext) -> Outcome:
     """Listening sockets on the planned ports that are beyond loopback."""
-    inventory, ports = await patient.inventory(), await _ports(patient)
+    inventory, ports = await context.inventory(), await _ports(context)
     found, seen = [], 0
     for owner in inventory.ports_in_use:
         use = ports.get(owner.port)
@@ -193,9 +193,9 @@ async def listeners(patient: Patient) -> Outcome:
     )
 
 
-async def _ports(patient: Patient) -> dict[int, str]:
+async def _ports(context: CheckContext) -> dict[int, str]:
     """Port -> what it is for, of those that must stay on loopback."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None:
         return {5000: "MetaService", 6000: "config store"}
     meta = settings.meta
@@ -208,7 +208,7 @@ async def _ports(patient: Patient) -> dict[int, str]:
             meta.backend_config_store_port or meta.config_store_port + 1: "config store behind the endpoint",
         }
     try:
-        plan = await patient.plan()
+        plan = await context.plan()
     except CannotTellError:
         plan = None
     if meta.metrics_port is not None:
@@ -226,9 +226,9 @@ async def _ports(patient: Patient) -> dict[int, str]:
     why="An engine on 0.0.0.0 answers whoever reaches it. vLLM and SGLang have no password unless they are given one.",
     fix='host = "127.0.0.1" behind a proxy that asks; or the engine\'s API key, by its environment or a file',
 )
-def engine_api(patient: Patient) -> Outcome:
+def engine_api(context: CheckContext) -> Outcome:
     """``host`` of each [[engine]], and whether it is given a key."""
-    settings = patient.settings
+    settings = context.settings
     if settings is None or not settings.engine:
         return absent("the settings name no engine")
     found = []
@@ -247,13 +247,13 @@ def engine_api(patient: Patient) -> Outcome:
     why="Every user of the host can read a command line (ps), and plans, logs and support bundles have it too.",
     fix="give it by a file with mode 0600 (SGLang: --config; vLLM: --config), or by a variable that only the engine's user sees",
 )
-def secrets(patient: Patient) -> Outcome:
+def secrets(context: CheckContext) -> Outcome:
     """Options with a secret in [[engine]] args and env, in the command given to doctor, and in /proc/PID/cmdline.
 
     Only the option is named, never its value.
     """
     found = []
-    settings = patient.settings
+    settings = context.settings
     for engine in settings.engine if settings is not None else ():
         found += [
             warn(f"engine {engine.name}: {where} has {name}")
@@ -261,13 +261,13 @@ def secrets(patient: Patient) -> Outcome:
             for name, value in given.items()
             if secrets_in({name: value})
         ]
-    found += [warn(f"the given command has {flag}") for flag in secret_flags(patient.engine_argv)]
-    listed = processes(patient.view)
+    found += [warn(f"the given command has {flag}") for flag in secret_flags(context.engine_argv)]
+    listed = processes(context.view)
     for process in listed:
         found += [
             warn(f"{process.name} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
         ]
-    if not listed and not found and not patient.view.names("/proc"):
+    if not listed and not found and not context.view.names("/proc"):
         return unknown("/proc cannot be read")
     return worst(found, f"none in {len(listed)} processes")
 

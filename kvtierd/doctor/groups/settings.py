@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok
 
 GROUP = Group("settings")
 
@@ -13,16 +13,16 @@ GROUP = Group("settings")
     why="kvtierd does not start with settings it does not understand; a running one keeps the old ones.",
     fix="kvtierctl conf check FILE names each line, key and what would be right",
 )
-def valid(patient: Patient) -> Outcome:
+def valid(context: CheckContext) -> Outcome:
     """Problems are those of ``kvtierctl conf check``."""
-    if patient.settings_file is None:
+    if context.settings_file is None:
         return note(
             "there is no settings file: only what needs none was checked",
             "cp /usr/share/doc/kvtierd/examples/single-host-a2.toml /etc/kvtierd/kvtierd.toml, then edit it",
         )
-    if patient.settings_problems:
-        return fail("; ".join(patient.settings_problems))
-    return ok(str(patient.settings_file))
+    if context.settings_problems:
+        return fail("; ".join(context.settings_problems))
+    return ok(str(context.settings_file))
 
 
 @GROUP.check(
@@ -31,9 +31,9 @@ def valid(patient: Patient) -> Outcome:
     why="A plan that is refused is not applied: nothing starts, or what runs stays as it was.",
     fix="kvtierctl plan shows the whole plan; change the settings as each refusal says",
 )
-async def plan(patient: Patient) -> Outcome:
+async def plan(context: CheckContext) -> Outcome:
     """What ``kvtierctl plan`` would refuse."""
-    made = await patient.plan()
+    made = await context.plan()
     if made is None:
         return absent("no valid settings")
     if made.refusals:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvtierd.checks import Group, Outcome, Patient, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.doctor.looking import processes
 from kvtierd.doctor.memcache_files import VARIABLES
 from kvtierd.doctor.unit_files import Assignment, Unit, is_on, read_unit
@@ -45,14 +45,14 @@ UNIT_SWITCHES: Final = ("PrivateDevices", "PrivateNetwork", "MemoryDenyWriteExec
     " process keeps each unit.",
     fix="nothing, in a container; else upgrade systemd, or write [daemon] backend = shim to have it said",
 )
-async def running(patient: Patient) -> Outcome:
+async def running(context: CheckContext) -> Outcome:
     """/run/systemd/system, and ``systemctl --version``."""
-    if not patient.view.exists("/run/systemd/system"):
-        wanted = patient.settings is not None and patient.settings.daemon.backend == "systemd"
+    if not context.view.exists("/run/systemd/system"):
+        wanted = context.settings is not None and context.settings.daemon.backend == "systemd"
         return (fail if wanted else note)(
             "process 1 is not systemd: each unit gets a small process of its own"
         )
-    result = await patient.run("systemctl", "--version")
+    result = await context.run("systemctl", "--version")
     match = re.match(r"systemd (\d+)", result.stdout)
     if not match:
         return unknown(result.describe() or "systemctl does not say its version")
@@ -70,9 +70,9 @@ async def running(patient: Patient) -> Outcome:
     why="A whole copy in /etc hides the packaged unit: what an upgrade changes there never takes effect.",
     fix="systemctl edit kvtierd (a drop-in with the few lines that differ) in place of the copy; then systemctl daemon-reload",
 )
-def unit_file(patient: Patient) -> Outcome:
+def unit_file(context: CheckContext) -> Outcome:
     """A unit of the same name before the packaged one, and drop-ins."""
-    unit = read_unit(patient.view, SERVICE)
+    unit = read_unit(context.view, SERVICE)
     if unit.file is None:
         return absent("kvtierd.service is not installed")
     if unit.file.startswith(("/etc/", "/run/")):
@@ -87,11 +87,11 @@ def unit_file(patient: Patient) -> Outcome:
     " services takes one of these away, and what fails then names another cause.",
     fix="remove the line from the drop-in it is in (systemctl cat kvtierd), then systemctl daemon-reload and restart kvtierd",
 )
-def sandbox(patient: Patient) -> Outcome:
+def sandbox(context: CheckContext) -> Outcome:
     """Switches in kvtierd.service, kvtierd-hugepages.service and their drop-ins."""
     found, looked = [], 0
     for name in (SERVICE, HUGEPAGES_SERVICE):
-        unit = read_unit(patient.view, name)
+        unit = read_unit(context.view, name)
         if unit.file is not None or unit.drop_ins:
             looked += 1
             found += _sandbox_problems(unit)
@@ -143,10 +143,10 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     " is the reverse: its workers live on and hold the card, and the next start finds no memory.",
     fix="remove KillMode= from the drop-in; kvtierd sets what each unit needs",
 )
-def kill_mode(patient: Patient) -> Outcome:
+def kill_mode(context: CheckContext) -> Outcome:
     """KillMode and SendSIGKILL of the daemon's unit, and in drop-ins for engines' units."""
-    own = read_unit(patient.view, SERVICE)
-    engines = read_unit(patient.view, ENGINE_UNITS, ENGINE_DROP_INS)
+    own = read_unit(context.view, SERVICE)
+    engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if own.file is None and not engines.assignments:
         return absent("kvtierd.service is not installed")
     found = []
@@ -174,10 +174,10 @@ def kill_mode(patient: Patient) -> Outcome:
     " BindsTo= every restart of the daemon, an upgrade too, stops all engines.",
     fix="remove the line from the drop-in (systemctl cat kvtierd)",
 )
-def life(patient: Patient) -> Outcome:
+def life(context: CheckContext) -> Outcome:
     """Type, WatchdogSec, Restart, Delegate and bindings to other units."""
-    own = read_unit(patient.view, SERVICE)
-    engines = read_unit(patient.view, ENGINE_UNITS, ENGINE_DROP_INS)
+    own = read_unit(context.view, SERVICE)
+    engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if own.file is None and not engines.assignments:
         return absent("kvtierd.service is not installed")
     found = []
@@ -220,11 +220,11 @@ def life(patient: Patient) -> Outcome:
     " devices, or with a private /tmp, finds no card or not its peers.",
     fix="remove the line, or narrow the drop-in to the services that it is meant for",
 )
-def engine_sandbox(patient: Patient) -> Outcome:
+def engine_sandbox(context: CheckContext) -> Outcome:
     """Drop-ins that systemd adds to a transient engine unit."""
-    if not patient.view.exists("/run/systemd/system"):
+    if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
-    unit = read_unit(patient.view, ENGINE_UNITS, ENGINE_DROP_INS)
+    unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     found = [fail(_told(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a]
     if is_on(private := unit.last("PrivateTmp")) and private:
         found.append(warn(_told(private, "MetaService and engines share sockets and a lock in /tmp")))
@@ -238,9 +238,9 @@ def engine_sandbox(patient: Patient) -> Outcome:
     " speaks of a failed mapping.",
     fix="LimitMEMLOCK=infinity; in a container: --ulimit memlock=-1; for users of shims: memlock unlimited in /etc/security/limits.d",
 )
-def memlock(patient: Patient) -> Outcome:
+def memlock(context: CheckContext) -> Outcome:
     """LimitMEMLOCK in unit files, and the limit of each running engine."""
-    view, found = patient.view, []
+    view, found = context.view, []
     own = read_unit(view, SERVICE)
     engines = read_unit(view, ENGINE_UNITS, ENGINE_DROP_INS)
     for unit in (own, engines):
@@ -257,7 +257,7 @@ def memlock(patient: Patient) -> Outcome:
             if limit_bytes is not None and limit_bytes != "unlimited":
                 limited.setdefault(limit_bytes, []).append(f"{process.name} {process.pid}")
     # The emulated driver locks nothing.
-    emulated = patient.settings is not None and patient.settings.node.series == "emulated"
+    emulated = context.settings is not None and context.settings.node.series == "emulated"
     make = note if emulated else warn
     found += [make(f"{', '.join(who)} may lock {size} bytes") for size, who in limited.items()]
     if own.file is None and not seen and not found:
@@ -278,11 +278,11 @@ def _memlock_of(view: HostView, pid: int) -> str | None:
     why="It runs before memory is in pieces. Later the kernel grants fewer pages than asked, and the pool is held back.",
     fix="systemctl enable --now kvtierd-hugepages; journalctl -u kvtierd-hugepages says how many pages are missing",
 )
-async def hugepages_service(patient: Patient) -> Outcome:
+async def hugepages_service(context: CheckContext) -> Outcome:
     """Its state by ``systemctl show``."""
-    if not patient.view.exists("/run/systemd/system"):
+    if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
-    result = await patient.run(
+    result = await context.run(
         "systemctl", "show", HUGEPAGES_SERVICE, "--property=LoadState,UnitFileState,ActiveState,Result"
     )
     state = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.endpoint.peers import hop
-from kvtierd.endpoint.targets import TlsFiles
+from kvtierd.endpoint.targets import HopTlsFiles
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ class Certificates:
     that stays in use. Files are looked at once a second at most, when a connection is made.
     """
 
-    def __init__(self, files: TlsFiles) -> None:
+    def __init__(self, files: HopTlsFiles) -> None:
         self._files = files
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None

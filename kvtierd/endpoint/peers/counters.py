@@ -6,7 +6,7 @@ import collections
 import dataclasses
 from typing import Any
 
-from kvtierd.endpoint.clients import Counters
+from kvtierd.endpoint.clients import ClientCounters
 
 MAX_REMEMBERED_REFUSALS = 256
 LOG_AGAIN_SECONDS = 3600.0
@@ -25,14 +25,14 @@ class PeerRow:
     refused: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     last_seen_unix_seconds: float | None = None
 
-    def ended(self, counters: Counters) -> None:
+    def ended(self, counters: ClientCounters) -> None:
         """One of its links is over."""
         self.links -= 1
         self.bytes_from += counters.bytes_from_client
         self.bytes_to += counters.bytes_to_client
 
 
-class Refusals:
+class HopRefusals:
     """Counts refusals by reason, and says which of them are worth a line in the log.
 
     A line for each pair of reason and sender, and again after an hour. Senders are bounded: what is forgotten may be
@@ -61,7 +61,7 @@ class Refusals:
         return dict(sorted(self.by_reason.items()))
 
 
-def row_dict(row: PeerRow, live: list[Counters]) -> dict[str, Any]:
+def row_dict(row: PeerRow, live: list[ClientCounters]) -> dict[str, Any]:
     """One row of ``status``; ``live`` are the counters of its open links."""
     return {
         "name": row.name,

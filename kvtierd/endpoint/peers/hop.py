@@ -42,7 +42,7 @@ class Port(enum.IntEnum):
     CONFIG_STORE = 2
 
 
-class Verdict(enum.IntEnum):
+class HopVerdict(enum.IntEnum):
     """What the asked endpoint says. The names, in small letters, are the reasons in ``status``."""
 
     ACCEPTED = 0
@@ -109,7 +109,7 @@ class Hello:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Answer:
+class HopReply:
     """What the asked endpoint says: a verdict (a plain number if it is newer than this code), its epoch, life and era."""
 
     verdict: int
@@ -122,7 +122,7 @@ class Answer:
         return _ANSWER.pack(_ANSWER_MAGIC, VERSION, self.verdict, 0, self.epoch, self.life, self.era)
 
     @classmethod
-    def decode(cls, data: bytes) -> Answer:
+    def decode(cls, data: bytes) -> HopReply:
         """Raises ``HopProtocolError``."""
         if len(data) != ANSWER_BYTES or not data.startswith(_ANSWER_MAGIC):
             raise HopProtocolError("not-hop")
@@ -133,6 +133,6 @@ class Answer:
     def reason(self) -> str:
         """The verdict in words."""
         try:
-            return Verdict(self.verdict).reason
+            return HopVerdict(self.verdict).reason
         except ValueError:
             return f"verdict-{self.verdict}"

@@ -19,16 +19,16 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from kvtierd.endpoint.admission import Refused, read_handshake
-from kvtierd.endpoint.clients import ClientProcess, Counters, Identity
+from kvtierd.endpoint.admission import NotAdmitted, read_handshake
+from kvtierd.endpoint.clients import ClientCounters, ClientProcess, Identity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import SHUTDOWN_SECONDS, connect, tune
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.listeners import bind
 from kvtierd.endpoint.peers import names
 from kvtierd.endpoint.peers.certificates import Certificates, refusal_of
-from kvtierd.endpoint.peers.counters import PeerRow, Refusals, row_dict
-from kvtierd.endpoint.peers.hop import ALPN, HELLO_BYTES, Answer, Hello, HopProtocolError, Port, Verdict
+from kvtierd.endpoint.peers.counters import HopRefusals, PeerRow, row_dict
+from kvtierd.endpoint.peers.hop import ALPN, HELLO_BYTES, Hello, HopProtocolError, HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.actions import LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
@@ -51,7 +51,7 @@ _NEVER_SECONDS = 1e9  # the node whose client waits decides what is silence
 class _Refusal(Exception):  # noqa: N818
     """This connection is not let in. ``verdict`` is what the peer is told, if it may be told anything."""
 
-    def __init__(self, reason: str, verdict: Verdict | None = None) -> None:
+    def __init__(self, reason: str, verdict: HopVerdict | None = None) -> None:
         super().__init__(reason)
         self.verdict = verdict
 
@@ -95,7 +95,7 @@ class _Doorstep(Receiver):
             return Hello.decode(bytes(self.received))
         except HopProtocolError as error:
             reason = str(error)
-            raise _Refusal(reason, Verdict.OTHER_VERSION if reason == "other-version" else None) from None
+            raise _Refusal(reason, HopVerdict.OTHER_VERSION if reason == "other-version" else None) from None
 
 
 class InboundMeta(MetaConnection):
@@ -123,7 +123,7 @@ class InboundStore(ClientConnection):
 
     def __init__(self, events: Any) -> None:
         super().__init__(events)
-        self.counters = Counters()
+        self.counters = ClientCounters()
 
     def data_received(self, data: bytes) -> None:
         """Bytes from the peer."""
@@ -169,7 +169,7 @@ class PeerGate:
             silence=_NEVER_SECONDS, registration_silence=_NEVER_SECONDS, hold=config.hold_seconds
         )
         self._rows: dict[str, PeerRow] = {}
-        self._refusals = Refusals()
+        self._refusals = HopRefusals()
         self._listen_error = "" if config.peer_listen is None else "not tried yet"
         self._unknown: dict[_Doorstep, asyncio.Task[None]] = {}
         self.links: set[InboundMeta | InboundStore] = set()
@@ -254,7 +254,7 @@ class PeerGate:
             self._refused(str(refusal), peer, doorstep)
             if refusal.verdict is not None and not doorstep.lost:
                 seen = self._state.epochs.seen
-                doorstep.transport.write(Answer(refusal.verdict, seen).encode())
+                doorstep.transport.write(HopReply(refusal.verdict, seen).encode())
             doorstep.transport.close()
         except BaseException as error:
             if doorstep.connected:
@@ -290,14 +290,14 @@ class PeerGate:
     def _identify(self, doorstep: _Doorstep, hello: Hello) -> str:
         """The peer's name, when the hello, the list and the certificate agree."""
         if hello.cluster != self.config.cluster:
-            raise _Refusal(Verdict.OTHER_CLUSTER.reason, Verdict.OTHER_CLUSTER)
+            raise _Refusal(HopVerdict.OTHER_CLUSTER.reason, HopVerdict.OTHER_CLUSTER)
         peer = self.config.peer(hello.node)
         if peer is None:
-            raise _Refusal(Verdict.UNKNOWN_PEER.reason, Verdict.UNKNOWN_PEER)
+            raise _Refusal(HopVerdict.UNKNOWN_PEER.reason, HopVerdict.UNKNOWN_PEER)
         if self._certificates is not None:
             certificate = doorstep.transport.get_extra_info("ssl_object").getpeercert()
             if not names.speaks_for(names.dns_names(certificate), peer.name, self.config.cluster):
-                raise _Refusal("wrong-name", Verdict.UNKNOWN_PEER)
+                raise _Refusal("wrong-name", HopVerdict.UNKNOWN_PEER)
         row = self._rows.setdefault(peer.name, PeerRow(peer.name, str(peer.address)))
         row.last_seen_unix_seconds = time.time()
         return peer.name
@@ -305,24 +305,24 @@ class PeerGate:
     async def _judge(self, hello: Hello) -> None:
         state = self._state
         if hello.epoch < state.epochs.seen:
-            raise _refusal(Verdict.STALE_EPOCH)
+            raise _refusal(HopVerdict.STALE_EPOCH)
         if hello.epoch > state.epochs.told:
             was_master = isinstance(state.target, Target)
             await self._saw_epoch(hello.epoch)
-            raise _refusal(Verdict.DEPOSED if was_master else Verdict.NOT_MASTER)
+            raise _refusal(HopVerdict.DEPOSED if was_master else HopVerdict.NOT_MASTER)
         if not isinstance(state.route, Target):
-            raise _refusal(Verdict.NOT_MASTER)
+            raise _refusal(HopVerdict.NOT_MASTER)
         if self._is_full(hello):
-            raise _refusal(Verdict.TOO_MANY)
+            raise _refusal(HopVerdict.TOO_MANY)
         if state.backend.process is not None and not is_alive(state.backend.process):
             self._watcher.doubt()  # with no link of its own this endpoint has not noticed
-            raise _refusal(Verdict.META_SILENT)
+            raise _refusal(HopVerdict.META_SILENT)
         if not state.backend.reachable:
-            raise _refusal(Verdict.META_GONE if state.backend.gone else Verdict.META_SILENT)
+            raise _refusal(HopVerdict.META_GONE if state.backend.gone else HopVerdict.META_SILENT)
         if state.admission is not Admission.ALL and not (hello.joined or hello.question):
-            raise _refusal(Verdict.NOT_ADMITTED)
+            raise _refusal(HopVerdict.NOT_ADMITTED)
         if hello.era and hello.era == state.backend.era:
-            raise _refusal(Verdict.LATE_RETURN)
+            raise _refusal(HopVerdict.LATE_RETURN)
 
     def _is_full(self, hello: Hello) -> bool:
         most = self.config.max_peer_links + (ROOM_FOR_QUESTIONS if hello.question else 0)
@@ -344,13 +344,13 @@ class PeerGate:
         except OSError as error:
             self._watcher.doubt()
             gone = isinstance(error, ConnectionRefusedError)
-            raise _refusal(Verdict.META_GONE if gone else Verdict.META_SILENT) from None
+            raise _refusal(HopVerdict.META_GONE if gone else HopVerdict.META_SILENT) from None
         if doorstep.lost or generation != state.generation or route != state.route:
             server.abort()
-            raise _Refusal("hung-up") if doorstep.lost else _refusal(Verdict.NOT_MASTER)
+            raise _Refusal("hung-up") if doorstep.lost else _refusal(HopVerdict.NOT_MASTER)
         if self._is_full(hello):  # others came while this one was connected
             server.abort()
-            raise _refusal(Verdict.TOO_MANY)
+            raise _refusal(HopVerdict.TOO_MANY)
         row = self._rows[hello.node]
         row.links += 1
         row.links_total += 1
@@ -358,7 +358,7 @@ class PeerGate:
         connection.connection_made(doorstep.transport)
         doorstep.transport.set_protocol(connection)
         doorstep.transport.write(
-            Answer(Verdict.ACCEPTED, state.epochs.told, state.backend.life, state.backend.era).encode()
+            HopReply(HopVerdict.ACCEPTED, state.epochs.told, state.backend.life, state.backend.era).encode()
         )
         doorstep.transport.resume_reading()
         self.links.add(connection)
@@ -392,7 +392,7 @@ class PeerGate:
             connection.transport.close()
             if isinstance(error, OSError):
                 self._watcher.doubt()
-            if isinstance(error, OSError | Refused):
+            if isinstance(error, OSError | NotAdmitted):
                 raise _Refusal("meta-silent" if isinstance(error, OSError) else "slow") from None
             raise
 
@@ -427,7 +427,7 @@ class PeerGate:
 
     def as_dict(self) -> dict[str, Any]:
         """The ``inbound`` object of ``status``."""
-        live: dict[str, list[Counters]] = collections.defaultdict(list)
+        live: dict[str, list[ClientCounters]] = collections.defaultdict(list)
         for connection in self.links:
             live[connection.row.name].append(_counters(connection))
         return {
@@ -439,11 +439,11 @@ class PeerGate:
         }
 
 
-def _refusal(verdict: Verdict) -> _Refusal:
+def _refusal(verdict: HopVerdict) -> _Refusal:
     return _Refusal(verdict.reason, verdict)
 
 
-def _counters(connection: InboundMeta | InboundStore) -> Counters:
+def _counters(connection: InboundMeta | InboundStore) -> ClientCounters:
     if isinstance(connection, InboundStore):
         return connection.counters
-    return connection.link.client.counters if connection.link is not None else Counters()
+    return connection.link.client.counters if connection.link is not None else ClientCounters()

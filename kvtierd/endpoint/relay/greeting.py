@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from kvtierd.memcache import framing
 
-_MOST_BODY_BYTES = 0xFFFF  # of the question; two bytes of answer in front shift the length beyond this
+_MAX_BODY_BYTES = 0xFFFF  # of the question; two bytes of answer in front shift the length beyond this
 
 
 class StoreGreeting:
@@ -51,7 +51,7 @@ class StoreGreeting:
         if size < framing.HEADER_BYTES:
             return None
         body_bytes = framing.HEADER.unpack_from(self._buffer)[2]
-        if not 0 < body_bytes <= _MOST_BODY_BYTES:
+        if not 0 < body_bytes <= _MAX_BODY_BYTES:
             return 0
         start: int = framing.HEADER_BYTES + body_bytes
         return start if size >= start + framing.SERVER_HANDSHAKE_BYTES else None

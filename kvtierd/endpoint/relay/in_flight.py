@@ -21,7 +21,7 @@ def miss(frame: Frame, keys: int) -> bytes:
     return framing.miss_answer(frame.opcode, frame.sequence, keys)
 
 
-class Flight:
+class InFlightRequests:
     """The requests of one connection that have no answer yet.
 
     ``in_flight`` maps a request to its number of keys. ``held`` are whole requests that were not sent on: frame, keys,

@@ -38,7 +38,7 @@ from kvtierd.endpoint.relay.actions import (
     SendClient,
     SendServer,
 )
-from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, URGENT_OPCODES, Flight, miss
+from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, URGENT_OPCODES, InFlightRequests, miss
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
 
@@ -65,7 +65,7 @@ class Link:
         self.silent = False  # the server has said nothing for too long
         self.traffic_at = now  # last frame to or from the MetaService
         self._begun_keys = 0
-        self._flight = Flight()
+        self._flight = InFlightRequests()
         self._server_requests: set[tuple[int, int]] = set()
         self._from_client = framing.FrameDecoder()
         self._from_server = framing.FrameDecoder()

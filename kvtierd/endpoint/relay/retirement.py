@@ -15,7 +15,7 @@ from kvtierd.endpoint.relay.actions import RetireServer
 from kvtierd.memcache import framing
 
 RETIREMENT_SECONDS = 0.25  # the config-store connection of the same client breaks within this
-MOST_ANSWERS = 16384
+MAX_ANSWERS = 16384
 
 
 class Retirement:
@@ -24,7 +24,7 @@ class Retirement:
     def __init__(self, start: RetireServer) -> None:
         self._awaited = start.awaited
         self._decoder = framing.FrameDecoder()
-        self._answers_left = MOST_ANSWERS
+        self._answers_left = MAX_ANSWERS
         answers = [framing.error_answer(opcode, sequence, 0) for sequence, opcode in sorted(start.unanswered)]
         self.first = b"".join(answers) + self.feed(start.rest)
 

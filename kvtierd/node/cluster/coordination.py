@@ -78,7 +78,7 @@ def make_coordination(
         static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
         return Coordination(network, static, security, None)
     seen = SeenEpochStore(directory / "seen-epoch.json", cluster.name)
-    following = Following(network.board, seen, network.refusals)
+    following = Following(network.leader_cache, seen, network.refusals)
     held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
     if cluster.mode == "etcd":

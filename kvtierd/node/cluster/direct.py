@@ -1,7 +1,7 @@
 """Clients without endpoints in a cluster: leading this node's to the master.
 
-The decisions are in ``plan.direct`` (how each client follows) and ``cluster.reconcile`` (when). Here files are rewritten and the
-host name is led.
+The decisions are in ``plan.direct`` (how each client follows) and ``cluster.reconcile`` (when). Here files are rewritten
+and the host name is pointed at the master.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 from pathlib import Path
 
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.cluster.reconcile import ClientsSeen
+from kvtierd.cluster.reconcile import ClientsTarget
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
@@ -46,11 +46,11 @@ class DirectClients:
         return self._node.plan.direct if self._node.plan is not None else None
 
     @property
-    def seen(self) -> ClientsSeen | None:
+    def seen(self) -> ClientsTarget | None:
         """Where clients were led. Files of a plan that point elsewhere (after a reload) have to be led again."""
         if self.plan is None:
             return None
-        return ClientsSeen(self._epoch, self._master if self.plan.master == self._master else "")
+        return ClientsTarget(self._epoch, self._master if self.plan.master == self._master else "")
 
     @property
     def life(self) -> str:

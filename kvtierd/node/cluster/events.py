@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 
-from kvtierd.cluster.peers.events import MOST_EVENTS
+from kvtierd.cluster.peers.events import MAX_EVENTS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event, EventLog
@@ -55,7 +55,7 @@ class ClusterEvents:
     def _here(self, last: int) -> list[NodeEvent]:
         name = self._network.node
         after = self._after.get(name, 0)
-        events = [e for e in self._own.last() if e.id > after][-(last or MOST_EVENTS) :]
+        events = [e for e in self._own.last() if e.id > after][-(last or MAX_EVENTS) :]
         return self._noted(name, events)
 
     async def _ask(self, name: str, last: int) -> list[NodeEvent]:

@@ -15,28 +15,28 @@ from typing import Any
 from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS
-from kvtierd.cluster.leadership import FOREVER, ClusterView, Standing
+from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.reconcile import (
     ArmGuard,
-    Duty,
-    EndpointSeen,
+    EndpointSample,
     KillMeta,
-    MetaSeen,
+    MetaSample,
     OpenEndpoint,
     PointClients,
     PointEndpoint,
     Publish,
-    RestMeta,
-    Seen,
+    ReconcileAction,
+    ReconcileInput,
+    SuspendMeta,
     WantMeta,
-    duties,
+    reconcile,
 )
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.files import write_atomic
 from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, Coordination, facts_of
 from kvtierd.node.cluster.direct import DirectClients, pool_ranks
-from kvtierd.node.cluster.remote_clients import Elsewhere, missing_survivors
+from kvtierd.node.cluster.remote_clients import RemoteClients, missing_survivors
 from kvtierd.node.state import Node
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.tier.machine import TierView
@@ -69,28 +69,28 @@ class Mastership:
         self._node = node
         self.part = part
         self.coordinator = part.coordinator
-        self.board = part.network.board
+        self.leader_cache = part.network.leader_cache
         self._joined_with = node.settings.cluster
         self.clients = DirectClients(node)
-        self.elsewhere = Elsewhere(node, part, self.clients)
+        self.remote_clients = RemoteClients(node, part, self.clients)
         self.handing_over = False
         self.clean_epoch = 0
         self._lease_file = str(node.runtime / LEASE_FILE)
         self._armed_until_seconds = 0.0
         self._epoch_written = 0
-        self._told: Standing | None = None
+        self._told: LeadershipState | None = None
         self._since_unix_seconds = 0.0
         self._problem = ""
         self._permit_until_seconds = 0.0
         self.tell_more: Callable[[NodeFacts], NodeFacts] = lambda facts: facts
-        part.network.desk.prepare = self.prepare
-        part.network.desk.events = node.events.last
+        part.network.handlers.prepare = self.prepare
+        part.network.handlers.events = node.events.last
 
     @property
     def is_master(self) -> bool:
         """This node is the master now; a lease that has ended counts as none."""
-        standing = self.coordinator.standing
-        return standing.role == "master" and now_seconds() < standing.until_seconds
+        leadership = self.coordinator.leadership
+        return leadership.role == "master" and now_seconds() < leadership.until_seconds
 
     @property
     def may_run_meta(self) -> bool:
@@ -107,10 +107,10 @@ class Mastership:
     @property
     def master(self) -> str:
         """The master's name, as far as this node knows."""
-        standing, view = self.coordinator.standing, self.board.newest
-        if standing.role == "master":
+        leadership, view = self.coordinator.leadership, self.leader_cache.newest
+        if leadership.role == "master":
             return self._name
-        return view.master if view is not None and view.epoch >= standing.epoch else standing.master
+        return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
 
     @property
     def _name(self) -> str:
@@ -121,11 +121,11 @@ class Mastership:
         self._tell_of_changes()
         self.judge_fitness()
         self.show()
-        for duty in duties(self._look()):
+        for action in reconcile(self._look()):
             try:
-                await self._carry_out(duty)
+                await self._carry_out(action)
             except (KvtierError, OSError) as error:
-                self._trouble(f"{type(duty).__name__}: {error}")
+                self._trouble(f"{type(action).__name__}: {error}")
                 return
         self._trouble("")
 
@@ -158,7 +158,7 @@ class Mastership:
         Raises:
             ClusterError: ``cluster.not-master``: it is not, as far as is known here; ``cluster.not-fit``.
         """
-        view = self.board.newest
+        view = self.leader_cache.newest
         if self.is_master or view is None or (view.master, view.epoch) != (sender, epoch):
             raise ClusterError(
                 f"{self._name} does not know {sender} as the master (epoch {epoch})",
@@ -176,11 +176,11 @@ class Mastership:
                     raise ClusterError(
                         f"the MetaService of {self._name} does not come up", why=why, code="cluster.not-fit"
                     )
-                self._node.supervisor.poke()
+                self._node.supervisor.wake()
                 await asyncio.sleep(PREPARE_POLL_SECONDS)
         except BaseException:
             self._permit_until_seconds = 0.0  # the next round ends it
-            self._node.supervisor.poke()
+            self._node.supervisor.wake()
             raise
 
     async def extend_lease(self) -> None:
@@ -200,9 +200,9 @@ class Mastership:
         began = now_seconds()
         coordinator.extend_lease()
         why = "no majority of the voters granted it in time"
-        while (standing := coordinator.standing).role == "master":
+        while (leadership := coordinator.leadership).role == "master":
             try:
-                await self._carry_out(ArmGuard(standing.until_seconds))  # as granted, not as asked for
+                await self._carry_out(ArmGuard(leadership.until_seconds))  # as granted, not as asked for
             except (KvtierError, OSError) as error:
                 why = str(error)
                 break
@@ -241,13 +241,13 @@ class Mastership:
     def meta_service(self) -> MetaServiceState:
         """The master's MetaService, as the master says."""
         epoch, up, is_open = self._reached()
-        view, keeper, led = self.board.newest, self._node.keeper, self.clients.seen
+        view, keeper, led = self.leader_cache.newest, self._node.keeper, self.clients.seen
         if not up or (led is not None and not (led.master and led.epoch == epoch)):
             return MetaServiceState(epoch)
         ranks = None
         if self.is_master:
             ranks = pool_ranks(keeper.pool) if keeper is not None and keeper.pool is not None else None
-        elif view is not None and self.board.age_seconds() < FRESH_VIEW_SECONDS:
+        elif view is not None and self.leader_cache.age_seconds() < FRESH_VIEW_SECONDS:
             # A master whose MetaService does not answer it yet publishes no ranks.
             ranks = view.pool_ranks or None
         return MetaServiceState(epoch, up, is_open, None if ranks is None else {r.rank: r for r in ranks})
@@ -264,11 +264,11 @@ class Mastership:
         if self.is_master:
             ready = self._meta_seen().ready
             return (
-                self.coordinator.standing.epoch,
+                self.coordinator.leadership.epoch,
                 ready and not self.handing_over,
                 ready and self._tier_serving,
             )
-        view = self.board.newest
+        view = self.leader_cache.newest
         if view is None or view.master == self._name:
             return 0, False, False
         up = view.tier_state != "down"
@@ -276,26 +276,26 @@ class Mastership:
 
     def due_in_seconds(self) -> float:
         """When a round has something to do that nothing else will tell of."""
-        standing = self.coordinator.standing
-        wait_seconds = standing.serve_after_seconds - now_seconds()
-        return wait_seconds if standing.role == "master" and wait_seconds > 0 else FOREVER
+        leadership = self.coordinator.leadership
+        wait_seconds = leadership.serve_after_seconds - now_seconds()
+        return wait_seconds if leadership.role == "master" and wait_seconds > 0 else FOREVER
 
     def show(self) -> None:
         """What status says of the cluster."""
-        node, standing, view = self._node, self.coordinator.standing, self.board.newest
-        node.role, node.master, node.master_why = standing.role, self.master, standing.why
-        node.epoch = max(standing.epoch, view.epoch if view is not None else 0)
-        node.view_age_seconds = None if view is None else self.board.age_seconds()
+        node, leadership, view = self._node, self.coordinator.leadership, self.leader_cache.newest
+        node.role, node.master, node.master_why = leadership.role, self.master, leadership.why
+        node.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
+        node.view_age_seconds = None if view is None else self.leader_cache.age_seconds()
         if self.is_master:
             node.master_tier = None
         elif view is None or not node.master:
-            node.master_tier = TierView(reasons=(standing.why or "no master is known",))
+            node.master_tier = TierView(reasons=(leadership.why or "no master is known",))
         else:
             reasons = () if view.tier_state == "joinable" else (f"as {view.master}, the master, says",)
             node.master_tier = TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
         found = [self.part.network.problem, self.part.security.problem]
-        if standing.role == "unknown":
-            found.append(f"who is the master is not known: {standing.why}")
+        if leadership.role == "unknown":
+            found.append(f"who is the master is not known: {leadership.why}")
         found.append(self.outdated)
         found += [
             f"{name}: {text}" for name, texts in self.part.network.differences().items() for text in texts
@@ -304,9 +304,9 @@ class Mastership:
 
     # -- looking
 
-    def _meta_seen(self) -> MetaSeen:
+    def _meta_seen(self) -> MetaSample:
         meta = self._node.view(META_ID)
-        return MetaSeen(
+        return MetaSample(
             running=meta is not None and meta.pid is not None,
             ready=meta is not None and meta.state == "ready",
         )
@@ -316,14 +316,14 @@ class Mastership:
         keeper = self._node.keeper
         return keeper is not None and keeper.view.phase == "serving"
 
-    def _look(self) -> Seen:
+    def _look(self) -> ReconcileInput:
         node = self._node
         keeper = node.keeper
-        return Seen(
+        return ReconcileInput(
             now_seconds=now_seconds(),
             node=self._name,
-            standing=self.coordinator.standing,
-            view=self.board.newest,
+            leadership=self.coordinator.leadership,
+            view=self.leader_cache.newest,
             meta=self._meta_seen(),
             endpoint=_endpoint_seen(node.endpoint_status, self._name),
             clients=self.clients.seen,
@@ -337,45 +337,47 @@ class Mastership:
         )
 
     def _tell_of_changes(self) -> None:
-        standing, view = self.coordinator.standing, self.board.newest
+        leadership, view = self.coordinator.leadership, self.leader_cache.newest
         if view is not None and view.master != self._name:
-            self.elsewhere.epoch_before = view.epoch
-        self.part.network.standing = standing  # what it tells the others
-        before, self._told = self._told, standing
+            self.remote_clients.epoch_before = view.epoch
+        self.part.network.leadership = leadership  # what it tells the others
+        before, self._told = self._told, leadership
         if before is not None and (before.role, before.epoch, before.master) == (
-            standing.role,
-            standing.epoch,
-            standing.master,
+            leadership.role,
+            leadership.epoch,
+            leadership.master,
         ):
             return
         node = self._node
-        if standing.role == "master":
+        if leadership.role == "master":
             self._permit_until_seconds = 0.0
             self._since_unix_seconds = time.time()
             node.events.add(
-                "info", "cluster.master", f"this node is the master, epoch {standing.epoch}: {standing.why}"
+                "info",
+                "cluster.master",
+                f"this node is the master, epoch {leadership.epoch}: {leadership.why}",
             )
         elif before is not None and before.role == "master":
-            self.board.withdraw()
+            self.leader_cache.withdraw()
             self._armed_until_seconds = 0.0
             node.events.add(
-                "warning", "cluster.not-master", f"this node is not the master any more: {standing.why}"
+                "warning", "cluster.not-master", f"this node is not the master any more: {leadership.why}"
             )
-        elif standing.role == "unknown":
+        elif leadership.role == "unknown":
             if before is not None:
                 node.events.add(
-                    "warning", "cluster.unknown", f"who is the master is not known: {standing.why}"
+                    "warning", "cluster.unknown", f"who is the master is not known: {leadership.why}"
                 )
-        elif standing.master:
+        elif leadership.master:
             node.events.add(
-                "info", "cluster.follows", f"{standing.master} is the master, epoch {standing.epoch}"
+                "info", "cluster.follows", f"{leadership.master} is the master, epoch {leadership.epoch}"
             )
 
     # -- doing
 
-    async def _carry_out(self, duty: Duty) -> None:
+    async def _carry_out(self, action: ReconcileAction) -> None:
         node = self._node
-        match duty:
+        match action:
             case ArmGuard(until_seconds):
                 if (
                     node.plan is not None
@@ -392,9 +394,9 @@ class Mastership:
                 )
                 await self.end_meta(why)
             case WantMeta():
-                node.supervisor.set_resting(META_ID, "")
-            case RestMeta(why):
-                node.supervisor.set_resting(META_ID, why)
+                node.supervisor.set_suspended(META_ID, "")
+            case SuspendMeta(why):
+                node.supervisor.set_suspended(META_ID, why)
             case PointEndpoint(epoch, target):
                 await self._point(epoch, target)
             case PointClients(epoch, master):
@@ -404,11 +406,11 @@ class Mastership:
                     await node.endpoint.serve()
                     await node.endpoint.admit("all")
             case Publish():
-                self._publish(duty)
+                self._publish(action)
 
     def _remember_epoch(self) -> None:
         """For the daemon after this one, which goes on with the lease that the guard enforces."""
-        epoch = self.coordinator.standing.epoch
+        epoch = self.coordinator.leadership.epoch
         if epoch != self._epoch_written:
             write_atomic(self._node.runtime / LEASE_EPOCH_FILE, str(epoch).encode())
             self._epoch_written = epoch
@@ -416,7 +418,7 @@ class Mastership:
     async def end_meta(self, why: str) -> None:
         """SIGKILL to the MetaService: its part is over, in order or not. Raises ``UnitError``."""
         self._disarm()
-        self._node.supervisor.set_resting(META_ID, why)
+        self._node.supervisor.set_suspended(META_ID, why)
         await self._node.supervisor.kill_now(META_ID)
 
     def _disarm(self) -> None:
@@ -438,19 +440,19 @@ class Mastership:
             where = {"peer": target}
         await node.endpoint.set_target(where, epoch=epoch)
         node.endpoint_status = await node.endpoint.status()
-        node.supervisor.poke()  # what follows from it is due at once
+        node.supervisor.wake()  # what follows from it is due at once
         node.events.add("info", "cluster.endpoint", f"the endpoint relays to {target}, epoch {epoch}")
 
-    def _publish(self, duty: Publish) -> None:
+    def _publish(self, action: Publish) -> None:
         plan = self._node.plan
-        standing = self.coordinator.standing
+        leadership = self.coordinator.leadership
         if plan is None or plan.meta is None:
             return
         direct, keeper = self.clients.plan is not None, self._node.keeper
         address = next((p.address for p in self._node.settings.cluster.peers if p.name == plan.node), "")
-        self.board.publish(
+        self.leader_cache.publish(
             ClusterView(
-                epoch=duty.epoch,
+                epoch=action.epoch,
                 master=plan.node,
                 address=address,
                 # Without endpoints clients may be told a name; where it leads to, this says.
@@ -459,9 +461,9 @@ class Mastership:
                 if direct
                 else plan.meta.client_config_store_url,
                 since_unix_seconds=self._since_unix_seconds,
-                why=standing.why,
-                tier_state=duty.tier_state,
-                served_life=duty.served_life,
+                why=leadership.why,
+                tier_state=action.tier_state,
+                served_life=action.served_life,
                 pool_ranks=pool_ranks(keeper.pool) if keeper is not None else (),
             )
         )
@@ -472,14 +474,14 @@ class Mastership:
         self._problem = text
 
 
-def _endpoint_seen(status: Mapping[str, Any] | None, node: str) -> EndpointSeen | None:
+def _endpoint_seen(status: Mapping[str, Any] | None, node: str) -> EndpointSample | None:
     """The endpoint's status as the duties need it; an endpoint of before epochs is none."""
     if status is None or status.get("protocol", 1) < 2:
         return None
     target, told, seen = status["target"], int(status["epoch"]), int(status["epoch_seen"])
     # Once a peer has named a later epoch, the endpoint relays nothing until it gets a target again, even the same one.
     relays = target is not None and told > 0 and told >= seen
-    return EndpointSeen(
+    return EndpointSample(
         epoch=max(told, seen),
         target=str(target.get("peer", node)) if relays else "",
         mode=str(status["mode"]),

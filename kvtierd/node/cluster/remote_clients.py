@@ -17,7 +17,7 @@ GREET_NODE_SECONDS = 0.005
 FRESH_SECONDS = 3.0  # a peer that was not heard of for longer does not keep the others waiting
 
 
-class Elsewhere:
+class RemoteClients:
     """What the tier's keeper has to know of other nodes before it lets anybody read.
 
     Args:
@@ -46,7 +46,7 @@ class Elsewhere:
     @property
     def founding(self) -> bool:
         """No MetaService has been there before, as far as anybody knows: the first epoch, and nobody to come back."""
-        if self._part.coordinator.standing.epoch != 1 or missing_survivors(self._node.endpoint_status):
+        if self._part.coordinator.leadership.epoch != 1 or missing_survivors(self._node.endpoint_status):
             return False
         links = self._part.network.links.values()
         return all(link.facts is None or not link.facts.survivors_missing for link in links)
@@ -54,7 +54,7 @@ class Elsewhere:
     @property
     def inherited(self) -> bool:
         """No endpoint tells of the masters before this one, and there may have been some."""
-        return self._clients.plan is not None and self._part.coordinator.standing.epoch != 1
+        return self._clients.plan is not None and self._part.coordinator.leadership.epoch != 1
 
     def survivors_missing(self) -> int:
         """Processes on nodes that can be reached which knew the MetaService and are not back, as those nodes say.
@@ -64,7 +64,7 @@ class Elsewhere:
         status = self._node.endpoint_status
         life = str(status["backend"]["life"] or "") if status is not None and "epoch" in status else ""
         if self._clients.plan is not None:
-            life = f"epoch {self._part.coordinator.standing.epoch}"
+            life = f"epoch {self._part.coordinator.leadership.epoch}"
         missing = 0
         for name, link in self._part.network.links.items():
             facts, ago = link.facts, self._part.network.contact(name).last_contact_seconds

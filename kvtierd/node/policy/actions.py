@@ -7,16 +7,16 @@ import secrets
 import time
 from collections.abc import Callable
 
-from kvtierd.act.interface import HalfDoneError, UnitNow
+from kvtierd.act.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.l3_switch import POLICY
 from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import ActionError, ClusterError, UnitError
-from kvtierd.node.apply import Takeover
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.node.verbs.service import NodeVerbs
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
 
 STOP_SECONDS = 60.0
@@ -31,20 +31,20 @@ def restart_of(proposal: Proposal) -> Restart:
     return Restart(proposal.action.unit, "policy", proposal.reason, proposal.rule, proposal.action.drained)
 
 
-class NodeHands:
-    """``kvtierd.act.interface.Hands`` over a running node.
+class NodeActions:
+    """``kvtierd.act.interface.ActionInterface`` over a running node.
 
     Attributes:
         mastership: This node's part in its cluster, once it has one.
-        newest: The newest picture.
+        newest: The newest snapshot.
     """
 
-    def __init__(self, node: Node, takeover: Takeover, verbs: NodeVerbs) -> None:
+    def __init__(self, node: Node, applier: SettingsApplier, verbs: NodeVerbs) -> None:
         self._node = node
-        self._takeover = takeover
+        self._applier = applier
         self._verbs = verbs
         self.mastership: Mastership | None = None
-        self.newest: Picture | None = None
+        self.newest: Snapshot | None = None
         # A daemon that has lost count of its proposals must not be given the answer to an earlier one.
         self._run = secrets.token_hex(4)
 
@@ -53,7 +53,7 @@ class NodeHands:
         """Its name."""
         return self._node.plan.node if self._node.plan is not None else ""
 
-    def picture(self) -> Picture | None:
+    def snapshot(self) -> Snapshot | None:
         """The newest."""
         return self.newest
 
@@ -63,8 +63,8 @@ class NodeHands:
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
         """Makes it part of the plan in force; the loop's next round does the rest. Whoever gives up does not leave half."""
-        await asyncio.shield(asyncio.ensure_future(self._takeover.adjust(change)))
-        self._node.supervisor.poke()
+        await asyncio.shield(asyncio.ensure_future(self._applier.adjust(change)))
+        self._node.supervisor.wake()
 
     def shortage(self) -> str:
         """Of hugepages."""
@@ -78,12 +78,12 @@ class NodeHands:
         kept = next((h for h in self.adjustments().holders if unit.endswith(f"-{h.name}")), None)
         return min(kept.dram_bytes, plan.pool.dram_bytes_per_provider) if kept is not None else None
 
-    def unit(self, unit: str) -> UnitNow | None:
+    def unit(self, unit: str) -> UnitCondition | None:
         """As the supervisor sees it."""
         view = self._node.view(unit)
         if view is None:
             return None
-        return UnitNow(view.state, view.instance if view.pid is not None else None, view.reason or "")
+        return UnitCondition(view.state, view.instance if view.pid is not None else None, view.reason or "")
 
     async def stop_unit(self, unit: str) -> None:
         """Stops it and waits until it has ended.
@@ -107,7 +107,7 @@ class NodeHands:
         finally:
             self._node.restarts.withdraw(restart.unit, "policy", "its turn did not come in time")
         if restart.state == "failed":
-            raise HalfDoneError(f"{restart.unit} does not come back: {restart.detail}")
+            raise PartiallyAppliedError(f"{restart.unit} does not come back: {restart.detail}")
         if restart.state == "dropped":
             raise ActionError(f"{restart.unit} was not restarted: {restart.detail}", code="act.no-unit")
         return restart.detail
@@ -135,7 +135,7 @@ class NodeHands:
         network = mastership.part.network
         if node not in network.links:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
-        epoch = mastership.coordinator.standing.epoch
+        epoch = mastership.coordinator.leadership.epoch
         return await network.change_holders(
             node, epoch, f"{epoch}-{self._run}-{token}", reason, ELSEWHERE_SECONDS,
             add_bytes=add_bytes, remove_unit=remove_unit,

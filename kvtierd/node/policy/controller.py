@@ -1,4 +1,4 @@
-"""Observe, decide, act: a picture of the node, what the policy makes of it, and the actions that follow.
+"""Observe, decide, act: a snapshot of the node, what the policy makes of it, and the actions that follow.
 
 One step a look. The decider is pure and keeps its memory in a file, so that a restarted daemon forgets no budget; actions
 run beside the loop, are written into the journal, and their outcome goes back to the decider.
@@ -15,7 +15,7 @@ from typing import Any
 
 import structlog
 
-from kvtierd.act.executor import Executor, Outcome
+from kvtierd.act.executor import ActionOutcome, Executor
 from kvtierd.act.holders import Holders, Requests
 from kvtierd.act.journal import ActionJournal
 from kvtierd.cluster.clock import boottime_seconds
@@ -29,11 +29,11 @@ from kvtierd.engines.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.events import Severity
 from kvtierd.node.cluster.mastership import Mastership
-from kvtierd.node.policy.actions import NodeHands, restart_of
+from kvtierd.node.policy.actions import NodeActions, restart_of
 from kvtierd.node.policy.sources import NodeSources
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import pool_id
 from kvtierd.quantities import format_size
 from kvtierd.state_file import StateFile
@@ -42,28 +42,28 @@ from kvtierd.units.procfs import boot_id
 
 log = structlog.get_logger(__name__)
 
-STEP_SECONDS = 2.0  # rules go by minutes; a picture of 8 engines and 256 segments costs some 15 ms
+STEP_SECONDS = 2.0  # rules go by minutes; a snapshot of 8 engines and 256 segments costs some 15 ms
 KEEP_SECONDS = 10.0  # at most so often the decider's memory is written when nothing was decided
-PICTURE_SECONDS = 15.0
+SNAPSHOT_SECONDS = 15.0
 HEARD_SECONDS = 30.0  # what a node said longer ago of what it does says nothing any more
-KEPT_PICTURES = 240  # an hour
+KEPT_SNAPSHOTS = 240  # an hour
 
 
-class Pilot:
+class PolicyController:
     """One node's. ``step`` is called again and again; it never raises for a source, a rule or an action.
 
     Attributes:
         journal: Of actions.
         decider: With what it sees and why.
-        observer: With the newest picture.
-        pictures: Of the last hour, one in a while: to try a policy on.
+        observer: With the newest snapshot.
+        snapshots: Of the last hour, one in a while: to try a policy on.
         counts: Rule and outcome -> how often, since this began.
     """
 
-    def __init__(self, node: Node, sources: NodeSources, hands: NodeHands) -> None:
+    def __init__(self, node: Node, sources: NodeSources, actions: NodeActions) -> None:
         self._node = node
         self._sources = sources
-        self._hands = hands
+        self._actions = actions
         self._file = StateFile(
             node.state / DECIDER.name, DECIDER, lambda text: self._say("warning", "policy.memory", text)
         )
@@ -71,11 +71,11 @@ class Pilot:
         self._loop = asyncio.get_running_loop()
         self.observer = Observer(sources.sources(), state_dir=node.state)
         self.decider = Decider(policy_from(node.settings.policy))
-        self.journal = ActionJournal(node.state, hands.node, told=self._journal_says)
-        self._holders = Holders(hands)
+        self.journal = ActionJournal(node.state, actions.node, told=self._journal_says)
+        self._holders = Holders(actions)
         self._requests = Requests(self._holders)
         self._executor = Executor(
-            hands, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline_seconds
+            actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline_seconds
         )
         self._mastership: Mastership | None = None
         self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
@@ -85,8 +85,8 @@ class Pilot:
         self._stepping: asyncio.Task[None] | None = None
         self._next_seconds = 0.0
         self._next_keeping = 0.0
-        self.pictures: collections.deque[Picture] = collections.deque(maxlen=KEPT_PICTURES)
-        self._recall()
+        self.snapshots: collections.deque[Snapshot] = collections.deque(maxlen=KEPT_SNAPSHOTS)
+        self._restore()
         for entry in self.journal.cut_off:
             node.events.add(
                 "warning", "policy.half-done",
@@ -96,9 +96,9 @@ class Pilot:
     def join(self, mastership: Mastership) -> None:
         """The node takes part in a cluster: others hear of its memory, and its master may have holders changed."""
         self._mastership = mastership
-        self._sources.mastership = self._hands.mastership = mastership
+        self._sources.mastership = self._actions.mastership = mastership
         mastership.tell_more = self._tell
-        mastership.part.network.desk.change_holders = self._change_holders
+        mastership.part.network.handlers.change_holders = self._change_holders
 
     @property
     def acting(self) -> bool:
@@ -108,15 +108,15 @@ class Pilot:
     # -- what nodes know of each other's disturbances
 
     def _tell(self, facts: NodeFacts) -> NodeFacts:
-        flights = self.decider.limits.flights.values()
+        pending = self.decider.limits.pending.values()
         # A restart of an engine counts once it has begun: two nodes whose requests wait would wait for each other.
         busy = self._node.restarts.busy_groups() | {
             f.proposal.group
-            for f in flights
+            for f in pending
             if f.proposal.disruptive
             and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
         }
-        told = self._sources.tell(facts, self.observer.picture)
+        told = self._sources.tell(facts, self.observer.snapshot)
         return dataclasses.replace(told, busy_groups=tuple(sorted(busy)))
 
     def _busy_elsewhere(self) -> frozenset[str]:
@@ -151,7 +151,7 @@ class Pilot:
             self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
             self._next_keeping = 0.0
         if self._mastership is not None and self._node.restarts.busy_groups():
-            self._mastership.elsewhere.hear_from_all()
+            self._mastership.remote_clients.hear_from_all()
 
     # -- the loop's part
 
@@ -182,10 +182,10 @@ class Pilot:
         policy = policy_from(node.settings.policy)
         if policy != self.decider.policy:
             self._take_policy()
-        picture = await self.observer.step()
-        self._hands.newest = picture
-        if not self.pictures or picture.now_seconds - self.pictures[-1].now_seconds >= PICTURE_SECONDS:
-            self.pictures.append(picture)
+        snapshot = await self.observer.step()
+        self._actions.newest = snapshot
+        if not self.snapshots or snapshot.now_seconds - self.snapshots[-1].now_seconds >= SNAPSHOT_SECONDS:
+            self.snapshots.append(snapshot)
         clustered = node.settings.cluster.mode != "standalone"
         around = Circumstances(
             paused=node.paused is not None,
@@ -194,7 +194,7 @@ class Pilot:
             under_way=frozenset(self._acting),
             restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
         )
-        proposals = self.decider.step(picture, around)
+        proposals = self.decider.step(snapshot, around)
         for proposal in proposals:
             await self._take_up(proposal)
         if proposals or time.monotonic() >= self._next_keeping:
@@ -217,7 +217,7 @@ class Pilot:
             return
         node.events.add(proposal.severity, "policy.acts", f"{told}; {proposal.action.text}", unit=unit)
         if proposal.disruptive and self._mastership is not None:
-            self._mastership.elsewhere.hear_from_all()  # they hear of it with the same words
+            self._mastership.remote_clients.hear_from_all()  # they hear of it with the same words
         self._acting[proposal.id] = task = asyncio.create_task(self._act(proposal, unit))
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
@@ -226,7 +226,7 @@ class Pilot:
             outcome = await self._executor.carry_out(proposal)
         except Exception as error:
             log.exception("act.failed")
-            outcome = Outcome("failed", f"internal error: {type(error).__name__}: {error}")
+            outcome = ActionOutcome("failed", f"internal error: {type(error).__name__}: {error}")
         self.counts[proposal.rule, outcome.state] += 1
         severity = "info" if outcome.ok else "error" if outcome.state == "half done" else "warning"
         self._node.events.add(
@@ -238,11 +238,11 @@ class Pilot:
         now = boottime_seconds()
         self.decider.outcome(proposal.id, ok=outcome.ok, text=outcome.text, now_seconds=now)
         await self._keep()
-        self._node.supervisor.poke()
+        self._node.supervisor.wake()
 
     async def undo_all(self) -> list[str]:
         """Takes everything back that was changed beside the settings; what that was. Raises ``KvtierError``."""
-        kept = self._hands.adjustments()
+        kept = self._actions.adjustments()
         undone: list[str] = []
 
         def did(text: str) -> None:  # at once: what follows may not work
@@ -253,7 +253,7 @@ class Pilot:
             unit, memory_bytes = await self._holders.remove(pool_id(holder.name))
             did(f"{unit} ({format_size(memory_bytes)}) was removed")
         if kept.evict_high is not None or kept.evict_low is not None:
-            await self._hands.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
+            await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
             did(f"thresholds {kept.evict_high}/{kept.evict_low} are as the settings say again")
         return undone
 
@@ -262,16 +262,16 @@ class Pilot:
     async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
         """Raises ``KvtierError``: not by this sender, not now, or it did not work and was undone."""
         node, mastership = self._node, self._mastership
-        view = mastership.board.newest if mastership is not None else None
+        view = mastership.leader_cache.newest if mastership is not None else None
         if view is None or (view.master, view.epoch) != (change.sender, change.epoch):
             raise ActionError(
-                f"{self._hands.node} does not know {change.sender} as the master (epoch {change.epoch})",
+                f"{self._actions.node} does not know {change.sender} as the master (epoch {change.epoch})",
                 hint="try again in a moment", code="act.not-master",
             )  # fmt: skip
         if node.paused is not None:
-            raise ActionError(f"{self._hands.node} is paused by an operator", code="act.paused")
+            raise ActionError(f"{self._actions.node} is paused by an operator", code="act.paused")
         if node.settings.policy.dry_run:
-            raise ActionError(f"{self._hands.node} has [policy] dry_run on", code="act.dry-run")
+            raise ActionError(f"{self._actions.node} has [policy] dry_run on", code="act.dry-run")
         if not change.remove_unit and change.add_bytes <= 0:
             raise ActionError("a pool holder of no size", code="act.no-size")
         what = f"remove {change.remove_unit}" if change.remove_unit else "add a pool holder"
@@ -295,22 +295,22 @@ class Pilot:
 
     def _take_policy(self) -> None:
         """New settings: what was counted stays."""
-        kept = self.decider.remember(self._boot)
+        kept = self.decider.save(self._boot)
         self.decider = Decider(policy_from(self._node.settings.policy))
-        self.decider.recall(kept, self._boot, boottime_seconds())
+        self.decider.restore(kept, self._boot, boottime_seconds())
         self._executor.deadline_seconds = self.decider.policy.deadline_seconds
 
-    def _recall(self) -> None:
+    def _restore(self) -> None:
         now = boottime_seconds()
 
         def understood(kept: dict[str, Any]) -> bool:
-            if problem := self.decider.recall(kept, self._boot, now):
+            if problem := self.decider.restore(kept, self._boot, now):
                 raise ValueError(problem)
             return True
 
         if not self._file.load(understood, True, if_damaged=False):
-            self.decider.recall({}, self._boot, now)  # nothing is done for one cool-down
-        for number in list(self.decider.limits.flights):
+            self.decider.restore({}, self._boot, now)  # nothing is done for one cool-down
+        for number in list(self.decider.limits.pending):
             text = "kvtierd ended while it was under way"
             self.decider.outcome(number, ok=False, text=text, now_seconds=now)
 
@@ -321,7 +321,7 @@ class Pilot:
 
     def _remembered(self) -> dict[str, Any]:
         self._next_keeping = time.monotonic() + KEEP_SECONDS
-        return self.decider.remember(self._boot)
+        return self.decider.save(self._boot)
 
     def _write(self, kept: dict[str, Any]) -> None:
         with contextlib.suppress(KvtierError):  # a full disk: tried again

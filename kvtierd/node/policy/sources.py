@@ -12,9 +12,9 @@ from kvtierd.node.cluster.coordination import HASH_SEED
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.state import Node
-from kvtierd.observe.derive import EngineLook
-from kvtierd.observe.observer import PoolSource, Sources, engine_look
-from kvtierd.observe.snapshot import EngineIdentity, HostPicture, Picture
+from kvtierd.observe.derive import EngineSample
+from kvtierd.observe.observer import PoolSource, Sources, engine_sample
+from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
 from kvtierd.plan.adjustments import ADDED, room_for_holder
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id
@@ -48,9 +48,9 @@ class NodeSources:
             engines_elsewhere=self._engines_elsewhere,
         )
 
-    def tell(self, facts: NodeFacts, picture: Picture | None) -> NodeFacts:
+    def tell(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
         """What this node says of itself to the others, with memory, ranks and engines."""
-        host = picture.host if picture is not None else None
+        host = snapshot.host if snapshot is not None else None
         memory = None
         if host is not None and host.available_bytes is not None:
             memory = HostMemory(
@@ -73,14 +73,14 @@ class NodeSources:
         mastership = self.mastership
         return (mastership.master, mastership.is_master) if mastership is not None else ("", False)
 
-    def _engines(self) -> list[EngineLook]:
+    def _engines(self) -> list[EngineSample]:
         node = self._node
         looks = []
         for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
             view = node.view(unit.id)
             if unit.kind != "engine" or view is None:
                 continue
-            look = engine_look(
+            look = engine_sample(
                 view,
                 node.observer.samples.get(unit.id),
                 node.lines.readings.get(unit.id),
@@ -139,7 +139,7 @@ class NodeSources:
         prefix = pool_id(ADDED)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
-    def _room(self, host: HostPicture) -> int | None:
+    def _room(self, host: HostSnapshot) -> int | None:
         plan, pool = self._node.plan, self._node.settings.pool
         if plan is None or host.available_bytes is None:
             return None
@@ -156,7 +156,7 @@ class NodeSources:
             shm_free_bytes=host.shm_free_bytes if in_shm else None,
         )
 
-    def _peers(self) -> list[HostPicture]:
+    def _peers(self) -> list[HostSnapshot]:
         if self.mastership is None or not self.mastership.is_master:
             return []
         network = self.mastership.part.network
@@ -166,7 +166,7 @@ class NodeSources:
                 continue
             memory = link.facts.memory
             found.append(
-                HostPicture(
+                HostSnapshot(
                     node=name,
                     at_seconds=link.facts_at_seconds,
                     available_bytes=memory.available_bytes,

@@ -48,20 +48,20 @@ class ClusterVerbs:
             if cluster.mode != "standalone":
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
-        network, standing = self._part.network, self._part.coordinator.standing
-        board, view = network.board, network.board.newest
-        reply.role, reply.master = standing.role, self._mastership.master
-        reply.epoch = max(standing.epoch, view.epoch if view is not None else 0)
-        reply.why = standing.why
+        network, leadership = self._part.network, self._part.coordinator.leadership
+        leader_cache, view = network.leader_cache, network.leader_cache.newest
+        reply.role, reply.master = leadership.role, self._mastership.master
+        reply.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
+        reply.why = leadership.why
         if view is not None and view.master == reply.master and view.since_unix_seconds:
             reply.since = view.since_unix_seconds
-            reply.view_age_seconds = board.age_seconds()
-        if standing.role == "master" and standing.until_seconds != float("inf"):
-            reply.lease_left_seconds = max(0.0, standing.until_seconds - now_seconds())
+            reply.view_age_seconds = leader_cache.age_seconds()
+        if leadership.role == "master" and leadership.until_seconds != float("inf"):
+            reply.lease_left_seconds = max(0.0, leadership.until_seconds - now_seconds())
         if network.problem:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
-            reply.problems.append(f"no master is known: {standing.why}")
+            reply.problems.append(f"no master is known: {leadership.why}")
         mine = network.facts()
         for peer in cluster.peers:
             reply.peers.append(self._peer(peer.name, peer.address, voter=peer.voter, witness=peer.witness))
@@ -119,7 +119,7 @@ class ClusterVerbs:
         began = time.monotonic()
         node = self._node
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
-        await part.network.prepare(to, part.coordinator.standing.epoch, PERMIT_SECONDS, PERMIT_SECONDS)
+        await part.network.prepare(to, part.coordinator.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS)
         meta = node.view(META_ID)
         quiet = node.keeper is not None and await node.keeper.quiesce()
         mastership.handing_over = True
@@ -128,17 +128,19 @@ class ClusterVerbs:
                 # Nothing is in flight any more; a stop by SIGTERM would take more than 4 s.
                 await mastership.end_meta("switchover")
                 await self._until(lambda: (v := node.view(META_ID)) is None or v.pid is None, 10.0)
-            mastership.clean_epoch = part.coordinator.standing.epoch if quiet else 0
+            mastership.clean_epoch = part.coordinator.leadership.epoch if quiet else 0
             await part.network.greet([to])  # it learns whether anything was in flight
             await part.coordinator.hand_over(to)
             node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
         finally:
             mastership.handing_over = False
         served = await self._until(
-            lambda: (v := part.network.board.newest) is not None and v.master == to and bool(v.served_life),
+            lambda: (
+                (v := part.network.leader_cache.newest) is not None and v.master == to and bool(v.served_life)
+            ),
             max(1.0, wait_seconds - (time.monotonic() - began)),
         )
-        view = part.network.board.newest
+        view = part.network.leader_cache.newest
         return pb.SwitchoverReply(
             epoch=view.epoch if view is not None else 0,
             seconds=time.monotonic() - began,

@@ -9,19 +9,19 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
-from kvtierd.act.journal import ActionJournal, Entry
+from kvtierd.act.journal import ActionJournal, JournaledAction
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.decide.decider import Decider, Explanation
 from kvtierd.decide.proposals import POOL
-from kvtierd.decide.recorded import picture_line
+from kvtierd.decide.recorded import snapshot_line
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.node.state import Node
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID, pool_id
 
-MOST_ENTRIES = 500
-MOST_EVENTS = 20
+MAX_ENTRIES = 500
+MAX_EVENTS = 20
 _WORDS = re.compile(r"[\w.-]+")
 _OF_POOL = frozenset(
     {
@@ -38,14 +38,14 @@ _OF_POOL = frozenset(
 _ORDER = {"holds": 0, "between": 1, "unknown": 2, "clear": 3, "off": 4}
 
 
-class Flown(Protocol):
+class RunningController(Protocol):
     """What is needed of the pilot."""
 
     decider: Decider
     journal: ActionJournal
 
     @property
-    def pictures(self) -> Iterable[Picture]:
+    def snapshots(self) -> Iterable[Snapshot]:
         """Of the last hour."""
         ...
 
@@ -60,19 +60,19 @@ class Flown(Protocol):
 
 
 class PolicyVerbs:
-    """The policy's verbs. ``fly`` is called when the daemon has begun to look."""
+    """The policy's verbs. ``attach`` is called when the daemon has begun to look."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._pilot: Flown | None = None
+        self._controller: RunningController | None = None
 
-    def fly(self, pilot: Flown) -> None:
+    def attach(self, controller: RunningController) -> None:
         """The daemon looks and decides from now on."""
-        self._pilot = pilot
+        self._controller = controller
 
     async def why(self, unit: str, last: int) -> pb.WhyReply:
         """What rules see and do, of a unit or of everything. Raises ``UnitError``, ``ActionError``."""
-        pilot, node = self._flying(), self._node
+        controller, node = self._attached(), self._node
         reply = pb.WhyReply()
         if unit:
             reply.unit = unit_id = node.resolve(unit)
@@ -80,7 +80,7 @@ class PolicyVerbs:
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             reply.state, reply.reason = view.state, view.reason or ""
-            events = [e for e in node.events.last(0) if e.unit == unit_id][-MOST_EVENTS:]
+            events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(
                 pb.Event(
                     id=e.id, at=e.at_unix_seconds, severity=e.severity, kind=e.kind, unit=e.unit, message=e.message
@@ -90,11 +90,11 @@ class PolicyVerbs:
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
         now = boottime_seconds()
         about = _targets(reply.unit)
-        told = [e for e in pilot.decider.explain() if not unit or _is_about(e, about)]
+        told = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]
         told.sort(key=lambda e: _ORDER.get(e.state, 9))
         reply.rules.extend(_explanation(e, now) for e in told)
-        count = min(last or 10, MOST_ENTRIES)
-        found = [await asyncio.to_thread(pilot.journal.last, count, target=t) for t in about or ("",)]
+        count = min(last or 10, MAX_ENTRIES)
+        found = [await asyncio.to_thread(controller.journal.last, count, target=t) for t in about or ("",)]
         entries = sorted((e for some in found for e in some), key=lambda e: e.id)
         reply.actions.extend(_entry(e) for e in entries[-count:])
         return reply
@@ -107,33 +107,35 @@ class PolicyVerbs:
             policy_json=json.dumps(self._node.settings.policy.model_dump(mode="json")),
             adjustments_json=self._node.adjusted.model_dump_json(),
             problems=[
-                text for text in (file.problem, self._pilot.journal.problem if self._pilot else "") if text
+                text
+                for text in (file.problem, self._controller.journal.problem if self._controller else "")
+                if text
             ],
         )
 
     async def reset(self) -> pb.PolicyReply:
         """Takes everything back. Raises ``ActionError``: something is being carried out."""
-        pilot = self._flying()
-        if pilot.acting:
+        controller = self._attached()
+        if controller.acting:
             raise ActionError(
                 "an action is being carried out", hint="kvtierctl why shows it; try again when it has ended",
                 code="act.busy",
             )  # fmt: skip
-        undone = await pilot.undo_all()
+        undone = await controller.undo_all()
         reply = await self.show()
         reply.undone.extend(undone)
         return reply
 
-    def pictures(self) -> Iterator[str]:
+    def snapshots(self) -> Iterator[str]:
         """Lines of JSON, oldest first. Raises ``ActionError``."""
-        return (picture_line(p) for p in list(self._flying().pictures))
+        return (snapshot_line(p) for p in list(self._attached().snapshots))
 
     def decisions(self, reply: pb.StatusReply) -> None:
         """The last decision and the next possible one, into a status."""
         reply.dry_run = self._node.settings.policy.dry_run
-        if self._pilot is None:
+        if self._controller is None:
             return
-        now, decider = boottime_seconds(), self._pilot.decider
+        now, decider = boottime_seconds(), self._controller.decider
         if (last := decider.last) is not None:
             reply.last_decision.CopyFrom(
                 pb.Decision(
@@ -153,12 +155,12 @@ class PolicyVerbs:
                 )
             )
 
-    def _flying(self) -> Flown:
-        if self._pilot is None:
+    def _attached(self) -> RunningController:
+        if self._controller is None:
             raise ActionError(
                 "this kvtierd has not begun to look yet", hint="kvtierctl status says why", code="act.not-yet"
             )
-        return self._pilot
+        return self._controller
 
 
 def _targets(unit: str) -> tuple[str, ...]:
@@ -191,7 +193,7 @@ def _explanation(told: Explanation, now: float) -> pb.Explanation:
     return shown
 
 
-def _entry(entry: Entry) -> pb.ActionEntry:
+def _entry(entry: JournaledAction) -> pb.ActionEntry:
     return pb.ActionEntry(
         id=entry.id,
         at=entry.at_unix_seconds,

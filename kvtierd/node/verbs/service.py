@@ -246,9 +246,9 @@ class NodeVerbs:
         """Takes back what it has changed. A client that goes away does not leave half of it done."""
         return await asyncio.shield(asyncio.ensure_future(self.policy.reset()))
 
-    def pictures(self) -> Iterator[str]:
+    def snapshots(self) -> Iterator[str]:
         """What was seen in the last hour, lines of JSON."""
-        return self.policy.pictures()
+        return self.policy.snapshots()
 
     def plugins(self) -> list[pb.Plugin]:
         """Installed plugins."""

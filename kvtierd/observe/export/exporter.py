@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Self
 from kvtierd.errors import KvtierError
 from kvtierd.observe.export.encode import encode
 from kvtierd.observe.export.families import Exported, metric_families
-from kvtierd.observe.export.http_server import HttpServer, Request, Response
+from kvtierd.observe.export.http_server import HttpRequest, HttpResponse, HttpServer
 from kvtierd.observe.export.page import load_page
 from kvtierd.observe.export.status import History, status_json
 from kvtierd.observe.export.tls import ServerFiles, ServerTls
@@ -141,32 +141,32 @@ class Exporter:
         await self._server.close()
 
     def note(self) -> None:
-        """Adds to the history and reads renewed certificates, if it is time: to be called after every new picture."""
+        """Adds to the history and reads renewed certificates, if it is time: to be called after every new snapshot."""
         if self._tls is not None:
             self._tls.renew()
         with contextlib.suppress(Exception):  # the history is for show
-            if (picture := self._look().picture) is not None:
-                self.history.add(picture)
+            if (snapshot := self._look().snapshot) is not None:
+                self.history.add(snapshot)
 
-    def _metrics(self, request: Request) -> Response:
+    def _metrics(self, request: HttpRequest) -> HttpResponse:
         openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
         kind = OPENMETRICS if openmetrics else TEXT
-        return Response(
+        return HttpResponse(
             self._made(kind, lambda: encode(metric_families(self._look()), openmetrics=openmetrics)), kind
         )
 
-    def _status(self, _: Request) -> Response:
+    def _status(self, _: HttpRequest) -> HttpResponse:
         body = self._made("status", lambda: status_json(self._look(), self.history))
-        return Response(body, "application/json")
+        return HttpResponse(body, "application/json")
 
-    def _page(self, _: Request) -> Response:
+    def _page(self, _: HttpRequest) -> HttpResponse:
         more = {
             "Content-Security-Policy": self._document.policy,
             "Referrer-Policy": "no-referrer",
             "X-Frame-Options": "DENY",
             "Cross-Origin-Resource-Policy": "same-origin",
         }
-        return Response(self._document.body, "text/html; charset=utf-8", headers=more)
+        return HttpResponse(self._document.body, "text/html; charset=utf-8", headers=more)
 
     def _made(self, what: str, make: Callable[[], bytes]) -> bytes:
         now = self._clock()

@@ -16,7 +16,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 
 from kvtierd.events import Event
 from kvtierd.observe.export.declared import DECLARED, WINDOW_NAMES
-from kvtierd.observe.snapshot import EnginePicture, HostPicture, Picture, PoolPicture, Tier, TierWindow
+from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot, PoolSnapshot, Snapshot, Tier, TierWindow
 from kvtierd.tier.machine import TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -24,7 +24,7 @@ from kvtierd.units.views import UnitView
 MOST: Final[Mapping[str, int]] = {
     "units": 128, "engines": 64, "segments": 1024, "peers": 256, "npus": 128, "numa": 64,
 }  # fmt: skip
-MOST_LABEL_CHARS: Final = 128
+MAX_LABEL_CHARS: Final = 128
 _Thing = TypeVar("_Thing")
 TIER_STATES: Final = ("down", "meta_up", "pool_ready", "joinable")
 
@@ -45,10 +45,10 @@ class Exported:
     """All that is shown, at one moment.
 
     Attributes:
-        now_seconds: By the clock of the picture.
+        now_seconds: By the clock of the snapshot.
         now_unix_seconds: By the wall clock, for people.
         version: kvtierd's.
-        picture: The newest; ``None``: there was none yet.
+        snapshot: The newest; ``None``: there was none yet.
         units: Of the plan.
         tier: As last judged.
         cluster: This node's part in it.
@@ -60,7 +60,7 @@ class Exported:
     now_seconds: float
     now_unix_seconds: float
     version: str = ""
-    picture: Picture | None = None
+    snapshot: Snapshot | None = None
     units: Sequence[UnitView] = ()
     tier: TierView = dataclasses.field(default_factory=TierView)
     cluster: ClusterFacts = dataclasses.field(default_factory=ClusterFacts)
@@ -112,8 +112,8 @@ def metric_families(state: Exported) -> list[Metric]:
 
 
 def _samples(state: Exported, left: _Left) -> Iterator[_Sample]:
-    picture = state.picture
-    node = picture.node if picture is not None else ""
+    snapshot = state.snapshot
+    node = snapshot.node if snapshot is not None else ""
     yield _Sample("kvtierd_build_info", 1.0, (state.version, node))
     yield _Sample("kvtierd_problems", float(len(state.problems)))
     for (rule, how), count in state.actions.items():
@@ -122,22 +122,22 @@ def _samples(state: Exported, left: _Left) -> Iterator[_Sample]:
     for name in TIER_STATES:
         yield _Sample("kvtierd_tier_state", float(state.tier.state == name), (name,))
     yield from _cluster(state.cluster)
-    if picture is None:
+    if snapshot is None:
         return
     now = state.now_seconds
-    yield _Sample("kvtierd_picture_age_seconds", max(0.0, now - picture.now_seconds))
-    yield _Sample("kvtierd_saved_tokens_total", picture.saved_tokens)
-    for window, tiers in picture.tiers.items():
+    yield _Sample("kvtierd_picture_age_seconds", max(0.0, now - snapshot.now_seconds))
+    yield _Sample("kvtierd_saved_tokens_total", snapshot.saved_tokens)
+    for window, tiers in snapshot.tiers.items():
         for tier, figures in tiers.items():
             labels = (tier, WINDOW_NAMES[window])
             yield _Sample("kvtierd_tier_hit_ratio", figures.hit_rate, labels)
-    for engine in left.first("engines", picture.engines):
+    for engine in left.first("engines", snapshot.engines):
         yield from _engine(engine, now)
-    if picture.pool is not None:
-        yield from _pool(picture.pool, now, left)
-    if picture.host is not None:
-        yield from _host(picture.host, now, left)
-    for peer in left.first("peers", picture.peers):
+    if snapshot.pool is not None:
+        yield from _pool(snapshot.pool, now, left)
+    if snapshot.host is not None:
+        yield from _host(snapshot.host, now, left)
+    for peer in left.first("peers", snapshot.peers):
         yield _Sample("kvtierd_peer_memory_available_bytes", peer.available_bytes, (peer.node,))
         yield _Sample("kvtierd_peer_room_bytes", peer.room_bytes, (peer.node,))
         yield _Sample("kvtierd_peer_age_seconds", max(0.0, now - peer.at_seconds), (peer.node,))
@@ -161,7 +161,7 @@ def _cluster(cluster: ClusterFacts) -> Iterator[_Sample]:
     yield _Sample("kvtierd_cluster_view_age_seconds", cluster.view_age_seconds)
 
 
-def _engine(engine: EnginePicture, now: float) -> Iterator[_Sample]:
+def _engine(engine: EngineSnapshot, now: float) -> Iterator[_Sample]:
     name = (engine.unit,)
     read = engine.at_seconds is not None
     yield _Sample("kvtierd_engine_up", float(read and not engine.problem), name)
@@ -199,7 +199,7 @@ def _hit_ratios(unit: str, windows: Mapping[int, Mapping[Tier, TierWindow]]) -> 
             yield _Sample("kvtierd_engine_hit_ratio", figures.hit_rate, (unit, tier, WINDOW_NAMES[window]))
 
 
-def _pool(pool: PoolPicture, now: float, left: _Left) -> Iterator[_Sample]:
+def _pool(pool: PoolSnapshot, now: float, left: _Left) -> Iterator[_Sample]:
     yield _Sample("kvtierd_pool_age_seconds", max(0.0, now - pool.at_seconds))
     yield _Sample("kvtierd_pool_hung_seconds", pool.hung_seconds)
     yield _Sample("kvtierd_pool_metrics_up", float(pool.metrics_at_seconds is not None and not pool.problem))
@@ -227,7 +227,7 @@ def _pool(pool: PoolPicture, now: float, left: _Left) -> Iterator[_Sample]:
         yield _Sample("kvtierd_pool_segment_used_bytes", segment.used_bytes, labels)
 
 
-def _host(host: HostPicture, now: float, left: _Left) -> Iterator[_Sample]:
+def _host(host: HostSnapshot, now: float, left: _Left) -> Iterator[_Sample]:
     yield _Sample("kvtierd_host_memory_available_bytes", host.available_bytes)
     yield _Sample("kvtierd_host_memory_capacity_bytes", host.total_bytes)
     yield _Sample("kvtierd_host_headroom_bytes", host.headroom_bytes)
@@ -251,4 +251,4 @@ def _host(host: HostPicture, now: float, left: _Left) -> Iterator[_Sample]:
 
 def _label(text: str) -> str:
     """A label's value: bounded, and something that can be encoded whatever it came from."""
-    return text[:MOST_LABEL_CHARS].encode("utf-8", "replace").decode()
+    return text[:MAX_LABEL_CHARS].encode("utf-8", "replace").decode()

@@ -18,22 +18,22 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
-MOST_CLIENTS: Final = 32
-MOST_HEAD_BYTES: Final = 8 * 1024
+MAX_CLIENTS: Final = 32
+MAX_HEAD_BYTES: Final = 8 * 1024
 HEAD_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 75.0  # longer than the usual minute between two scrapes
 WRITE_SECONDS: Final = 10.0
 _ALLOWED: Final = "GET, HEAD"
 
 
-class Request(NamedTuple):
+class HttpRequest(NamedTuple):
     """What a handler gets. ``headers`` by small name; of a name that comes twice, the last."""
 
     path: str
     headers: Mapping[str, str]
 
 
-class Response(NamedTuple):
+class HttpResponse(NamedTuple):
     """What a handler answers."""
 
     body: bytes
@@ -42,7 +42,7 @@ class Response(NamedTuple):
     headers: Mapping[str, str] = {}
 
 
-Handler = Callable[[Request], Response]
+Handler = Callable[[HttpRequest], HttpResponse]
 
 
 class _RefusedError(Exception):
@@ -74,7 +74,7 @@ class HttpServer:
         """Begins to listen; returns the port. Raises ``OSError``."""
         more: dict[str, float] = {} if context is None else {"ssl_handshake_timeout": HEAD_SECONDS}
         self._server = await asyncio.start_server(
-            self._accept, host, port, limit=MOST_HEAD_BYTES, ssl=context, backlog=64, **more
+            self._accept, host, port, limit=MAX_HEAD_BYTES, ssl=context, backlog=64, **more
         )
         return int(self._server.sockets[0].getsockname()[1])
 
@@ -88,7 +88,7 @@ class HttpServer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None] | None:
-        if len(self._clients) >= MOST_CLIENTS and not self._drop_an_idle_one():
+        if len(self._clients) >= MAX_CLIENTS and not self._drop_an_idle_one():
             self.refused += 1
             writer.transport.abort()
             return None
@@ -128,7 +128,7 @@ class HttpServer:
             self.refused += 1
             method, keep = "GET", False
             more = {"Allow": _ALLOWED} if refusal.status == http.HTTPStatus.METHOD_NOT_ALLOWED else {}
-            response = Response(
+            response = HttpResponse(
                 f"{refusal.text}\n".encode(), "text/plain; charset=utf-8", refusal.status, more
             )
         writer.write(_head_of(response, keep=keep))
@@ -151,9 +151,9 @@ class HttpServer:
             async with asyncio.timeout(HEAD_SECONDS):
                 return first + await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
-            raise _RefusedError(431, f"the request's head is longer than {MOST_HEAD_BYTES} bytes") from None
+            raise _RefusedError(431, f"the request's head is longer than {MAX_HEAD_BYTES} bytes") from None
 
-    def _respond(self, request: Request) -> Response:
+    def _respond(self, request: HttpRequest) -> HttpResponse:
         if self._local_only and not _is_local(request.headers.get("host")):
             raise _RefusedError(421, "ask by address, or as localhost")
         handler = self._pages.get(request.path)
@@ -166,7 +166,7 @@ class HttpServer:
             raise _RefusedError(500, "this page cannot be made; kvtierd's log says why") from None
 
 
-def _parse(head: bytes) -> tuple[str, Request, bool]:
+def _parse(head: bytes) -> tuple[str, HttpRequest, bool]:
     """(method, request, whether the connection goes on) of a request's head. Raises ``_RefusedError``."""
     line, *lines = head[:-4].decode("latin-1").split("\r\n")
     parts = line.split(" ")
@@ -185,10 +185,10 @@ def _parse(head: bytes) -> tuple[str, Request, bool]:
         raise _RefusedError(413, "a request has no body here")
     wish = headers.get("connection", "").lower()
     keep = "close" not in wish and (version != "HTTP/1.0" or "keep-alive" in wish)
-    return method, Request(target.partition("?")[0], headers), keep
+    return method, HttpRequest(target.partition("?")[0], headers), keep
 
 
-def _head_of(response: Response, *, keep: bool) -> bytes:
+def _head_of(response: HttpResponse, *, keep: bool) -> bytes:
     reason = http.HTTPStatus(response.status).phrase
     fields = {
         "Content-Type": response.content_type,

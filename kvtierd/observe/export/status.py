@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from kvtierd.observe.export.declared import WINDOW_NAMES
 from kvtierd.observe.export.families import Exported
-from kvtierd.observe.snapshot import EnginePicture, Picture, PoolPicture, Tier
+from kvtierd.observe.snapshot import EngineSnapshot, PoolSnapshot, Snapshot, Tier
 from kvtierd.readable import readable
 
 HISTORY_SECONDS: Final = 3600.0
 HISTORY_POINTS: Final = 240
-MOST_EVENTS: Final = 50
-MOST_SHOWN: Final = 128
-MOST_TEXT_CHARS: Final = 500
+MAX_EVENTS: Final = 50
+MAX_SHOWN: Final = 128
+MAX_TEXT_CHARS: Final = 500
 _TIERS: Final[tuple[Tier, ...]] = ("L1", "L2", "L3")
 _PLACES: Final = {"L1": "device memory", "L2": "host memory of the engine", "L3": "pool"}
 
@@ -28,21 +28,21 @@ class History:
             maxlen=HISTORY_POINTS
         )
 
-    def add(self, picture: Picture) -> None:
+    def add(self, snapshot: Snapshot) -> None:
         """Takes a point, if it is time for one."""
         if self._points:
-            since = picture.now_seconds - self._points[-1][0]
+            since = snapshot.now_seconds - self._points[-1][0]
             if 0 <= since < HISTORY_SECONDS / HISTORY_POINTS:
                 return
             if since < 0:
                 self._points.clear()
-        minute = picture.tiers.get(60, {})
+        minute = snapshot.tiers.get(60, {})
         figures: dict[str, float | None] = {
             tier: minute[tier].hit_rate if tier in minute else None for tier in _TIERS
         }
-        window = picture.pool.windows.get(60) if picture.pool is not None else None
+        window = snapshot.pool.windows.get(60) if snapshot.pool is not None else None
         figures["evicted"] = window.evicted_keys_per_second if window is not None else None
-        self._points.append((picture.now_seconds, figures))
+        self._points.append((snapshot.now_seconds, figures))
 
     def as_dict(self, now_seconds: float) -> dict[str, list[float | None]]:
         """Ages in seconds, oldest first, and beside them the figures."""
@@ -61,12 +61,12 @@ def status_json(state: Exported, history: History) -> bytes:
 
 
 def _status(state: Exported, history: History) -> dict[str, Any]:
-    picture = state.picture
+    snapshot = state.snapshot
     return {
         "version": state.version,
-        "node": picture.node if picture is not None else "",
+        "node": snapshot.node if snapshot is not None else "",
         "at": state.now_unix_seconds,
-        "age_seconds": state.now_seconds - picture.now_seconds if picture is not None else None,
+        "age_seconds": state.now_seconds - snapshot.now_seconds if snapshot is not None else None,
         "cluster": {
             "role": state.cluster.role,
             "master": state.cluster.master,
@@ -74,9 +74,9 @@ def _status(state: Exported, history: History) -> dict[str, Any]:
             "paused": state.cluster.paused,
         },
         "tier": {"state": state.tier.state, "reasons": [_text(r) for r in state.tier.reasons[:8]]},
-        "tiers": _tiers(picture) if picture is not None else [],
-        "saved_tokens": picture.saved_tokens if picture is not None else None,
-        "pool": _pool(picture.pool) if picture is not None and picture.pool is not None else None,
+        "tiers": _tiers(snapshot) if snapshot is not None else [],
+        "saved_tokens": snapshot.saved_tokens if snapshot is not None else None,
+        "pool": _pool(snapshot.pool) if snapshot is not None and snapshot.pool is not None else None,
         "units": [
             {
                 "id": unit.id,
@@ -87,12 +87,12 @@ def _status(state: Exported, history: History) -> dict[str, Any]:
                 "restarts": unit.restarts,
                 "since": unit.since_unix_seconds,
             }
-            for unit in state.units[:MOST_SHOWN]
+            for unit in state.units[:MAX_SHOWN]
         ],
-        "engines": [_engine(e) for e in picture.engines[:MOST_SHOWN]] if picture is not None else [],
-        "problems": [_text(p) for p in (*state.problems, *(picture.problems if picture is not None else ()))][
-            :MOST_SHOWN
-        ],
+        "engines": [_engine(e) for e in snapshot.engines[:MAX_SHOWN]] if snapshot is not None else [],
+        "problems": [
+            _text(p) for p in (*state.problems, *(snapshot.problems if snapshot is not None else ()))
+        ][:MAX_SHOWN],
         "events": [
             {
                 "id": event.id,
@@ -102,22 +102,22 @@ def _status(state: Exported, history: History) -> dict[str, Any]:
                 "unit": event.unit,
                 "message": _text(event.message),
             }
-            for event in list(state.events)[-MOST_EVENTS:]
+            for event in list(state.events)[-MAX_EVENTS:]
         ],
         "history": history.as_dict(state.now_seconds),
     }
 
 
-def _tiers(picture: Picture) -> list[dict[str, Any]]:
+def _tiers(snapshot: Snapshot) -> list[dict[str, Any]]:
     """The tiers that any engine says something of, L1 and L3 always."""
-    seen = {tier for tiers in picture.tiers.values() for tier in tiers} | {"L1", "L3"}
+    seen = {tier for tiers in snapshot.tiers.values() for tier in tiers} | {"L1", "L3"}
     return [
         {
             "name": tier,
             "where": _PLACES[tier],
             "hit_rate": {
-                name: _rounded(picture.tiers[window][tier].hit_rate)
-                if tier in picture.tiers.get(window, {})
+                name: _rounded(snapshot.tiers[window][tier].hit_rate)
+                if tier in snapshot.tiers.get(window, {})
                 else None
                 for window, name in WINDOW_NAMES.items()
             },
@@ -127,7 +127,7 @@ def _tiers(picture: Picture) -> list[dict[str, Any]]:
     ]
 
 
-def _pool(pool: PoolPicture) -> dict[str, Any]:
+def _pool(pool: PoolSnapshot) -> dict[str, Any]:
     minute = pool.windows.get(60)
     return {
         "capacity_bytes": pool.capacity_bytes,
@@ -141,7 +141,7 @@ def _pool(pool: PoolPicture) -> dict[str, Any]:
     }
 
 
-def _engine(engine: EnginePicture) -> dict[str, Any]:
+def _engine(engine: EngineSnapshot) -> dict[str, Any]:
     return {
         "unit": engine.unit,
         "ready": engine.ready,
@@ -163,4 +163,4 @@ def _rounded(value: float | None) -> float | None:
 
 
 def _text(text: str) -> str:
-    return readable(text[:MOST_TEXT_CHARS])[:MOST_TEXT_CHARS]
+    return readable(text[:MAX_TEXT_CHARS])[:MAX_TEXT_CHARS]

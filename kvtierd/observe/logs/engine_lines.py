@@ -22,12 +22,12 @@ from kvtierd.units.supervisor import Supervisor
 
 LINES_BEFORE = 400  # an adopted engine has said what room it has long ago
 SLOW_SECONDS = 0.02
-MOST_SLOW = 20
-MOST_ERRORS = 5
+MAX_SLOW = 20
+MAX_ERRORS = 5
 LINES_A_BATCH = 200
-MOST_WAITING = 1000  # lines; the rest waits in the log
+MAX_WAITING = 1000  # lines; the rest waits in the log
 DRIVER_SECONDS = 5.0  # for a batch
-MOST_LINE_CHARS = 64 * 1024
+MAX_LINE_CHARS = 64 * 1024
 
 
 class Follow(Protocol):
@@ -83,7 +83,7 @@ class LineObserver:
         self._tasks.clear()
 
     async def _read(self, unit_id: str, instance: str, driver: EngineDriver) -> None:
-        lines: asyncio.Queue[str] = asyncio.Queue(MOST_WAITING)
+        lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
         follower = asyncio.create_task(
             self._follow_into(lines, unit_id, instance), name=f"output of {unit_id}"
         )
@@ -170,7 +170,7 @@ def _read_batch(driver: EngineDriver, batch: list[str], record: _Record) -> Engi
     for line in batch:
         started = time.thread_time()  # not the clock on the wall: a busy machine is not the driver's fault
         try:
-            said = driver.read_line(line[:MOST_LINE_CHARS])
+            said = driver.read_line(line[:MAX_LINE_CHARS])
             if said is not None and not isinstance(said, EngineObservation):
                 raise TypeError(f"read_line() returned {type(said).__name__}")
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
@@ -180,8 +180,8 @@ def _read_batch(driver: EngineDriver, batch: list[str], record: _Record) -> Engi
             if said is not None:
                 together = said if together is None else _told_too(together, said)
         record.slow += time.thread_time() - started > SLOW_SECONDS
-        if record.errors >= MOST_ERRORS or record.slow >= MOST_SLOW:
-            fault = "fails" if record.errors >= MOST_ERRORS else "is too slow"
+        if record.errors >= MAX_ERRORS or record.slow >= MAX_SLOW:
+            fault = "fails" if record.errors >= MAX_ERRORS else "is too slow"
             record.fault = f"its driver {fault} at reading its output and is not asked any more"
             break
     return together

@@ -18,9 +18,9 @@ from kvtierd.openat import opener
 from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import LOG_POSITIONS
 
-MOST_LINE_BYTES: Final = 64 * 1024
+MAX_LINE_BYTES: Final = 64 * 1024
 BLOCK_BYTES: Final = 256 * 1024
-MOST_ROTATED: Final = 100
+MAX_ROTATED: Final = 100
 SAVE_SECONDS: Final = 5.0
 _MARK_BYTES: Final = 128
 _READS_A_CALL: Final = 8
@@ -133,10 +133,10 @@ class LogFollower:
         buffer = self._pending + data if self._pending else data
         end_at = buffer.rfind(b"\n") + 1
         lines, self._pending = buffer[:end_at], buffer[end_at:]
-        if len(lines) > MOST_LINE_BYTES:
+        if len(lines) > MAX_LINE_BYTES:
             lines = self._with_long_ones_cut(lines)
-        if len(self._pending) > MOST_LINE_BYTES:
-            lines += self._pending[:MOST_LINE_BYTES] + b"\n"
+        if len(self._pending) > MAX_LINE_BYTES:
+            lines += self._pending[:MAX_LINE_BYTES] + b"\n"
             self._pending, self._inside = b"", True
             self.cut_lines += 1
         return lines
@@ -144,14 +144,14 @@ class LogFollower:
     def _with_long_ones_cut(self, lines: bytes) -> bytes:
         parts: list[bytes] = []
         done = at = 0
-        while at + MOST_LINE_BYTES < len(lines):
-            end = lines.rfind(b"\n", at, at + MOST_LINE_BYTES + 1)
+        while at + MAX_LINE_BYTES < len(lines):
+            end = lines.rfind(b"\n", at, at + MAX_LINE_BYTES + 1)
             if end >= 0:
                 at = end + 1
                 continue
             # The line that begins at ``at`` is too long: its beginning counts, its rest is left out.
             self.cut_lines += 1
-            parts += (lines[done : at + MOST_LINE_BYTES], b"\n")
+            parts += (lines[done : at + MAX_LINE_BYTES], b"\n")
             done = at = lines.index(b"\n", at) + 1
         return b"".join((*parts, lines[done:])) if parts else lines
 
@@ -299,7 +299,7 @@ def _rotated(path: Path) -> list[Path]:
         for entry in entries:
             if match := form.fullmatch(entry.name):
                 found[int(match[1] or match[2])] = path.with_name(entry.name)
-    return [found[number] for number in sorted(found)[:MOST_ROTATED]]
+    return [found[number] for number in sorted(found)[:MAX_ROTATED]]
 
 
 class PositionStore:

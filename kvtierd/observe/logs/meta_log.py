@@ -41,7 +41,7 @@ _KINDS: Final = (
     ("heartbeat", re.compile(rb"[Hh]eart ?[Bb]eat")),
     ("link", re.compile(rb"\b(?:link|connect\w*|socket|reconnect\w*)\b", re.IGNORECASE)),
 )
-_MOST_KEYS: Final = 2**40
+_MAX_KEYS: Final = 2**40
 
 
 @dataclasses.dataclass(slots=True)
@@ -86,7 +86,7 @@ class MetaLogCounts:
 
     def _count(self, keys: int) -> None:
         self.evictions += 1
-        if keys < _MOST_KEYS:
+        if keys < _MAX_KEYS:
             self.evicted_keys += keys
         else:
             self.odd_evictions += 1

@@ -35,7 +35,7 @@ from kvtierd.units.shim.link import (
     launch,
     read_answer,
 )
-from kvtierd.units.shim.log_reader import LogFollower, last_lines
+from kvtierd.units.shim.log_reader import OutputFollower, last_lines
 
 KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the keeper gives up waiting after 10
 FOLLOW_POLL_SECONDS = 0.2
@@ -229,7 +229,7 @@ class ShimBackend:
     ) -> AsyncIterator[str]:
         """The last lines (also of earlier runs unless ``instance`` names one), then new ones for ever."""
         since = None if instance is None else await self._begin_of(unit_id, instance)
-        follower = await asyncio.to_thread(LogFollower, self._log_path(unit_id), lines, since)
+        follower = await asyncio.to_thread(OutputFollower, self._log_path(unit_id), lines, since)
         try:
             while True:
                 found = await asyncio.to_thread(follower.read)

@@ -42,7 +42,7 @@ RECORD_RETRY_SECONDS = 1.0
 READ_BYTES = 64 * 1024
 READS_PER_TURN = 16  # a flood of output must not keep the socket waiting
 LONGEST_REQUEST_BYTES = 4096
-MOST_CLIENTS = 32
+MAX_CLIENTS = 32
 DEADLY = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
 
 
@@ -334,7 +334,7 @@ class Keeper:
             if error.errno in {errno.EMFILE, errno.ENFILE}:
                 time.sleep(0.05)
             return
-        if len(self.clients) >= MOST_CLIENTS:
+        if len(self.clients) >= MAX_CLIENTS:
             link.close()
             return
         link.setblocking(False)

@@ -76,7 +76,7 @@ def last_lines(path: Path, count: int, since: tuple[int, int] | None = None) -> 
         return _last(_tail(files, count, since), count)
 
 
-class LogFollower:
+class OutputFollower:
     """Follows one log through rotations; a file that does not exist yet is waited for.
 
     Args:

@@ -48,7 +48,7 @@ PIPE_BYTES = 256 * 1024
 LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of the lock a moment later
 
 
-class Refused(Exception):  # noqa: N818
+class StartRefused(Exception):  # noqa: N818
     """The unit cannot be started; becomes the answer."""
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
@@ -62,10 +62,10 @@ def main() -> None:
     try:
         lock = take_unit(request)
         answer = run_detached(request, lock)
-    except Refused as refused:
+    except StartRefused as refused:
         answer = refused.answer
     except OSError as error:
-        answer = Refused(
+        answer = StartRefused(
             "unit.runtime-dir",
             f"the unit's directory {request['directory']} cannot be used: {error.strerror}",
             "Check that it exists, is writable for the daemon and has room.",
@@ -88,16 +88,17 @@ def take_unit(request: dict[str, Any]) -> int:
         if lock >= 0:
             break
         if (record is not None and record["exit"] is None) or time.monotonic() > deadline:
-            raise Refused("unit.exists", f"{os.path.basename(directory)} is already looked after by a shim")  # noqa: PTH119
+            unit = os.path.basename(directory)  # noqa: PTH119
+            raise StartRefused("unit.exists", f"{unit} is already looked after by a shim")
         time.sleep(0.01)
     runs = record is not None and record["exit"] is None and is_running(record)
     if runs and not request["adopt"]:
         assert record is not None
-        raise Refused(
+        raise StartRefused(
             "unit.exists", f"{record['unit_id']} already runs as process {record['pid']}, without a shim"
         )
     if request["adopt"] and not runs:
-        raise Refused("unit.ended", f"{os.path.basename(directory)} does not run")  # noqa: PTH119
+        raise StartRefused("unit.ended", f"{os.path.basename(directory)} does not run")  # noqa: PTH119
     return lock
 
 
@@ -118,7 +119,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         with os.fdopen(read_end, "rb") as pipe:
             text = pipe.read()  # ends when the shim has answered or died
         if not text:
-            raise Refused(
+            raise StartRefused(
                 "unit.shim-died", "the shim died before it could answer", "Its last words are in shim.err."
             )
         answer: Answer = json.loads(text)
@@ -142,11 +143,11 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
         listener, fifo = listen(), open_fifo(keep_existing=request["adopt"])
         record = adopted_record() if request["adopt"] else start_unit(request, fifo)
         answer: Answer = {"ok": True, "record": record}
-    except Refused as refused:
+    except StartRefused as refused:
         answer = refused.answer
     except OSError as error:
         message = f"no shim can be set up in {request['directory']}: {error.strerror or error}"
-        answer = Refused(
+        answer = StartRefused(
             "unit.runtime-dir", message, "Check the directory's free space and permissions."
         ).answer
     os.write(answer_fd, json.dumps(answer).encode())
@@ -232,7 +233,7 @@ def adopted_record() -> Answer:
     """The record of a unit whose shim was killed, with this process as its shim."""
     record = shim_record.read_record(".")
     if record is None:
-        raise Refused("unit.ended", "its record is gone")
+        raise StartRefused("unit.ended", "its record is gone")
     record["note"] = "its shim was killed; a new one watches it, but will not learn its exit status"
     record |= shim_identity()
     shim_record.write_record(".", record)
@@ -277,7 +278,9 @@ def start_unit(request: dict[str, Any], fifo: int) -> Answer:
 def refuse_without_lease(guard_file: str) -> None:
     """A guarded unit is not even started when it would be killed at once."""
     if guard_file and (until := read_deadline(guard_file) or 0.0) <= now_seconds():
-        raise Refused("unit.start", "there is no lease: not started" + (" (it has ended)" if until else ""))
+        raise StartRefused(
+            "unit.start", "there is no lease: not started" + (" (it has ended)" if until else "")
+        )
 
 
 def read_secrets(paths: list[str]) -> None:
@@ -287,7 +290,7 @@ def read_secrets(paths: list[str]) -> None:
             read_secret(path)
         except (OSError, ValueError) as error:
             why = error.strerror if isinstance(error, OSError) else error
-            raise Refused(
+            raise StartRefused(
                 "unit.secret",
                 f"the secret in {path} cannot be read, so it could not be kept out of the unit's log: {why}",
                 "kvtierctl reload writes the file again.",
@@ -322,7 +325,7 @@ def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
             errno.ENFILE,
         }
         who = f" as {user}" if user else ""
-        raise Refused(
+        raise StartRefused(
             "unit.start" if transient else "unit.exec",
             f"cannot execute {argv[0]!r}{who} in {cwd}: {error}",
             ""
@@ -343,7 +346,7 @@ def given_to_children(cpus: list[int], nice: int) -> Iterator[None]:
         if nice:
             os.setpriority(os.PRIO_PROCESS, 0, nice)
     except OSError as error:
-        raise Refused(
+        raise StartRefused(
             "unit.exec",
             f"the unit cannot be given its CPUs and priority: {error.strerror}",
             "Check cpus and nice; a priority above the normal one needs root.",
@@ -363,7 +366,7 @@ def user_arguments(user: str | None) -> dict[str, Any]:
     try:
         account = find_account(user)
     except HostError as error:
-        raise Refused("unit.exec", error.message, error.hint) from None
+        raise StartRefused("unit.exec", error.message, error.hint) from None
     return {} if account.owner[0] == os.geteuid() else account.process
 
 

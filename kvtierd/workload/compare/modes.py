@@ -13,7 +13,7 @@ DROP_IN: Final = "zz-kvtierctl-bench.toml"
 Args = Mapping[str, Any]
 
 
-class Mode(NamedTuple):
+class CacheMode(NamedTuple):
     """One mode: its name for people, for file names, and what is laid over the engine's args."""
 
     label: str
@@ -31,7 +31,7 @@ _SWITCHES: Final[Mapping[str, tuple[Args, Args]]] = MappingProxyType(
 )
 
 
-def modes_for(plugin: str) -> tuple[Mode, Mode, Mode]:
+def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
     """The three modes, in the order in which they run. The last one is the engine as the settings have it.
 
     Raises:
@@ -48,9 +48,9 @@ def modes_for(plugin: str) -> tuple[Mode, Mode, Mode]:
         )
     nothing, own = found
     return (
-        Mode("no cache", "no-cache", nothing),
-        Mode("prefix cache", "prefix-cache", own),
-        Mode("prefix cache + pool", "prefix-cache-and-pool", {}),
+        CacheMode("no cache", "no-cache", nothing),
+        CacheMode("prefix cache", "prefix-cache", own),
+        CacheMode("prefix cache + pool", "prefix-cache-and-pool", {}),
     )
 
 

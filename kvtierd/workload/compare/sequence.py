@@ -15,7 +15,7 @@ from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.files import write_atomic
 from kvtierd.settings import load_settings
 from kvtierd.settings.load import DROP_IN_DIRECTORY
-from kvtierd.workload.compare.modes import DROP_IN, Args, Mode, drop_in, modes_for
+from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, drop_in, modes_for
 from kvtierd.workload.load.results import RESULT
 from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
@@ -100,7 +100,12 @@ def compare(
 
 
 def _measure(
-    comparison: Comparison, client: ControlClient, mode: Mode, done: Compared, api_key: str | None, say: Say
+    comparison: Comparison,
+    client: ControlClient,
+    mode: CacheMode,
+    done: Compared,
+    api_key: str | None,
+    say: Say,
 ) -> bool:
     """Both passes of one mode, with one salt. False: it was ended early."""
     target = engine_target(client, comparison.engine)
@@ -127,7 +132,7 @@ def _measure(
     return True
 
 
-def _directory(comparison: Comparison, mode: Mode, which: str) -> Path:
+def _directory(comparison: Comparison, mode: CacheMode, which: str) -> Path:
     return comparison.request.output / f"{mode.name}-{which}"
 
 
@@ -151,7 +156,7 @@ def _set(
     client: ControlClient,
     unit_id: str,
     place: Path,
-    mode: Mode,
+    mode: CacheMode,
     written: Args,
     say: Say,
 ) -> None:

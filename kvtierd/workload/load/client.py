@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.events import DONE, EventParser, error_text, read_chunk
-from kvtierd.workload.load.http_stream import MOST_ERROR_BYTES, Head, HttpFaultError, HttpStreams, Origin
+from kvtierd.workload.load.http_stream import MAX_ERROR_BYTES, Head, HttpFaultError, HttpStreams, Origin
 
 Api = Literal["chat", "completions"]
 Message = Mapping[str, str]
@@ -43,7 +43,7 @@ class Dialect:
 
 
 @dataclasses.dataclass(slots=True)
-class Answer:
+class TimedResponse:
     """One answer as it came. Times in seconds on ``time.perf_counter``'s clock, or since ``started`` where so named.
 
     ``gaps`` are the times between one event with text and the next. ``chunks`` counts events with text. ``last_seconds`` is
@@ -181,12 +181,12 @@ class OpenAiClient:
         *,
         max_tokens: int,
         timeout_seconds: float,
-    ) -> Answer:
+    ) -> TimedResponse:
         """One streamed request. Never raises for what the server or the network does: that is the answer's ``failure``."""
         body = json.dumps(
             request_body(dialect, model, messages, max_tokens=max_tokens) | self._extra, ensure_ascii=False
         ).encode("utf-8", errors="replace")
-        answer = Answer(time.perf_counter())
+        answer = TimedResponse(time.perf_counter())
         taken = _Streamed(answer)
         try:
             async with asyncio.timeout(timeout_seconds):
@@ -285,14 +285,14 @@ class _Whole:
         self.head = head
 
     def on_data(self, data: bytes) -> None:
-        if len(self.body) < 16 * MOST_ERROR_BYTES:
+        if len(self.body) < 16 * MAX_ERROR_BYTES:
             self.body += data
 
 
 class _Streamed:
     """Takes one streamed answer into an :class:`Answer`."""
 
-    def __init__(self, answer: Answer) -> None:
+    def __init__(self, answer: TimedResponse) -> None:
         self._answer = answer
         self._parser = EventParser()
         self._status = 0
@@ -310,7 +310,7 @@ class _Streamed:
     def on_data(self, data: bytes) -> None:
         now = time.perf_counter()
         if self._refused is not None:
-            if len(self._refused) < MOST_ERROR_BYTES:
+            if len(self._refused) < MAX_ERROR_BYTES:
                 self._refused += data
             return
         if self.complete:

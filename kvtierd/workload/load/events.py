@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-MOST_EVENT_BYTES = 8 * 1024**2
+MAX_EVENT_BYTES = 8 * 1024**2
 DONE = b"[DONE]"
 
 
@@ -52,8 +52,8 @@ class EventParser:
             self._skip_lf = data.endswith(b"\r")
             data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
         *lines, self._rest = (self._rest + data).split(b"\n")
-        if len(self._rest) + sum(map(len, self._data)) > MOST_EVENT_BYTES:
-            raise ValueError(f"one event is longer than {MOST_EVENT_BYTES} bytes")
+        if len(self._rest) + sum(map(len, self._data)) > MAX_EVENT_BYTES:
+            raise ValueError(f"one event is longer than {MAX_EVENT_BYTES} bytes")
         found = []
         for line in lines:
             if not line:

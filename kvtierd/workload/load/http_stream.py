@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 
 from kvtierd.errors import WorkloadError
 
-MOST_HEAD_BYTES = 64 * 1024
-MOST_ERROR_BYTES = 64 * 1024
+MAX_HEAD_BYTES = 64 * 1024
+MAX_ERROR_BYTES = 64 * 1024
 
 
 class HttpFaultError(WorkloadError):
@@ -289,7 +289,7 @@ class _Answer:
         self._rest += data
         head, found, body = self._rest.partition(b"\r\n\r\n")
         if not found:
-            if len(self._rest) > MOST_HEAD_BYTES or not b"HTTP/1."[: len(self._rest)] == self._rest[:7]:
+            if len(self._rest) > MAX_HEAD_BYTES or not b"HTTP/1."[: len(self._rest)] == self._rest[:7]:
                 raise HttpFaultError("protocol", f"the server does not speak HTTP/1.1: {self._rest[:60]!r}")
             return False
         status, headers = _read_head(head)
@@ -329,7 +329,7 @@ class _Answer:
             line_end = data.find(b"\r\n", at)
             if line_end < 0:
                 self._rest = data[at:]
-                if len(self._rest) > MOST_HEAD_BYTES:
+                if len(self._rest) > MAX_HEAD_BYTES:
                     raise HttpFaultError("protocol", "a chunk's size has no end")
                 return False
             line, at = data[at:line_end], line_end + 2

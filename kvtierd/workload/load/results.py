@@ -17,7 +17,7 @@ from kvtierd.workload.load.measure import RequestRecord
 
 RESULT: Final = "result.json"
 REQUESTS: Final = "requests.jsonl"
-MOST_RESULT_BYTES: Final = 64 * 1024**2
+MAX_RESULT_BYTES: Final = 64 * 1024**2
 
 
 class RunFiles:
@@ -124,7 +124,7 @@ def read_result(directory: Path) -> dict[str, Any]:
     path = directory / RESULT
     try:
         with path.open("rb") as stream:
-            value = json.loads(stream.read(MOST_RESULT_BYTES))
+            value = json.loads(stream.read(MAX_RESULT_BYTES))
         if not isinstance(value, dict) or value.get("kind") != "kvtierd-bench-run":
             raise ValueError("it is not the result of a run")
     except (OSError, ValueError) as error:

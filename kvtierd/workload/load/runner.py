@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 import kvtierd
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
-from kvtierd.workload.load.client import Answer, Api, Dialect, OpenAiClient
+from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
 from kvtierd.workload.load.counters import Counts, EngineCounters, tier_account, timeline
 from kvtierd.workload.load.measure import RequestRecord, distribution, summarize, time_per_output_token
 from kvtierd.workload.load.prompts import Session, warm_up_text
@@ -208,7 +208,7 @@ class Run:
         self._say(f"warming up with {settings.warm_up} other prompts")
         limit = asyncio.Semaphore(settings.concurrency or settings.warm_up)
 
-        async def one(number: int) -> Answer:
+        async def one(number: int) -> TimedResponse:
             async with limit:
                 text = warm_up_text(f"{seed}-{number}", lengths[number % len(lengths)])
                 return await self._ask([{"role": "user", "content": text}], WARM_UP_TOKENS)
@@ -218,7 +218,7 @@ class Run:
         if failed:
             self._notes.append(f"{len(failed)} of {len(answers)} warm-up requests failed: {failed[0].text}")
 
-    async def _ask(self, messages: list[dict[str, str]], max_tokens: int) -> Answer:
+    async def _ask(self, messages: list[dict[str, str]], max_tokens: int) -> TimedResponse:
         settings = self._settings
         return await self._client.ask(
             self._dialect,
@@ -325,7 +325,7 @@ class Run:
         self.live.done += 1
 
     def _keep(
-        self, session: Session, turn: int, messages: list[dict[str, str]], answer: Answer, lag: float
+        self, session: Session, turn: int, messages: list[dict[str, str]], answer: TimedResponse, lag: float
     ) -> None:
         now = time.perf_counter()
         counted = answer.usage_count("completion_tokens")

@@ -29,7 +29,7 @@ from kvtierd.workload.load.prompts import (
 )
 from kvtierd.workload.load.results import RunFiles
 from kvtierd.workload.load.runner import LoadSettings, Run, Say
-from kvtierd.workload.load.target import Target
+from kvtierd.workload.load.target import LoadTarget
 
 KEY_VARIABLE: Final = "OPENAI_API_KEY"
 
@@ -109,7 +109,7 @@ def read_sessions(request: RunRequest, salt: str) -> tuple[list[Session], dict[s
 
 
 def run_load(
-    request: RunRequest, target: Target, *, api_key: str | None = None, say: Say = lambda _: None
+    request: RunRequest, target: LoadTarget, *, api_key: str | None = None, say: Say = lambda _: None
 ) -> tuple[dict[str, Any], KvtierError | None]:
     """Runs it, on an event loop of its own. SIGINT and SIGTERM end it early, with what was measured.
 

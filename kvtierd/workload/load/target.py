@@ -10,7 +10,7 @@ from kvtierd.errors import UnitError, WorkloadError
 from kvtierd.workload.load.counters import EngineCounters, driver_for
 
 
-class Target(NamedTuple):
+class LoadTarget(NamedTuple):
     """Where to send requests, and where the engine's counters are read, if they can be."""
 
     url: str
@@ -18,7 +18,7 @@ class Target(NamedTuple):
     engine: str = ""
 
 
-def address_target(url: str, metrics_url: str | None, kind: str | None) -> Target:
+def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
     """A server by its address; its counters when it is told of which kind it is.
 
     Raises:
@@ -30,12 +30,12 @@ def address_target(url: str, metrics_url: str | None, kind: str | None) -> Targe
             "in which form are the metrics?", hint="--engine-kind vllm, sglang or refengine", code="load.kind"
         )
     if not kind:
-        return Target(url, None)
+        return LoadTarget(url, None)
     where = metrics_url or url.rstrip("/").removesuffix("/v1") + "/metrics"
-    return Target(url, EngineCounters(where, driver_for(kind)))
+    return LoadTarget(url, EngineCounters(where, driver_for(kind)))
 
 
-def engine_target(client: ControlClient, name: str) -> Target:
+def engine_target(client: ControlClient, name: str) -> LoadTarget:
     """An engine of this host by its name.
 
     Raises:
@@ -48,7 +48,7 @@ def engine_target(client: ControlClient, name: str) -> Target:
         raise UnitError(f"the engine {name!r} serves no HTTP here", code="unit.no-http")
     metrics, plugin = unit.get("metrics_url"), unit.get("plugin")
     counters = EngineCounters(metrics, driver_for(plugin)) if metrics and plugin else None
-    return Target(base_url, counters, name)
+    return LoadTarget(base_url, counters, name)
 
 
 def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:

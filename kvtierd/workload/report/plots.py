@@ -21,7 +21,7 @@ COLORS: Final = (
 )  # told apart by anybody
 TIER_COLORS: Final = {"l1": "#228833", "l2": "#ccbb44", "l3": "#4477aa"}
 TIER_NAMES: Final = {"l1": "L1 (device)", "l2": "L2 (host)", "l3": "L3 (pool)"}
-MOST_POINTS: Final = 20_000
+MAX_POINTS: Final = 20_000
 _STYLE: Final = {
     "svg.hashsalt": "kvtierd",
     "svg.fonttype": "none",
@@ -96,7 +96,7 @@ def timeline_plot(runs: Sequence[RunData]) -> Plotted:
         for column, run in enumerate(runs):
             above, below = grid[0][column], grid[1][column]
             good = [r for r in run.records if r.ok and r.ttft_seconds is not None]
-            step = max(1, len(good) // MOST_POINTS)
+            step = max(1, len(good) // MAX_POINTS)
             above.plot(
                 [r.started_seconds for r in good[::step]],
                 [r.ttft_seconds for r in good[::step]],

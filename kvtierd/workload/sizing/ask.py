@@ -15,10 +15,10 @@ from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.from_config import Spread, figure_of_config, parse_config
 from kvtierd.workload.sizing.from_engine import engine_log, figure_of_metrics
 
-_MOST_CONFIG_BYTES: Final = 16 * 1024 * 1024
-_MOST_METRICS_BYTES: Final = 32 * 1024 * 1024
+_MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
+_MAX_METRICS_BYTES: Final = 32 * 1024 * 1024
 _SCRAPE_SECONDS: Final = 5.0
-_MOST_LINE_BYTES: Final = 64 * 1024
+_MAX_LINE_BYTES: Final = 64 * 1024
 
 
 def ask_log(
@@ -33,7 +33,7 @@ def ask_log(
 
     def lines() -> Iterator[str]:
         for _, line in read_lines(path, Skips()):
-            yield line[:_MOST_LINE_BYTES].decode("utf-8", "replace")
+            yield line[:_MAX_LINE_BYTES].decode("utf-8", "replace")
 
     return engine_log(lines(), drivers).figure(cards=cards, block_tokens=block_tokens)
 
@@ -46,7 +46,7 @@ def ask_config(path: Path, *, spread: Spread, dtype: str | None) -> TokenFigure:
     """
     file = path / "config.json" if path.is_dir() else path
     return figure_of_config(
-        parse_config(_content(file, _MOST_CONFIG_BYTES), str(file)), spread=spread, dtype=dtype
+        parse_config(_content(file, _MAX_CONFIG_BYTES), str(file)), spread=spread, dtype=dtype
     )
 
 
@@ -60,7 +60,7 @@ def ask_metrics(where: str, drivers: Mapping[str, EngineDriver], *, cards: int, 
     if "://" in where:
         text = asyncio.run(_scrape(where))
     else:
-        text = _content(Path(where), _MOST_METRICS_BYTES).decode("utf-8", "replace")
+        text = _content(Path(where), _MAX_METRICS_BYTES).decode("utf-8", "replace")
     return figure_of_metrics(text, drivers, cards=cards, replicas=replicas)
 
 
@@ -69,7 +69,7 @@ async def _scrape(url: str) -> str:
     if not rest.partition("/")[2]:
         url = f"{scheme}://{rest.rstrip('/')}/metrics"
     try:
-        answer = await http_get(url, timeout_seconds=_SCRAPE_SECONDS, most_body_bytes=_MOST_METRICS_BYTES)
+        answer = await http_get(url, timeout_seconds=_SCRAPE_SECONDS, most_body_bytes=_MAX_METRICS_BYTES)
     except HttpError as error:
         raise WorkloadError(
             error.message,

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     Ints = NDArray[np.int64]
     Hashes = NDArray[np.uint64]
 
-MOST_REFERENCES: Final = 36_000_000
+MAX_REFERENCES: Final = 36_000_000
 """Block references kept in memory (about 20 bytes each); beyond that the trace is sampled."""
 
 _SAMPLE_BITS: Final = 24
@@ -55,7 +55,7 @@ class BlockTrace:
         most_references: The bound on memory.
     """
 
-    def __init__(self, *, rate: float | None = None, most_references: int = MOST_REFERENCES) -> None:
+    def __init__(self, *, rate: float | None = None, most_references: int = MAX_REFERENCES) -> None:
         self._np = _numpy()
         if rate is not None and not 0 < rate <= 1:
             raise ValueError(f"a sampling rate is above 0 and at most 1, not {rate}")
@@ -63,7 +63,7 @@ class BlockTrace:
         self._threshold = round((rate or 1.0) * (1 << _SAMPLE_BITS)) or 1
         self._most = most_references
         # One place for all, in which a smaller sample is made in place too. What is not written takes no memory.
-        self._hashes: Hashes = self._np.empty(min(most_references, MOST_REFERENCES) + _SPARE, self._np.uint64)
+        self._hashes: Hashes = self._np.empty(min(most_references, MAX_REFERENCES) + _SPARE, self._np.uint64)
         self._lengths: list[Any] = []
         self._countable: list[Any] = []
         self._held = 0

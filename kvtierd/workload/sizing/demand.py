@@ -22,10 +22,10 @@ from kvtierd.quantities import GIB, MIB, format_size
 from kvtierd.settings import PoolSettings
 from kvtierd.settings.policy import PolicySettings
 
-MOST_HIGH: Final = 99  # MemCache from 1.1 on refuses 100
+MAX_HIGH: Final = 99  # MemCache from 1.1 on refuses 100
 _TIGHT_LOW: Final = 90
-_MOST_HOLDERS: Final = 16
-_MOST_BYTES: Final = 1 << 60
+_MAX_HOLDERS: Final = 16
+_MAX_BYTES: Final = 1 << 60
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ def size_pool(
     Raises:
         WorkloadError: ``sizing.demand``, ``sizing.thresholds``, ``sizing.pool`` when the planner refuses such a pool.
     """
-    if not 0 < kv_bytes < _MOST_BYTES:
+    if not 0 < kv_bytes < _MAX_BYTES:
         raise WorkloadError(
             f"a demand of {kv_bytes:,} bytes cannot be sized",
             hint="check the numbers of requests and tokens, and bytes per token",
@@ -131,7 +131,7 @@ def size_pool(
             else "spread it over more hosts (--nodes)",
             code="sizing.pool",
         )
-    if evict_high is None and evict_low is None and high < MOST_HIGH:
+    if evict_high is None and evict_low is None and high < MAX_HIGH:
         notes.append(_tight(kv_bytes, cards, nodes, series, value_bytes))
     if plan.placement == "standalone":
         notes.append(
@@ -170,7 +170,7 @@ def _thresholds(high: int | None, low: int | None) -> tuple[int, int]:
             hint="write for example --evict-high 90 --evict-low 80",
             code="sizing.thresholds",
         )
-    if high > MOST_HIGH:
+    if high > MAX_HIGH:
         raise WorkloadError(
             f"evict_high is {high}, but MemCache from 1.1 on takes 99 at most",
             why="with 100 a full pool would have no room for the next value, and never evict",
@@ -197,7 +197,7 @@ def _sized(
     facts = facts_of(series)
     step = alignment_bytes(facts.protocol, a3=series == "A3")
     per_host = -(-kv_bytes * 100 // (high * nodes))
-    holders = min(_MOST_HOLDERS, max(1, -(-per_host // MAX_SIZE_BYTES)))
+    holders = min(_MAX_HOLDERS, max(1, -(-per_host // MAX_SIZE_BYTES)))
     providers = cards if facts.placement == "engine" else holders
     each = -(-per_host // (providers * step)) * step
     pool = PoolSettings(
@@ -226,11 +226,11 @@ def _any_host() -> Inventory:
 
 def _tight(kv_bytes: int, cards: int, nodes: int, series: Series, value_bytes: int | None) -> str:
     """What the highest threshold would take instead, where it works."""
-    plan, _, _, remarks = _sized(kv_bytes, cards, nodes, series, MOST_HIGH, _TIGHT_LOW)
-    if remarks.refusals or (value_bytes and _room_percent(plan, value_bytes) > 100 - MOST_HIGH):
+    plan, _, _, remarks = _sized(kv_bytes, cards, nodes, series, MAX_HIGH, _TIGHT_LOW)
+    if remarks.refusals or (value_bytes and _room_percent(plan, value_bytes) > 100 - MAX_HIGH):
         return ""
     return (
-        f"with evict_high = {MOST_HIGH} and evict_low = {_TIGHT_LOW} dram ="
+        f"with evict_high = {MAX_HIGH} and evict_low = {_TIGHT_LOW} dram ="
         f' "{_written(plan.capacity_bytes)}" would hold it, with less room for bursts'
     )
 

@@ -20,7 +20,7 @@ from kvtierd.workload.sizing.models import (
     KINDS,
     STATE_LAYERS,
     WINDOW_LAYERS,
-    Kind,
+    AttentionKind,
 )
 
 _DTYPES: Final[Mapping[str, tuple[str, float]]] = {
@@ -107,7 +107,7 @@ def _shared(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class _Model:
-    def __init__(self, name: str, config: Mapping[str, Any], kind: Kind) -> None:
+    def __init__(self, name: str, config: Mapping[str, Any], kind: AttentionKind) -> None:
         self.name, self.config, self.kind = name, config, kind
         self.notes: list[str] = []
 

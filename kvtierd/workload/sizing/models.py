@@ -17,7 +17,7 @@ Pattern = Literal[
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Kind:
+class AttentionKind:
     """How a model family says what it caches.
 
     ``attention``: ``heads`` caches keys and values of its key-value heads (MHA, GQA, MQA), ``latent`` one compressed
@@ -35,12 +35,12 @@ class Kind:
     indexer: bool = False  # DeepSeek's sparse attention keeps one more vector for each token and layer
 
 
-_PLAIN: Final = Kind()
-_BY_LAYER_TYPES: Final = Kind(pattern="layer_types")
-_LATENT: Final = Kind("latent")
-_GPT2: Final = Kind(layers=("n_layer",), heads=("n_head",), kv_heads=(), hidden=("n_embd",))
+_PLAIN: Final = AttentionKind()
+_BY_LAYER_TYPES: Final = AttentionKind(pattern="layer_types")
+_LATENT: Final = AttentionKind("latent")
+_GPT2: Final = AttentionKind(layers=("n_layer",), heads=("n_head",), kv_heads=(), hidden=("n_embd",))
 
-KINDS: Final[Mapping[str, Kind]] = {
+KINDS: Final[Mapping[str, AttentionKind]] = {
     **dict.fromkeys(
         (
             "llama", "mistral", "mixtral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe", "qwen2_vl", "qwen2_5_vl", "qwen3_vl",
@@ -62,21 +62,21 @@ KINDS: Final[Mapping[str, Kind]] = {
     **dict.fromkeys(
         ("deepseek_v2", "deepseek_v3", "kimi_k2", "glm4_moe_lite"), _LATENT
     ),
-    "deepseek_v32": Kind("latent", indexer=True),
-    "glm_moe_dsa": Kind("latent", indexer=True),
-    "kimi_linear": Kind("latent", pattern="linear_attn_config"),
-    "jamba": Kind(pattern="period"),
-    "nemotron_h": Kind(pattern="pattern"),
+    "deepseek_v32": AttentionKind("latent", indexer=True),
+    "glm_moe_dsa": AttentionKind("latent", indexer=True),
+    "kimi_linear": AttentionKind("latent", pattern="linear_attn_config"),
+    "jamba": AttentionKind(pattern="period"),
+    "nemotron_h": AttentionKind(pattern="pattern"),
     "falcon_h1": _PLAIN,  # attention and a state in every layer
-    "minimax_text_01": Kind(pattern="attn_type_list"),
-    "minimax": Kind(pattern="attn_type_list"),
-    "minimax_m1": Kind(pattern="attn_type_list"),
+    "minimax_text_01": AttentionKind(pattern="attn_type_list"),
+    "minimax": AttentionKind(pattern="attn_type_list"),
+    "minimax_m1": AttentionKind(pattern="attn_type_list"),
     "gpt2": _GPT2,
     "gpt_bigcode": dataclasses.replace(_GPT2, kv_heads=("num_key_value_heads",)),
-    "bloom": Kind(
+    "bloom": AttentionKind(
         layers=("n_layer", "num_hidden_layers"), heads=("n_head", "num_attention_heads"), kv_heads=()
     ),
-    "chatglm": Kind(
+    "chatglm": AttentionKind(
         layers=("num_layers",), kv_heads=("multi_query_group_num",), head_dim=("kv_channels",)
     ),
 }  # fmt: skip

@@ -19,13 +19,13 @@ from importlib import resources
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.http_get import http_get
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
-from kvtierd.workload.verify.subject import Subject
+from kvtierd.workload.verify.subject import EngineUnderTest
 from kvtierd.workload.verify.verdict import (
     ENOUGH,
     Fault,
-    Step,
     StepName,
     Stored,
+    VerifyStep,
     enough_restored,
     judge_again,
     judge_cold,
@@ -71,13 +71,13 @@ class Proof:
 
     engine: str
     seed: int
-    steps: tuple[Step, ...]
+    steps: tuple[VerifyStep, ...]
     fault: Fault | None
     remarks: tuple[str, ...]
     l1_only: bool = False
 
 
-async def prove(subject: Subject, options: ProofOptions, say: Say) -> Proof:
+async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
     """The whole proof, within its deadline.
 
     Raises:
@@ -99,12 +99,12 @@ async def prove(subject: Subject, options: ProofOptions, say: Say) -> Proof:
 
 
 class _Run:
-    def __init__(self, subject: Subject, options: ProofOptions, say: Say) -> None:
+    def __init__(self, subject: EngineUnderTest, options: ProofOptions, say: Say) -> None:
         self._subject, self._options, self._say = subject, options, say
         self._prompt = prompt_of(options.seed, options.length)
         self._model = options.model
         self._written_before: int | None = None
-        self.steps: list[Step] = []
+        self.steps: list[VerifyStep] = []
         self.remarks: list[str] = []
         self.fault: Fault | None = None
         self.doing = "none"
@@ -141,7 +141,7 @@ class _Run:
         if not self._stop(fault):
             self._stop(judge_again(again))
 
-    def _end_without_l3(self, cold: Step, warm: Step) -> None:
+    def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
         """A missing L3 is a fault unless the settings want none."""
         self.l1_only = True
         if cold.text != warm.text:
@@ -153,7 +153,7 @@ class _Run:
                 self._subject.detached or "start it with a KV connector (vLLM) or a storage backend (SGLang)",
             )
 
-    async def _restore(self, warm: Step) -> Step | None:
+    async def _restore(self, warm: VerifyStep) -> VerifyStep | None:
         """Empties L1 and L2 and asks; some times, since L3 is written behind the request."""
         wanted = warm.tokens.l1 or 0
         await self._wait_written(wanted)
@@ -267,7 +267,7 @@ class _Run:
             return None
         return look.l3_written_tokens - (self._written_before or 0)
 
-    async def _step(self, name: StepName) -> Step:
+    async def _step(self, name: StepName) -> VerifyStep:
         self.doing = name
         self._say(f"asking: {name}")
         before = await self._look()
@@ -285,7 +285,7 @@ class _Run:
             ) from None
         if tokens.l1 is None:
             tokens = await self._counted(tokens, before)
-        step = Step(name, tokens, text, seconds)
+        step = VerifyStep(name, tokens, text, seconds)
         if name == "restored":  # an attempt before this one did not count
             self.steps = [s for s in self.steps if s.name != "restored"]
         self.steps.append(step)

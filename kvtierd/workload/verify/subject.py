@@ -18,7 +18,7 @@ NEAR = ("L1+L2", "L1")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Subject:
+class EngineUnderTest:
     """An engine and how to speak with it. ``flush`` empties L1 and L2; ``None``: it cannot, ``no_flush`` says why.
 
     ``restart`` starts it anew and returns when it is ready; ``None``: nobody here may. ``holds_pool``: memory of the
@@ -42,7 +42,7 @@ class Subject:
         return await ask(self.spec, call, timeout_seconds=timeout_seconds)
 
 
-def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[str], None]) -> Subject:
+def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[str], None]) -> EngineUnderTest:
     """An engine of this node's plan, by its name or its unit's id.
 
     Raises:
@@ -63,7 +63,7 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
             code="verify.no-http",
         )
     flush = next((talk.flush[near] for near in NEAR if near in talk.flush), None)
-    return Subject(
+    return EngineUnderTest(
         spec=spec,
         driver=plugins.driver(spec.plugin),
         flush=flush,
@@ -76,7 +76,7 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
 
 def foreign(
     url: str, kind: str, plugins: PluginSet, *, env: Mapping[str, str], bearer_file: str | None
-) -> Subject:
+) -> EngineUnderTest:
     """A server that kvtierd does not run. ``kind`` is a driver's name, or its beginning: ``vllm``, ``sglang``.
 
     Args:
@@ -118,7 +118,7 @@ def foreign(
         metrics_url=driver.metrics_url(context),
         talk=EngineTalk(base_url=base),
     )
-    return Subject(spec=spec, driver=driver, flush=flush, no_flush=reason, bearer_file=bearer_file)
+    return EngineUnderTest(spec=spec, driver=driver, flush=flush, no_flush=reason, bearer_file=bearer_file)
 
 
 def _driver(kind: str, plugins: PluginSet) -> EngineDriver:

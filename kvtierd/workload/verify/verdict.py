@@ -14,7 +14,7 @@ ENOUGH: Final = 0.9
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Step:
+class VerifyStep:
     """One request: which tier served how many tokens of its prompt, and what it generated."""
 
     name: StepName
@@ -49,7 +49,7 @@ class Fault:
     hint: str = ""
 
 
-def judge_cold(cold: Step) -> Fault | None:
+def judge_cold(cold: VerifyStep) -> Fault | None:
     """A prompt that nobody has asked before must be computed."""
     tokens = cold.tokens
     if _unknown(tokens):
@@ -64,7 +64,7 @@ def judge_cold(cold: Step) -> Fault | None:
     return None
 
 
-def judge_warm(warm: Step) -> Fault | None:
+def judge_warm(warm: VerifyStep) -> Fault | None:
     """The same prompt again must come from L1, and from L1 only."""
     tokens = warm.tokens
     if _unknown(tokens):
@@ -85,7 +85,7 @@ def judge_warm(warm: Step) -> Fault | None:
     return None
 
 
-def shows_l3(warm: Step, l3_query_tokens: int | None) -> bool:
+def shows_l3(warm: VerifyStep, l3_query_tokens: int | None) -> bool:
     """Whether the engine has an L3, after it has computed a new prompt.
 
     vLLM exports its counter of lookups without an L3 too, at 0. SGLang may export none yet, but names L3 in its answer.
@@ -93,13 +93,13 @@ def shows_l3(warm: Step, l3_query_tokens: int | None) -> bool:
     return warm.tokens.l3 is not None if l3_query_tokens is None else l3_query_tokens > 0
 
 
-def enough_restored(warm: Step, restored: Step) -> bool:
+def enough_restored(warm: VerifyStep, restored: VerifyStep) -> bool:
     """L3 gave back what L1 had had, and the tiers above it were empty."""
     tokens = restored.tokens
     return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= ENOUGH * (warm.tokens.l1 or 0)
 
 
-def judge_restored(warm: Step, restored: Step, stored: Stored) -> Fault | None:
+def judge_restored(warm: VerifyStep, restored: VerifyStep, stored: Stored) -> Fault | None:
     """After L1 and L2 were emptied the prompt must come from L3, and give the same text."""
     tokens, wanted = restored.tokens, warm.tokens.l1 or 0
     if tokens.l1:
@@ -121,7 +121,9 @@ def judge_restored(warm: Step, restored: Step, stored: Stored) -> Fault | None:
     return None
 
 
-def judge_texts(cold: Step, warm: Step, restored: Step, again: Step) -> tuple[Fault | None, str]:
+def judge_texts(
+    cold: VerifyStep, warm: VerifyStep, restored: VerifyStep, again: VerifyStep
+) -> tuple[Fault | None, str]:
     """Whether a tier changed the text, and a remark about the engine itself.
 
     What L3 gave back is held against the answer from L1. An engine may compute a prompt anew with other last bits than
@@ -163,7 +165,7 @@ def judge_texts(cold: Step, warm: Step, restored: Step, again: Step) -> tuple[Fa
     )
 
 
-def judge_again(again: Step) -> Fault | None:
+def judge_again(again: VerifyStep) -> Fault | None:
     """What L3 gave back must be in L1 now."""
     if not again.tokens.l1:
         return Fault(

@@ -64,7 +64,7 @@ def test_a_hanging_call_lets_the_caller_go_and_opens_the_breaker() -> None:
 def test_stuck_calls_are_bounded() -> None:
     guard, clock, _ = make(limit_seconds=0.02)
     gate, late = threading.Event(), list[str]()
-    for _ in range(CallGuard.MOST_STUCK):
+    for _ in range(CallGuard.MAX_STUCK):
         hang(guard, gate, late)
         clock.now += 5
     assert guard.skipping  # although the cool-down is over
@@ -73,7 +73,7 @@ def test_stuck_calls_are_bounded() -> None:
         guard.call("get", gate.wait)
     assert threading.active_count() == before
     gate.set()
-    wait_for(lambda: not guard.skipping and len(late) == CallGuard.MOST_STUCK, "the calls have returned")
+    wait_for(lambda: not guard.skipping and len(late) == CallGuard.MAX_STUCK, "the calls have returned")
 
 
 def test_a_call_that_raises_is_an_error_and_opens_the_breaker() -> None:

@@ -493,7 +493,7 @@ def test_no_more_than_so_many_calls_are_left_behind() -> None:
     guard = TierGuard("test", limit_seconds=0.001, probe=lambda: release.wait(10), probe_seconds=0.001)
     guard.trip("hang")
     time.sleep(0.3)
-    assert guard.in_flight <= TierGuard.MOST_LATE + 1
+    assert guard.in_flight <= TierGuard.MAX_LATE + 1
     release.set()
     eventually(lambda: not guard.skipping)
     guard.shut()

@@ -48,9 +48,9 @@ def what_is_over_still_counts(stack):
     """A condition that has cleared keeps its time."""
     real = Decider._weigh
 
-    def weigh(self, found, picture, around):
+    def weigh(self, found, snapshot, around):
         before = dict(self._since)
-        told = real(self, found, picture, around)
+        told = real(self, found, snapshot, around)
         if found.state == "clear" and found.name in before:
             self._since[found.name] = before[found.name]
         return told
@@ -70,7 +70,7 @@ def no_cool_down(_stack):
 
 @mutant("actions fail")
 def no_longer_wait_after_a_failure(stack):
-    stack.enter_context(mock.patch.object(limits, "MOST_DOUBLINGS", 0))
+    stack.enter_context(mock.patch.object(limits, "MAX_DOUBLINGS", 0))
 
 
 @mutant("engines get lost")

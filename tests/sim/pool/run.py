@@ -65,10 +65,10 @@ def problems_of(world, scenario, without):
             len(disruptive) <= policy.disruptive_per_hour, f"{len(disruptive)} disruptive ones within an hour"
         )
         before = [a for a in acts if a.at_seconds <= now and a is not act and a.proposal.id < proposal.id]
-        flying = [a for a in before if a.done_seconds > now]
-        check(not [a for a in flying if a.proposal.target == proposal.target], "two at once on one target")
+        attached = [a for a in before if a.done_seconds > now]
+        check(not [a for a in attached if a.proposal.target == proposal.target], "two at once on one target")
         check(
-            not (proposal.disruptive and any(a.proposal.disruptive for a in flying)),
+            not (proposal.disruptive and any(a.proposal.disruptive for a in attached)),
             "two disturbances at once",
         )
         since = [now - a.at_seconds for a in before if a.proposal.target == proposal.target == POOL]

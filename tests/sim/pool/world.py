@@ -25,12 +25,12 @@ from kvtierd.decide.proposals import (
     SetThresholds,
 )
 from kvtierd.observe.snapshot import (
-    EnginePicture,
-    HostPicture,
-    Picture,
-    PoolPicture,
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
     PoolWindow,
-    SegmentPicture,
+    SegmentSnapshot,
+    Snapshot,
 )
 from kvtierd.plan.units import META_ID
 
@@ -169,7 +169,7 @@ class World:
         self.now = 0.0
         self.history = collections.deque(maxlen=WINDOWS[-1] // int(TICK_SECONDS) + 1)
         self.acts = []
-        self.flying = []
+        self.attached = []
         self.advice = []
         self.pool_frozen_at = None
         self.frozen = None
@@ -185,9 +185,9 @@ class World:
         base = sum(size for node, size in self.scenario.pool if node == host.node)
         return max(0, host.total_bytes - host.other_bytes - added - base)
 
-    def picture(self):
+    def snapshot(self):
         hosts = tuple(
-            HostPicture(
+            HostSnapshot(
                 node=host.node, at_seconds=self.now, available_bytes=self.available(host),
                 total_bytes=host.total_bytes, headroom_bytes=host.headroom_bytes,
                 holders=tuple(unit for node, unit in self.added if node == host.node),
@@ -195,23 +195,23 @@ class World:
             )
             for host in self.hosts
         )  # fmt: skip
-        return Picture(
+        return Snapshot(
             now_seconds=self.now, node=self.hosts[0].node, master=self.hosts[0].node, is_master=True,
-            pool=self.pool_picture(), host=hosts[0], peers=hosts[1:],
+            pool=self.pool_snapshot(), host=hosts[0], peers=hosts[1:],
             engines=tuple(
-                EnginePicture(e.unit, group="chat", instance="1", ready=e.ready, at_seconds=self.now,
+                EngineSnapshot(e.unit, group="chat", instance="1", ready=e.ready, at_seconds=self.now,
                               registered=e.registered, can_switch_l3=True, l3_detached=e.detached)
                 for e in self.engines
             ),
         )  # fmt: skip
 
-    def pool_picture(self):
+    def pool_snapshot(self):
         if self.pool_frozen_at is not None:
-            self.frozen = self.frozen or self._pool_picture()
+            self.frozen = self.frozen or self._pool_snapshot()
             return self.frozen
-        return self._pool_picture()
+        return self._pool_snapshot()
 
-    def _pool_picture(self):
+    def _pool_snapshot(self):
         pool, windows = self.pool, {}
         capacity = pool.capacity_bytes
         for seconds in WINDOWS:
@@ -227,10 +227,10 @@ class World:
                 failed_allocations=delta["failed"], allocations=delta["allocations"],
                 query_keys=delta["queries"], hit_keys=delta["hits"],
             )  # fmt: skip
-        return PoolPicture(
+        return PoolSnapshot(
             at_seconds=self.now, instance="1", capacity_bytes=capacity, used_bytes=pool.used_bytes,
             segments=tuple(
-                SegmentPicture(f"rank-{s.rank}-dram", "cpu", s.rank, s.total_bytes, s.used_bytes, s.node, s.unit)
+                SegmentSnapshot(f"rank-{s.rank}-dram", "cpu", s.rank, s.total_bytes, s.used_bytes, s.node, s.unit)
                 for s in pool.segments
             ),
             stored_keys=len(pool.keys), mean_value_bytes=pool.used_bytes / len(pool.keys) if pool.keys else None,
@@ -265,17 +265,17 @@ class World:
     def carry_out(self):
         if self.decider is None:
             return
-        for act in [a for a in self.flying if a.done_seconds <= self.now]:
-            self.flying.remove(act)
+        for act in [a for a in self.attached if a.done_seconds <= self.now]:
+            self.attached.remove(act)
             ok = self.luck.random() >= self.scenario.failing and self.apply(act.proposal.action)
             self.decider.outcome(act.proposal.id, ok=ok, text="", now_seconds=self.now)
-        for proposal in self.decider.step(self.picture(), Circumstances(paused=self.paused)):
+        for proposal in self.decider.step(self.snapshot(), Circumstances(paused=self.paused)):
             if proposal.is_advice:
                 self.advice.append((self.now, proposal))
                 continue
             act = Act(self.now, proposal, self.now + self.scenario.action_seconds, proposal.urgent)
             self.acts.append(act)
-            self.flying.append(act)
+            self.attached.append(act)
             if isinstance(proposal.action, RestartUnit):
                 self.set_ready(proposal.action.unit, ready=False)
 

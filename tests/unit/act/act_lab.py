@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from kvtierd.act import executor, holders
-from kvtierd.act.interface import UnitNow
+from kvtierd.act.interface import UnitCondition
 from kvtierd.decide.proposals import Action, Proposal
 from kvtierd.errors import KvtierError, UnitError
-from kvtierd.observe.snapshot import Picture, PoolPicture
+from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.units import pool_id
 
@@ -40,27 +40,27 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holders, "ADJUST_SECONDS", 0.3)
 
 
-class FakeHands:
-    """``Hands``. ``fails``: name of a call -> what it raises. ``hangs``: calls that never end."""
+class FakeActions:
+    """``ActionInterface``. ``fails``: name of a call -> what it raises. ``hangs``: calls that never end."""
 
     def __init__(self) -> None:
         self.node = "a"
         self.calls: list[tuple[Any, ...]] = []
         self.kept = NOTHING
-        self.units: dict[str, UnitNow] = {}
+        self.units: dict[str, UnitCondition] = {}
         self.fails: dict[str, KvtierError] = {}
         self.hangs: set[str] = set()
         self.short = ""
-        self.starts_as = UnitNow("ready", "1")
+        self.starts_as = UnitCondition("ready", "1")
         self.stops = True
         self.room = True
         self.elsewhere: tuple[str, int] = ("kvtier-pool-added-0", 4 * GIB)
-        self.pool: PoolPicture | None = PoolPicture(
+        self.pool: PoolSnapshot | None = PoolSnapshot(
             0.0, "1", capacity_bytes=64 * GIB, used_bytes=32 * GIB, stored_keys=1000, evict_high_percent=90,
             evict_low_percent=80,
         )  # fmt: skip
         self.react: Callable[[tuple[Any, ...]], None] = lambda call: None
-        self.no_picture = False
+        self.no_snapshot = False
         self._clock = itertools.count(1)
 
     async def _called(self, *call: Any) -> None:
@@ -77,13 +77,13 @@ class FakeHands:
         assert self.pool is not None
         self.pool = dataclasses.replace(self.pool, **changes)
 
-    def picture(self) -> Picture | None:
+    def snapshot(self) -> Snapshot | None:
         """Newer with every look."""
-        if self.no_picture:
+        if self.no_snapshot:
             return None
         now = float(next(self._clock))
         pool = dataclasses.replace(self.pool, at_seconds=now) if self.pool is not None else None
-        return Picture(now, "a", "a", is_master=True, pool=pool)
+        return Snapshot(now, "a", "a", is_master=True, pool=pool)
 
     def adjustments(self) -> Adjustments:
         return self.kept
@@ -106,12 +106,12 @@ class FakeHands:
         found = next((h for h in self.kept.holders if pool_id(h.name) == unit), None)
         return found.dram_bytes if found is not None and self.room else None
 
-    def unit(self, unit: str) -> UnitNow | None:
+    def unit(self, unit: str) -> UnitCondition | None:
         return self.units.get(unit)
 
     async def stop_unit(self, unit: str) -> None:
         await self._called("stop", unit)
-        self.units[unit] = UnitNow("stopped")
+        self.units[unit] = UnitCondition("stopped")
 
     async def restart_unit(self, proposal: Proposal) -> str:
         await self._called("restart", proposal.action.unit, proposal.reason)

@@ -13,12 +13,12 @@ from kvtierd.cli import policy as cli
 from kvtierd.cli import status as cli_status
 from kvtierd.cli.policy import policy_lines, replay_lines, why_lines
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.decide.recorded import picture_line
+from kvtierd.decide.recorded import snapshot_line
 from kvtierd.decide.simulate import replay
 from kvtierd.errors import ActionError, DaemonUnreachableError
 from kvtierd.settings.policy import PolicySettings
 
-from ..decide.scenes import NOW, at, engine, picture, policy
+from ..decide.scenes import NOW, at, engine, policy, snapshot
 
 AT = time.mktime((2026, 3, 4, 5, 6, 7, 0, 0, -1))
 ONE = "kvtier-engine-one"
@@ -69,8 +69,8 @@ class FakeClient:
     def reset_policy(self):
         return self._answer("reset")
 
-    def pictures(self):
-        self._answer("pictures")
+    def snapshots(self):
+        self._answer("snapshots")
         yield from self.lines
 
     def status(self):
@@ -223,19 +223,19 @@ def test_policy_reset(run):
 # -- record and simulate
 
 
-FAILING = picture(engines=(engine("one", failed=50), engine("two")))
+FAILING = snapshot(engines=(engine("one", failed=50), engine("two")))
 SETTINGS = ("--settings", "examples/emulation.toml")
 
 
 def test_what_was_recorded_can_be_simulated(run, tmp_path):
     file = tmp_path / "r.jsonl"
-    lines = [picture_line(at(NOW + 15 * i, FAILING)) for i in range(5)]
+    lines = [snapshot_line(at(NOW + 15 * i, FAILING)) for i in range(5)]
     code, out, _ = run(FakeClient(lines=lines), "policy", "record", file)
-    assert (code, out) == (0, f"5 pictures in {file}\n")
+    assert (code, out) == (0, f"5 snapshots in {file}\n")
     assert file.read_text().splitlines() == lines
     code, out, _ = run(FakeClient(), "policy", "simulate", file, *SETTINGS)
     told = out.splitlines()
-    assert (code, told[0]) == (0, "5 pictures over 1m00s")
+    assert (code, told[0]) == (0, "5 snapshots over 1m00s")
     assert f"after 0.0s: detach L3 from {ONE}" in told
     assert told[told.index(f"after 0.0s: detach L3 from {ONE}") + 1].startswith(
         "    because failed-loads: 50 KV loads of"
@@ -251,9 +251,9 @@ def test_what_was_kept_back_is_told_with_why():
         policy(engine_actions_per_hour=0, failed_loads="restart"),
     )
     lines = replay_lines(off)
-    assert lines[0] == "3 pictures over 10s"
-    assert any(re.match(r"kept back: failed-loads: .*\(3 pictures\)", line) for line in lines), lines
-    assert replay_lines(replay([], policy())) == ["0 pictures over 0.0s", "nothing would have been done"]
+    assert lines[0] == "3 snapshots over 10s"
+    assert any(re.match(r"kept back: failed-loads: .*\(3 snapshots\)", line) for line in lines), lines
+    assert replay_lines(replay([], policy())) == ["0 snapshots over 0.0s", "nothing would have been done"]
 
 
 def test_a_recording_is_not_lost_to_a_daemon_that_is_not_there(run, tmp_path):
@@ -262,7 +262,7 @@ def test_a_recording_is_not_lost_to_a_daemon_that_is_not_there(run, tmp_path):
     gone = FakeClient(error=DaemonUnreachableError("no kvtierd runs here"))
     assert run(gone, "policy", "record", file)[0] == 3
     assert file.read_text() == "kept\n"
-    assert run(FakeClient(), "policy", "record", file)[1] == f"0 pictures in {file}\n"
+    assert run(FakeClient(), "policy", "record", file)[1] == f"0 snapshots in {file}\n"
     assert file.read_text() == ""
     code, _, err = run(FakeClient(lines=["x"]), "policy", "record", tmp_path / "no" / "r")
     assert code == 1

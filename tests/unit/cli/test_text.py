@@ -27,7 +27,7 @@ from kvtierd.provision.assembly import plan_for, read_inventory
 from kvtierd.settings import load_settings
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import Fault, Step
+from kvtierd.workload.verify.verdict import Fault, VerifyStep
 
 from ...compat.fake_daemon import filled
 from ...compat.printed import ASKING
@@ -141,7 +141,7 @@ def show_plugins(text):
 
 
 def show_demo(text):
-    passes = [demo.Pass(text, (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), demo.Counters(1, 1))]
+    passes = [demo.Pass(text, (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), demo.HitTokens(1, 1))]
     reply = filled(pb.StatusReply.DESCRIPTOR, Texts(text))
     demo._print(passes, reply, "refengine", same=True, seconds=1.0)
 
@@ -158,7 +158,9 @@ SHOWN = {
     "demo": show_demo,
     "inventory": lambda text: inventory._print(INVENTORY.model_copy(update={"hostname": text, "problems": (text,)})),
     "plan": lambda text: plan.print_plan(PLAN.model_copy(update={"node": text, "memcache_version": text})),
-    "verify": lambda text: verify._show(Proof(text, 7, (Step("cold", TOKENS, text, 1.0),), Fault("c", text, text), (text,))),
+    "verify": lambda text: verify._show(
+        Proof(text, 7, (VerifyStep("cold", TOKENS, text, 1.0),), Fault("c", text, text), (text,))
+    ),
 }  # fmt: skip
 
 

@@ -6,7 +6,7 @@ from kvtierd.cli import main
 from kvtierd.cli.verify import _show
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import Fault, Step
+from kvtierd.workload.verify.verdict import Fault, VerifyStep
 
 
 @pytest.mark.parametrize(
@@ -32,8 +32,8 @@ def test_usage_errors(wrong, capsys):
 
 def test_a_failed_proof_says_which_tier_served_what_and_what_to_do(capsys):
     steps = (
-        Step("cold", TierTokens(prompt=3000, l1=0, l3=0, computed=3000), "t", 1.25),
-        Step("restored", TierTokens(prompt=3000, l1=0, l3=1234, computed=1766), "t", 0.5),
+        VerifyStep("cold", TierTokens(prompt=3000, l1=0, l3=0, computed=3000), "t", 1.25),
+        VerifyStep("restored", TierTokens(prompt=3000, l1=0, l3=1234, computed=1766), "t", 0.5),
     )
     _show(Proof("e", 7, steps, Fault("partly-restored", "L3 gave back 1234", "do this"), ("a remark",)))
     out = capsys.readouterr().out

@@ -13,7 +13,7 @@ from typing import Protocol
 import pytest
 
 from kvtierd.cluster.clock import boottime_seconds
-from kvtierd.cluster.leadership import Coordinator, Standing
+from kvtierd.cluster.leadership import Coordinator, LeadershipState
 from kvtierd.errors import ClusterError
 
 NODES = ["node-a", "node-b", "node-c"]
@@ -46,7 +46,7 @@ class Driver(Protocol):
 @dataclasses.dataclass(frozen=True)
 class Said:
     at_seconds: float
-    standing: Standing
+    leadership: LeadershipState
 
 
 class Cluster:
@@ -64,29 +64,31 @@ class Cluster:
             self.tasks[name] = asyncio.create_task(self.nodes[name].run(self._hear(name)))
 
     def _hear(self, name):
-        return lambda standing: self.said[name].append(Said(boottime_seconds(), standing))
+        return lambda leadership: self.said[name].append(Said(boottime_seconds(), leadership))
 
-    def standing(self, name):
-        return self.nodes[name].standing
+    def leadership(self, name):
+        return self.nodes[name].leadership
 
     def masters(self):
-        return [name for name in self.nodes if self.standing(name).role == "master"]
+        return [name for name in self.nodes if self.leadership(name).role == "master"]
 
     def agreed(self, *names):
         """The master that all of these nodes agree on; ``None`` while they do not."""
         names = names or tuple(self.nodes)
-        seen = {(self.standing(name).master, self.standing(name).epoch) for name in names}
-        masters = [name for name in names if self.standing(name).role == "master"]
+        seen = {(self.leadership(name).master, self.leadership(name).epoch) for name in names}
+        masters = [name for name in names if self.leadership(name).role == "master"]
         if len(seen) != 1 or len(masters) != 1 or next(iter(seen))[0] != masters[0]:
             return None
         return (
-            masters[0] if all(self.standing(n).role == "follower" for n in names if n != masters[0]) else None
+            masters[0]
+            if all(self.leadership(n).role == "follower" for n in names if n != masters[0])
+            else None
         )
 
     async def until(self, holds, seconds=PATIENCE_SECONDS):
         end = boottime_seconds() + seconds
         while not (value := holds()):
-            assert boottime_seconds() < end, {n: self.standing(n) for n in self.nodes}
+            assert boottime_seconds() < end, {n: self.leadership(n) for n in self.nodes}
             for task in self.tasks.values():
                 assert not task.done(), task.exception()
             await asyncio.sleep(0.02)
@@ -99,7 +101,7 @@ class Cluster:
 
     async def may_serve(self, name):
         """When the master's time to serve has come."""
-        await self.until(lambda: self.standing(name).serve_after_seconds <= boottime_seconds())
+        await self.until(lambda: self.leadership(name).serve_after_seconds <= boottime_seconds())
 
     def services(self):
         """(begins, ends, node, epoch) of every MetaService that the standings allowed, as long as they allowed it."""
@@ -107,9 +109,9 @@ class Cluster:
         for name, said in self.said.items():
             current, begins = None, 0.0
             for entry in [*said, None]:
-                standing = entry.standing if entry else None
+                leadership = entry.leadership if entry else None
                 if current and (
-                    standing is None or (standing.role, standing.epoch) != ("master", current.epoch)
+                    leadership is None or (leadership.role, leadership.epoch) != ("master", current.epoch)
                 ):
                     ends = min(
                         current.until_seconds,
@@ -118,10 +120,10 @@ class Cluster:
                     )
                     found.append((begins, ends, name, current.epoch))
                     current = None
-                if standing and standing.role == "master":
+                if leadership and leadership.role == "master":
                     if current is None:
-                        begins = max(entry.at_seconds, standing.serve_after_seconds)
-                    current = standing
+                        begins = max(entry.at_seconds, leadership.serve_after_seconds)
+                    current = leadership
         return sorted(s for s in found if s[0] < s[1])
 
     def check(self):
@@ -132,12 +134,12 @@ class Cluster:
         assert [s[3] for s in services] == sorted(s[3] for s in services), services
         holders = {}
         for name, said in self.said.items():
-            for standing in (entry.standing for entry in said):
-                if standing.role == "master":
-                    assert standing.master == name
-                    assert standing.epoch > 0
-                if standing.master:
-                    assert holders.setdefault(standing.epoch, standing.master) == standing.master
+            for leadership in (entry.leadership for entry in said):
+                if leadership.role == "master":
+                    assert leadership.master == name
+                    assert leadership.epoch > 0
+                if leadership.master:
+                    assert holders.setdefault(leadership.epoch, leadership.master) == leadership.master
 
     async def close(self):
         for task in self.tasks.values():
@@ -162,23 +164,25 @@ class CoordinatorSuite:
         made.check()
 
     async def test_one_master_and_everybody_knows_it(self, cluster):
-        assert all(cluster.standing(name).role != "master" for name in NODES)  # nothing was asked yet
+        assert all(cluster.leadership(name).role != "master" for name in NODES)  # nothing was asked yet
         cluster.begin()
         master = await cluster.until(cluster.agreed)
-        assert cluster.standing(master).epoch > 0
-        assert cluster.standing(master).until_seconds > boottime_seconds()
+        assert cluster.leadership(master).epoch > 0
+        assert cluster.leadership(master).until_seconds > boottime_seconds()
         assert all(cluster.nodes[name].mode == cluster.nodes[master].mode for name in NODES)
 
     async def test_its_lease_is_renewed_and_said_so(self, cluster):
         cluster.begin()
         master = await cluster.until(cluster.agreed)
-        first = cluster.standing(master).until_seconds
+        first = cluster.leadership(master).until_seconds
         if first == float("inf"):
             pytest.skip("without a lease")
-        epoch = cluster.standing(master).epoch
-        await cluster.until(lambda: cluster.standing(master).until_seconds > first)
-        assert cluster.standing(master).epoch == epoch
-        assert len({e.standing.until_seconds for e in cluster.said[master] if e.standing.epoch == epoch}) > 1
+        epoch = cluster.leadership(master).epoch
+        await cluster.until(lambda: cluster.leadership(master).until_seconds > first)
+        assert cluster.leadership(master).epoch == epoch
+        assert (
+            len({e.leadership.until_seconds for e in cluster.said[master] if e.leadership.epoch == epoch}) > 1
+        )
 
     async def test_a_node_that_is_not_fit_never_becomes_the_master(self, driver, cluster):
         if not driver.elects:
@@ -199,19 +203,19 @@ class CoordinatorSuite:
         cluster.begin()
         former = await cluster.until(cluster.agreed)
         await cluster.may_serve(former)
-        epoch = cluster.standing(former).epoch
+        epoch = cluster.leadership(former).epoch
         others = [name for name in NODES if name != former]
         await driver.lose(former)
         if not driver.elects:
             await asyncio.sleep(driver.takeover_seconds)
-            assert not [name for name in others if cluster.standing(name).role == "master"]
+            assert not [name for name in others if cluster.leadership(name).role == "master"]
             return
         successor = await cluster.until(lambda: cluster.agreed(*others))
-        assert cluster.standing(successor).epoch > epoch
-        last = [e.standing for e in cluster.said[former] if e.standing.role == "master"][-1]
-        begins = max(boottime_seconds(), cluster.standing(successor).serve_after_seconds)
+        assert cluster.leadership(successor).epoch > epoch
+        last = [e.leadership for e in cluster.said[former] if e.leadership.role == "master"][-1]
+        begins = max(boottime_seconds(), cluster.leadership(successor).serve_after_seconds)
         assert last.until_seconds < begins
-        assert cluster.standing(former).role != "master"
+        assert cluster.leadership(former).role != "master"
         await cluster.may_serve(successor)
         await driver.restore(former)
         await cluster.until(lambda: cluster.agreed() == successor)  # it comes back as a follower
@@ -219,11 +223,11 @@ class CoordinatorSuite:
     async def test_a_follower_that_is_lost_keeps_what_it_knew(self, driver, cluster):
         cluster.begin()
         master = await cluster.until(cluster.agreed)
-        epoch = cluster.standing(master).epoch
+        epoch = cluster.leadership(master).epoch
         lost = next(name for name in NODES if name != master)
         await driver.lose(lost)
         await asyncio.sleep(driver.takeover_seconds)
-        seen = cluster.standing(lost)
+        seen = cluster.leadership(lost)
         assert seen.role in {"unknown", "follower"}
         assert (seen.master, seen.epoch) == (master, epoch)
         assert cluster.masters() == [master]
@@ -236,18 +240,18 @@ class CoordinatorSuite:
         await cluster.may_serve(former)
         for to in [n for n in NODES if n != former] + [former]:
             master = await cluster.until(cluster.agreed)
-            epoch = cluster.standing(master).epoch
+            epoch = cluster.leadership(master).epoch
             await cluster.hand_over(master, to)
-            assert cluster.standing(master).role != "master"
+            assert cluster.leadership(master).role != "master"
             assert await cluster.until(cluster.agreed) == to
-            assert cluster.standing(to).epoch > epoch
+            assert cluster.leadership(to).epoch > epoch
             await cluster.may_serve(to)
 
     async def test_hand_over_that_is_refused_changes_nothing(self, cluster):
         cluster.begin()
         master = await cluster.until(cluster.agreed)
         follower = next(name for name in NODES if name != master)
-        before = cluster.standing(master).epoch
+        before = cluster.leadership(master).epoch
         for node, to, code in (
             (follower, master, "cluster.not-master"),
             (master, "nobody", "cluster.no-such-node"),
@@ -255,7 +259,7 @@ class CoordinatorSuite:
             with pytest.raises(ClusterError) as refused:
                 await cluster.nodes[node].hand_over(to)
             assert refused.value.stable_code == code
-        assert (await cluster.until(cluster.agreed), cluster.standing(master).epoch) == (master, before)
+        assert (await cluster.until(cluster.agreed), cluster.leadership(master).epoch) == (master, before)
 
     async def test_promote(self, driver, cluster):
         cluster.begin()
@@ -274,15 +278,17 @@ class CoordinatorSuite:
             pytest.skip("its master stays")
         cluster.begin()
         master = await cluster.until(cluster.agreed)
-        epoch = cluster.standing(master).epoch
+        epoch = cluster.leadership(master).epoch
         for name in NODES:
             await driver.lose(name)
         await cluster.until(lambda: not cluster.masters())
         with contextlib.suppress(StopIteration):
             assert next(
-                e for e in cluster.said[master] if e.standing.role != "master" and e.standing.epoch >= epoch
+                e
+                for e in cluster.said[master]
+                if e.leadership.role != "master" and e.leadership.epoch >= epoch
             )
         for name in NODES:
             await driver.restore(name)
         again = await cluster.until(cluster.agreed)
-        assert cluster.standing(again).epoch >= epoch
+        assert cluster.leadership(again).epoch >= epoch

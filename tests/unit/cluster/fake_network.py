@@ -3,10 +3,10 @@
 import asyncio
 import types
 
-from kvtierd.cluster.leadership import PeerContact, Standing
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.leadership import LeadershipState, PeerContact
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.refusals import Refusals
-from kvtierd.cluster.peers.server import Desk
+from kvtierd.cluster.peers.server import RpcHandlers
 from kvtierd.errors import ClusterError
 
 
@@ -21,10 +21,10 @@ class FakeNetwork:
             master=master,
         )
         self.links = {name: None for name in names if name != node}
-        self.standing = Standing("unknown")
+        self.leadership = LeadershipState("unknown")
         self.refusals = Refusals()
-        self.board = ViewBoard(node, set(names), self.refusals)
-        self.desk = Desk(lambda: None)
+        self.leader_cache = LeaderCache(node, set(names), self.refusals)
+        self.handlers = RpcHandlers(lambda: None)
         self.hint = ""
         self.sent = []
         self.greeted = []
@@ -56,7 +56,7 @@ class FakeNetwork:
     def uptime_seconds(self, name):
         return self.uptimes.get(name, 1000.0)
 
-    async def take_over(self, to, epoch, timeout_seconds):
+    async def apply_plan(self, to, epoch, timeout_seconds):
         if to in self.unreachable or self.on_take_over is None:
             raise ClusterError(f"{to} cannot be reached", code="cluster.unreachable")
         return await self.on_take_over(to, epoch)
@@ -78,18 +78,18 @@ class JoinedNetwork(FakeNetwork):
         super().__init__(node, names, master=master)
         self.joined, self.lost = joined, lost
         joined[node] = self
-        self.board.listeners.append(lambda: asyncio.get_running_loop().call_soon(self.tell))
+        self.leader_cache.listeners.append(lambda: asyncio.get_running_loop().call_soon(self.tell))
 
     def reached(self, name):
         return not {self.node, name} & self.lost
 
     def tell(self, *names):
         """What its board says goes to everybody in reach, as by the stream of views."""
-        posted = self.board.posted
+        posted = self.leader_cache.posted
         for name in names or self.links:
             if self.reached(name):
-                self.joined[name].board.offer(
-                    posted.view, posted.revision, self.board.age_seconds(), self.node
+                self.joined[name].leader_cache.offer(
+                    posted.view, posted.revision, self.leader_cache.age_seconds(), self.node
                 )
 
     async def run(self):
@@ -103,7 +103,7 @@ class JoinedNetwork(FakeNetwork):
             await asyncio.sleep(timeout_seconds)
             raise ClusterError(f"{to} cannot be reached", code="cluster.unreachable")
         async with asyncio.timeout(timeout_seconds):
-            return await self.joined[to].desk.elect(message)
+            return await self.joined[to].handlers.elect(message)
 
     async def greet(self, names, timeout_seconds=2.0):
         found = {name for name in names if name in self.links and self.reached(name)}
@@ -112,7 +112,7 @@ class JoinedNetwork(FakeNetwork):
             self.joined[name].tell(self.node)
         return found
 
-    async def take_over(self, to, epoch, timeout_seconds):
+    async def apply_plan(self, to, epoch, timeout_seconds):
         if not self.reached(to):
             raise ClusterError(f"{to} cannot be reached", code="cluster.unreachable")
-        return await self.joined[to].desk.take_over(self.node, epoch)
+        return await self.joined[to].handlers.apply_plan(self.node, epoch)

@@ -91,7 +91,7 @@ class LabNode:
             self.coordinator = StaticCoordinator(self.network, store, ask_seconds=lab.ask_seconds)
         else:
             following = Following(
-                self.network.board, SeenEpochStore(state / "seen", CLUSTER), self.network.refusals
+                self.network.leader_cache, SeenEpochStore(state / "seen", CLUSTER), self.network.refusals
             )
             if self.name in chosen.voters:
                 config = elector_config(chosen, self.name)
@@ -126,14 +126,14 @@ class LabNode:
         await self.lab.until(
             lambda: (
                 self.told
-                and self.standing.role in {"master", "follower"}
-                and not self.standing.why.startswith("asks")
+                and self.leadership.role in {"master", "follower"}
+                and not self.leadership.why.startswith("asks")
             )
         )
 
     @property
-    def standing(self):
-        return self.coordinator.standing
+    def leadership(self):
+        return self.coordinator.leadership
 
     @property
     def refused(self):
@@ -195,11 +195,11 @@ class Lab:
                 while not (found := condition()):
                     await asyncio.sleep(0.01)
                 return found
-        told = "\n".join(f"{n.name}: {n.standing}" for n in self.nodes.values() if n.task is not None)
+        told = "\n".join(f"{n.name}: {n.leadership}" for n in self.nodes.values() if n.task is not None)
         raise AssertionError(f"{what or condition} did not come true within {seconds} s\n{told}")
 
     def masters(self):
-        return [n for n in self.nodes.values() if n.task is not None and n.standing.role == "master"]
+        return [n for n in self.nodes.values() if n.task is not None and n.leadership.role == "master"]
 
     async def master(self, seconds=10.0):
         """The one master, once every running node says so."""
@@ -209,9 +209,12 @@ class Lab:
             masters = self.masters()
             if len(masters) != 1:
                 return None
-            mine = masters[0].standing
+            mine = masters[0].leadership
             return (
-                all((n.standing.master, n.standing.epoch) == (masters[0].name, mine.epoch) for n in running)
+                all(
+                    (n.leadership.master, n.leadership.epoch) == (masters[0].name, mine.epoch)
+                    for n in running
+                )
                 and (masters[0])
             )
 

@@ -23,12 +23,12 @@ from kvtierd.cluster.election.messages import (
     HeldLease,
     LeaseGained,
     LeaseLost,
+    LeaseRefusal,
     LeaseRenewed,
+    LeaseRequest,
     Persist,
     Probe,
-    Refusal,
     Release,
-    Request,
     Send,
 )
 from kvtierd.errors import KvtierError
@@ -84,7 +84,7 @@ class Stage:
             self.disks[name],
             booted_at_seconds=self.now if booted_at is None else booted_at,
             # the first draw is where the request numbers start; it differs from life to life
-            draws=itertools.chain([next(lives) / 2**20], itertools.repeat(draw)),
+            random_source=itertools.chain([next(lives) / 2**20], itertools.repeat(draw)),
             held=held,
         )
 
@@ -227,7 +227,7 @@ class Stage:
 
 
 def kind_of(message: AnyMessage) -> str:
-    return type(message).__name__.lower()
+    return type(message).__name__.removeprefix("Lease").lower()
 
 
 def in_line(name: str, effect: Effect) -> str:
@@ -249,7 +249,7 @@ def in_line(name: str, effect: Effect) -> str:
         return f"{name}: LEASE LOST, epoch {effect.epoch}: {effect.why}"
     message = effect.message
     text = f"{name} -> {effect.to}: {kind_of(message)}"
-    if isinstance(message, Request | Probe | Grant | Release):
+    if isinstance(message, LeaseRequest | Probe | Grant | Release):
         text += f" epoch {message.epoch}"
     if isinstance(message, Grant):
         text += f", idle {message.idle_seconds:.2f} s"
@@ -257,7 +257,7 @@ def in_line(name: str, effect: Effect) -> str:
         text += f", to {message.successor}"
     if isinstance(message, EpochAnswer):
         text += f" {message.epoch}" if message.remembers else " unknown"
-    if isinstance(message, Refusal):
+    if isinstance(message, LeaseRefusal):
         text += f", {message.reason}"
         if message.holder:
             text += f" {message.holder}"

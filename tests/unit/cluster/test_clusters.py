@@ -18,9 +18,9 @@ def terms(lab):
     found = []
     for node in lab.nodes.values():
         spans = itertools.pairwise([*node.told, (float("inf"), None)])
-        for (at, standing), (next_at, _) in spans:
-            if standing is not None and standing.role == "master":
-                found.append((standing.epoch, at, min(standing.until_seconds, next_at), node.name))
+        for (at, leadership), (next_at, _) in spans:
+            if leadership is not None and leadership.role == "master":
+                found.append((leadership.epoch, at, min(leadership.until_seconds, next_at), node.name))
     return sorted(found)
 
 
@@ -36,9 +36,9 @@ async def test_three_voters_elect_one_master_and_everybody_follows_over_tls(tmp_
     async with running(lab):
         master = await lab.master(seconds=LEASE_SECONDS + 5.0)
         assert master.name in "abc"
-        view = ClusterView(master.standing.epoch, master.name, "127.0.0.1", "tcp://x:5000", why="serves")
-        assert master.network.board.publish(view)
-        await lab.until(lambda: all(n.network.board.newest == view for n in lab.nodes.values()))
+        view = ClusterView(master.leadership.epoch, master.name, "127.0.0.1", "tcp://x:5000", why="serves")
+        assert master.network.leader_cache.publish(view)
+        await lab.until(lambda: all(n.network.leader_cache.newest == view for n in lab.nodes.values()))
         assert {p.name for p in lab["d"].coordinator.peers()} == set("abc")
         assert all(p.last_contact_seconds is not None for p in master.coordinator.peers())
         assert all(p.problem == "" for n in lab.nodes.values() for p in n.coordinator.peers())
@@ -53,13 +53,13 @@ async def test_another_one_takes_over_from_a_master_that_is_gone_and_it_comes_ba
     lab = Lab(tmp_path, "abcd", observers="d")
     async with running(lab):
         old = await lab.master()
-        epoch = old.standing.epoch
+        epoch = old.leadership.epoch
         await old.stop()
         new = await lab.master(seconds=LEASE_SECONDS + 4.0)
         assert new is not old
-        assert new.standing.epoch > epoch
+        assert new.leadership.epoch > epoch
         await old.start()
-        await lab.until(lambda: old.standing.master == new.name)
+        await lab.until(lambda: old.leadership.master == new.name)
         assert lab.masters() == [new]
         assert_one_at_a_time(lab)
 
@@ -74,8 +74,8 @@ async def test_mastership_moves_to_the_node_that_was_asked_for(tmp_path):
         )
         await old.coordinator.hand_over(target.name)
         await lab.until(lambda: lab.masters() == [target], seconds=1.0)
-        assert target.standing.serve_after_seconds - target.told[-1][0] < 0.2  # nothing has to be killed
-        await lab.until(lambda: old.standing.master == target.name)
+        assert target.leadership.serve_after_seconds - target.told[-1][0] < 0.2  # nothing has to be killed
+        await lab.until(lambda: old.leadership.master == target.name)
         assert_one_at_a_time(lab)
 
 
@@ -127,7 +127,7 @@ async def test_a_voter_that_lost_its_file_learns_the_epoch_from_the_others(tmp_p
     lab = Lab(tmp_path, "abc")
     async with running(lab):
         master = await lab.master()
-        epoch = master.standing.epoch
+        epoch = master.leadership.epoch
         lost = next(n for n in lab.nodes.values() if n is not master)
         await lost.stop()
         (tmp_path / lost.name / "epoch").unlink()
@@ -135,7 +135,7 @@ async def test_a_voter_that_lost_its_file_learns_the_epoch_from_the_others(tmp_p
         await lab.until(lambda: (tmp_path / lost.name / "epoch").exists())
         await master.stop()
         new = await lab.master()
-        assert new.standing.epoch > epoch
+        assert new.leadership.epoch > epoch
         assert_one_at_a_time(lab)
 
 
@@ -147,8 +147,8 @@ async def test_a_voter_with_a_damaged_file_does_not_vote_and_says_why_the_others
         await broken.stop()
         (tmp_path / broken.name / "epoch").write_text("not what was written")
         await broken.start()
-        await lab.until(lambda: "damaged" in broken.standing.why)
-        assert broken.standing.role == "unknown"
+        await lab.until(lambda: "damaged" in broken.leadership.why)
+        assert broken.leadership.role == "unknown"
         await lab.until(
             lambda: "damaged" in {p.name: p for p in master.coordinator.peers()}[broken.name].problem
         )
@@ -173,11 +173,11 @@ async def test_an_observer_that_cannot_reach_the_master_learns_of_it_from_the_ot
         await observer.stop()
         await observer.start()
         observer.network.links[master.name].watch = cut
-        await lab.until(lambda: observer.standing.master == master.name)
+        await lab.until(lambda: observer.leadership.master == master.name)
         await lab.until(lambda: observer.network.stream.source not in {"", master.name})
-        master.network.board.publish(ClusterView(master.standing.epoch, master.name, why="news"))
-        await lab.until(lambda: observer.network.board.newest.why == "news")
-        assert observer.network.board.age_seconds() < 30.0
+        master.network.leader_cache.publish(ClusterView(master.leadership.epoch, master.name, why="news"))
+        await lab.until(lambda: observer.network.leader_cache.newest.why == "news")
+        assert observer.network.leader_cache.age_seconds() < 30.0
 
 
 async def test_an_observer_remembers_the_epoch_and_refuses_a_lower_one_after_its_restart(tmp_path):
@@ -186,15 +186,15 @@ async def test_an_observer_remembers_the_epoch_and_refuses_a_lower_one_after_its
         first = await lab.master()
         await first.stop()
         second = await lab.master()
-        epoch = second.standing.epoch
+        epoch = second.leadership.epoch
         for node in lab.nodes.values():
             await node.stop()
         observer = lab["d"]
         await observer.start()
         with capture_logs() as logs:
-            observer.network.board.offer(ClusterView(epoch - 1, first.name), 9, 0.0, "a")
+            observer.network.leader_cache.offer(ClusterView(epoch - 1, first.name), 9, 0.0, "a")
             await lab.until(lambda: (first.name, "fenced") in observer.refused)
-        assert observer.standing.role == "unknown"
+        assert observer.leadership.role == "unknown"
         assert f"in epoch {epoch}" in next(line for line in logs if line["event"] == "refused")["why"]
 
 
@@ -218,7 +218,7 @@ async def test_a_renewed_certificate_is_taken_up_without_a_restart(tmp_path, mon
         lab.renew("a")
         await lab.until(lambda: link._channel is not before)
         await lab["b"].coordinator.promote()
-        await lab.until(lambda: lab["a"].standing.master == "b")
+        await lab.until(lambda: lab["a"].leadership.master == "b")
 
 
 # -- the named master
@@ -232,7 +232,7 @@ async def test_a_static_cluster_promoted_and_handed_over_over_tls(tmp_path):
         assert (await lab.master()).name == "b"
         await lab["b"].coordinator.hand_over("c")
         master = await lab.master()
-        assert (master.name, master.standing.epoch) == ("c", 3)
+        assert (master.name, master.leadership.epoch) == ("c", 3)
 
 
 async def test_of_two_hosts_one_is_dead_the_other_is_promoted_and_the_dead_one_comes_back(tmp_path):
@@ -241,19 +241,19 @@ async def test_of_two_hosts_one_is_dead_the_other_is_promoted_and_the_dead_one_c
         await lab.master()
         await lab["a"].stop()
         await lab.until(lambda: "nothing listens" in lab["b"].coordinator.peers()[0].problem)
-        assert lab["b"].standing.role == "follower"  # nobody but an operator can know that a is dead
+        assert lab["b"].leadership.role == "follower"  # nobody but an operator can know that a is dead
         await lab["b"].coordinator.promote()
-        assert lab["b"].standing.epoch == 2
+        assert lab["b"].leadership.epoch == 2
         lab["a"].told.clear()
         await lab["a"].start()
         await lab.master()
-        assert lab["b"].standing.role == "master"
-        assert all(standing.role != "master" for _, standing in lab["a"].told)
+        assert lab["b"].leadership.role == "master"
+        assert all(leadership.role != "master" for _, leadership in lab["a"].told)
         for node in lab.nodes.values():
             await node.stop()
         await lab["b"].start()
         assert (await lab.master()).name == "b"
-        assert "no other node could be asked" in lab["b"].standing.why
+        assert "no other node could be asked" in lab["b"].leadership.why
 
 
 async def test_a_master_that_was_cut_off_follows_when_the_network_is_back(tmp_path, monkeypatch):
@@ -268,10 +268,10 @@ async def test_a_master_that_was_cut_off_follows_when_the_network_is_back(tmp_pa
             monkeypatch.setattr(link, "hello", _cut, raising=True)
         await lab["b"].coordinator.promote()
         await asyncio.sleep(0.5)
-        assert cut.standing.role == "master"  # two of them: what --force risks
+        assert cut.leadership.role == "master"  # two of them: what --force risks
         monkeypatch.undo()
-        await lab.until(lambda: cut.standing.role == "follower", seconds=5.0)
-        assert cut.standing.master == "b"
+        await lab.until(lambda: cut.leadership.role == "follower", seconds=5.0)
+        assert cut.leadership.master == "b"
 
 
 async def _cut(*args, **kwargs):
@@ -288,13 +288,13 @@ async def test_two_that_were_promoted_while_they_could_not_see_each_other_agree_
         for name in "ab":  # each of them alone
             await lab[name].start()
             await lab[name].coordinator_is_ready()
-            if lab[name].standing.role != "master":
+            if lab[name].leadership.role != "master":
                 await lab[name].coordinator.promote()
-            lab[name].epoch_then = lab[name].standing.epoch
+            lab[name].epoch_then = lab[name].leadership.epoch
             await lab[name].stop()
         await lab.start("a", "b", "c")
         master = await lab.master()
-        assert master.standing.epoch >= max(lab[name].epoch_then for name in "ab")
+        assert master.leadership.epoch >= max(lab[name].epoch_then for name in "ab")
         await asyncio.sleep(0.5)
         assert lab.masters() == [master]
     finally:

@@ -56,7 +56,9 @@ class LeaseDriver(PeersDriver):
         network = JoinedNetwork(node, tuple(nodes), self.joined, self.lost)
         config = ElectorConfig("prod", node, tuple(nodes), lease_seconds=LEASE_SECONDS)
         directory = self.directory / node
-        following = Following(network.board, SeenEpochStore(directory / "seen", "prod"), network.refusals)
+        following = Following(
+            network.leader_cache, SeenEpochStore(directory / "seen", "prod"), network.refusals
+        )
         return LeaseCoordinator(config, network, EpochStore(directory / "epoch", config), following)
 
 

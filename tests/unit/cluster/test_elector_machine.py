@@ -23,9 +23,9 @@ from kvtierd.cluster.election.messages import (
     LeaseGained,
     LeaseLost,
     LeaseRenewed,
+    LeaseRequest,
     Persist,
     Probe,
-    Request,
     Send,
 )
 
@@ -57,9 +57,13 @@ class ElectionMachine(RuleBasedStateMachine):
 
     def boot(self, name: str, held: HeldLease | None = None) -> None:
         life = next(self.lives)
-        draws = ((life * 7919 + i * 104729) % 1000 / 1000 for i in itertools.count())
+        random_source = ((life * 7919 + i * 104729) % 1000 / 1000 for i in itertools.count())
         self.electors[name] = Elector(
-            self.configs[name], self.disks[name], booted_at_seconds=self.now, draws=draws, held=held
+            self.configs[name],
+            self.disks[name],
+            booted_at_seconds=self.now,
+            random_source=random_source,
+            held=held,
         )
 
     def has(self, name: str) -> bool:
@@ -101,10 +105,10 @@ class ElectionMachine(RuleBasedStateMachine):
             assert disk.granted_to == effect.to
             holder = (disk.granted_to, disk.granted_incarnation)
             assert self.granted.setdefault((name, message.epoch), holder) == holder
-        if isinstance(message, Request):
+        if isinstance(message, LeaseRequest):
             assert disk is not None
             assert (disk.epoch, disk.granted_to) == (message.epoch, name)
-        if isinstance(message, Probe | Request):
+        if isinstance(message, Probe | LeaseRequest):
             assert disk is not None
 
     def judge_gain(self, name: str, effect: LeaseGained | EpochRaised) -> None:

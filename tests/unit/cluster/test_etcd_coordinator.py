@@ -50,17 +50,17 @@ class Stage:
         await self.nodes[name].close()
         del self.nodes[name], self.tasks[name]
 
-    def standing(self, name):
-        return self.nodes[name].standing
+    def leadership(self, name):
+        return self.nodes[name].leadership
 
     def master(self):
-        return next((n for n in self.nodes if self.standing(n).role == "master"), None)
+        return next((n for n in self.nodes if self.leadership(n).role == "master"), None)
 
     async def until(self, holds, seconds=60.0):
         """The time at which it holds."""
         end = self.now() + seconds
         while not holds():
-            assert self.now() < end, [(n, self.standing(n)) for n in self.nodes]
+            assert self.now() < end, [(n, self.leadership(n)) for n in self.nodes]
             await asyncio.sleep(0.01)
         return self.now()
 
@@ -70,7 +70,7 @@ class Stage:
             self.start(name)
             await asyncio.sleep(0.2)
         await self.until(
-            lambda: self.master() and self.standing(self.master()).serve_after_seconds <= self.now()
+            lambda: self.master() and self.leadership(self.master()).serve_after_seconds <= self.now()
         )
         await asyncio.sleep(2.5)  # a renewal, with which it says so in etcd
         return self.master()
@@ -106,11 +106,11 @@ async def test_one_of_three(stage):
     await stage.serving()
     master = stage.master()
     assert master == "a"  # it asked first
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     assert stage.etcd.keys[ROOT + b"leader"].create_revision == epoch
     assert stage.value(b"leader") == b"a"
     for name in ("b", "c"):
-        seen = stage.standing(name)
+        seen = stage.leadership(name)
         assert (seen.role, seen.master, seen.epoch) == ("follower", "a", epoch)
         assert seen.until_seconds == FOREVER
     assert all(contact.voter and contact.name == "etcd:2379" for contact in stage.nodes["b"].peers())
@@ -120,9 +120,9 @@ async def test_one_of_three(stage):
 async def test_the_end_moves_with_every_renewal_and_costs_etcd_no_space(stage):
     await stage.serving()
     revision = stage.etcd.revision
-    before = stage.standing("a").until_seconds
+    before = stage.leadership("a").until_seconds
     await asyncio.sleep(600)
-    assert stage.standing("a").until_seconds > before + 590
+    assert stage.leadership("a").until_seconds > before + 590
     assert stage.etcd.revision == revision  # nothing was written
     assert len(stage.etcd.leases) == 1
 
@@ -131,7 +131,7 @@ async def test_the_end_moves_with_every_renewal_and_costs_etcd_no_space(stage):
 async def test_the_first_master_waits_for_one_that_etcd_may_have_forgotten(stage):
     stage.start("a")
     gained = await stage.until(stage.master)
-    assert stage.standing("a").serve_after_seconds - gained == pytest.approx(
+    assert stage.leadership("a").serve_after_seconds - gained == pytest.approx(
         6 * 1.1 / 0.9 + KILL_WAIT, abs=0.1
     )
     assert stage.value(b"last") == b"unsure"
@@ -142,11 +142,11 @@ async def test_the_first_master_waits_for_one_that_etcd_may_have_forgotten(stage
 @scene
 async def test_a_master_that_is_lost(stage):
     await stage.serving()
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     lost = stage.now()
     await stage.stop("a")
     gained = await stage.until(stage.master)
-    master = stage.standing(stage.master())
+    master = stage.leadership(stage.master())
     assert TTL - 2.1 < gained - lost < TTL + 1
     assert master.serve_after_seconds - gained == pytest.approx(KILL_WAIT, abs=0.1)
     assert master.epoch > epoch
@@ -157,7 +157,7 @@ async def test_a_master_that_is_lost(stage):
 async def test_a_frozen_etcd_ends_the_term_by_the_node_s_own_clock(stage):
     """Nothing is heard of an etcd that is frozen; the term ends when it was to end, not when somebody says so."""
     await stage.serving("a")
-    until = stage.standing("a").until_seconds
+    until = stage.leadership("a").until_seconds
     stage.etcd.freeze()
     await asyncio.sleep(20)
     ended, said = next((at, s) for at, s in stage.said["a"] if at > until - 0.001 and s.role != "master")
@@ -172,10 +172,10 @@ async def test_a_frozen_etcd_ends_the_term_by_the_node_s_own_clock(stage):
 async def test_the_standing_ends_even_when_the_loop_is_late(stage):
     await stage.serving("a")
     stage.etcd.freeze()
-    node, until = stage.nodes["a"], stage.standing("a").until_seconds
+    node, until = stage.nodes["a"], stage.leadership("a").until_seconds
     node._alarm.cancel()  # a loop that was busy, a host that slept
     asyncio.get_running_loop().now = until + 0.001
-    assert node.standing.role == "follower"
+    assert node.leadership.role == "follower"
 
 
 @scene
@@ -190,14 +190,14 @@ async def test_the_term_counts_from_when_the_request_was_sent(stage):
 
     stage.clients["a"].keep_alive = slow
     await asyncio.sleep(20)
-    for at, standing in stage.said["a"][-2:]:
-        assert standing.until_seconds - at == pytest.approx(TERM - 2, abs=0.1)
+    for at, leadership in stage.said["a"][-2:]:
+        assert leadership.until_seconds - at == pytest.approx(TERM - 2, abs=0.1)
 
 
 @scene
 async def test_an_answer_that_comes_after_the_end_revives_nothing(stage):
     await stage.serving("a")
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     keep_alive = stage.clients["a"].keep_alive
 
     async def too_slow(lease):
@@ -212,7 +212,7 @@ async def test_an_answer_that_comes_after_the_end_revives_nothing(stage):
     ended = stage.now()
     await stage.until(stage.master)
     assert stage.now() > ended + 1
-    assert stage.standing("a").epoch > epoch  # etcd had ended the lease: a new term
+    assert stage.leadership("a").epoch > epoch  # etcd had ended the lease: a new term
     assert [s.role for _, s in stage.said["a"][before : before + 1]] == ["follower"]
 
 
@@ -220,7 +220,7 @@ async def test_an_answer_that_comes_after_the_end_revives_nothing(stage):
 async def test_a_renewal_by_a_leader_that_was_replaced_does_not_count(stage):
     """etcd issue 15247. It says that it has renewed, and a read shows the key unchanged; the raft terms differ."""
     await stage.serving("a")
-    before = stage.standing("a").until_seconds
+    before = stage.leadership("a").until_seconds
     stage.etcd.new_leader(old_is_stuck=True)
 
     async def by_the_old_one(lease):
@@ -229,14 +229,14 @@ async def test_a_renewal_by_a_leader_that_was_replaced_does_not_count(stage):
     stage.clients["a"].keep_alive = by_the_old_one
     await stage.until(lambda: stage.master() is None)
     assert stage.now() == pytest.approx(before, abs=0.1)
-    assert "raft terms 2 and 3" in stage.standing("a").why
+    assert "raft terms 2 and 3" in stage.leadership("a").why
 
 
 @scene
 async def test_a_new_leader_of_etcd_means_a_new_lease(stage):
     """What the old one ends when it is back are leases of before its time was over."""
     await stage.serving("a")
-    epoch, old = stage.standing("a").epoch, stage.etcd.keys[ROOT + b"leader"].lease
+    epoch, old = stage.leadership("a").epoch, stage.etcd.keys[ROOT + b"leader"].lease
     stage.etcd.new_leader(old_is_stuck=True)
     await asyncio.sleep(3)
     assert stage.etcd.keys[ROOT + b"leader"].lease != old
@@ -246,7 +246,7 @@ async def test_a_new_leader_of_etcd_means_a_new_lease(stage):
     assert old not in stage.etcd.leases
     await asyncio.sleep(5)
     assert {s.epoch for _, s in stage.said["a"] if s.role == "master"} == {epoch}
-    assert stage.standing("a").role == "master"
+    assert stage.leadership("a").role == "master"
 
 
 @scene
@@ -261,7 +261,7 @@ async def test_an_etcd_that_is_full_keeps_its_master(stage):
     client.grant = client.change = full
     stage.etcd.new_leader(old_is_stuck=False)
     await asyncio.sleep(60)
-    assert stage.standing("a").role == "master"
+    assert stage.leadership("a").role == "master"
     del client.grant, client.change
     await asyncio.sleep(5)
     assert stage.etcd.leases.keys() >= {stage.etcd.keys[ROOT + b"leader"].lease}
@@ -288,7 +288,7 @@ async def test_a_node_that_is_not_fit_never_becomes_the_master(stage):
     stage.start("b", fit=False)
     await asyncio.sleep(60)
     assert stage.master() is None
-    assert stage.standing("a").why == "paused"
+    assert stage.leadership("a").why == "paused"
     stage.nodes["b"].set_fit(True)
     before = stage.now()
     assert await stage.until(lambda: stage.master() == "b") - before < 0.2
@@ -310,25 +310,25 @@ async def test_a_master_that_is_not_fit_any_more_stays_until_it_is_lost(stage):
 @scene
 async def test_a_restarted_kvtierd_goes_on_with_its_term(stage):
     await stage.serving("a", "b")
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     await stage.stop("a")
     await asyncio.sleep(2)
     stage.start("a", fit=False, held_epoch=epoch)  # its MetaService runs on, so it need not be fit
     await stage.until(lambda: stage.master() == "a", 1.0)
-    assert (stage.standing("a").epoch, stage.standing("a").serve_after_seconds) == (epoch, 0.0)
-    assert stage.standing("b").master == "a"
+    assert (stage.leadership("a").epoch, stage.leadership("a").serve_after_seconds) == (epoch, 0.0)
+    assert stage.leadership("b").master == "a"
     assert [s.epoch for _, s in stage.said["b"] if s.epoch > epoch] == []
 
 
 @scene
 async def test_a_restarted_kvtierd_whose_metaservice_is_gone_waits_as_the_one_before_may_have(stage):
     await stage.serving("a")
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     await stage.stop("a")
     stage.start("a")
     gained = await stage.until(lambda: stage.master() == "a", 1.0)
-    assert stage.standing("a").epoch == epoch
-    assert stage.standing("a").serve_after_seconds - gained == pytest.approx(KILL_WAIT, abs=0.1)
+    assert stage.leadership("a").epoch == epoch
+    assert stage.leadership("a").serve_after_seconds - gained == pytest.approx(KILL_WAIT, abs=0.1)
 
 
 @scene
@@ -338,20 +338,20 @@ async def test_a_restart_in_the_long_first_wait_does_not_shorten_it(stage):
     await stage.stop("a")
     stage.start("a")
     gained = await stage.until(stage.master)
-    assert stage.standing("a").serve_after_seconds - gained > 8
+    assert stage.leadership("a").serve_after_seconds - gained > 8
 
 
 @scene
 async def test_a_host_that_was_booted_does_not_go_on(stage):
     await stage.serving("a")
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     await stage.stop("a")
     stage.start("a", boot="another-boot")
     await asyncio.sleep(1)
-    assert stage.standing("a").role == "follower"
-    assert "before its last boot" in stage.standing("a").why
+    assert stage.leadership("a").role == "follower"
+    assert "before its last boot" in stage.leadership("a").why
     await stage.until(stage.master)
-    assert stage.standing("a").epoch > epoch
+    assert stage.leadership("a").epoch > epoch
 
 
 @scene
@@ -360,8 +360,8 @@ async def test_two_hosts_that_were_given_one_name(stage):
     twin = EtcdCoordinator(CONFIG, boot="other-host", client=FakeClient(stage.etcd), clock=stage.now)
     twin_runs = asyncio.create_task(twin.run(lambda s: None))
     await asyncio.sleep(60)
-    assert twin.standing.role == "follower"
-    assert "another host of its name" in twin.standing.why
+    assert twin.leadership.role == "follower"
+    assert "another host of its name" in twin.leadership.why
     assert stage.master() == "a"
     twin_runs.cancel()
 
@@ -369,18 +369,18 @@ async def test_two_hosts_that_were_given_one_name(stage):
 @scene
 async def test_out_of_touch_a_follower_keeps_what_it_knew(stage):
     await stage.serving()
-    epoch = stage.standing("b").epoch
+    epoch = stage.leadership("b").epoch
     stage.clients["b"].cut = True
     before = len(stage.said["b"])
     await asyncio.sleep(4)
-    assert stage.standing("b").role == "follower"
+    assert stage.leadership("b").role == "follower"
     await asyncio.sleep(60)
-    seen = stage.standing("b")
+    seen = stage.leadership("b")
     assert (seen.role, seen.master, seen.epoch) == ("unknown", "a", epoch)
     assert "does not answer" in seen.why
     assert len(stage.said["b"]) == before + 1  # said once
     stage.clients["b"].cut = False
-    await stage.until(lambda: stage.standing("b").role == "follower", 5.0)
+    await stage.until(lambda: stage.leadership("b").role == "follower", 5.0)
 
 
 @scene
@@ -388,9 +388,9 @@ async def test_a_node_that_never_reached_etcd_knows_nothing(stage):
     stage.clients["a"] = FakeClient(stage.etcd)
     stage.clients["a"].cut = True
     node = stage.start("a", highest_epoch=5)
-    assert node.standing.role == "unknown"
+    assert node.leadership.role == "unknown"
     await asyncio.sleep(10)
-    assert (node.standing.role, node.standing.epoch, node.standing.master) == ("unknown", 5, "")
+    assert (node.leadership.role, node.leadership.epoch, node.leadership.master) == ("unknown", 5, "")
 
 
 # -- switchover
@@ -401,16 +401,16 @@ async def test_hand_over_goes_to_the_named_node_at_once(stage):
     await stage.serving()
     for to in ("c", "b", "a"):
         former = stage.master()
-        epoch = stage.standing(former).epoch
+        epoch = stage.leadership(former).epoch
         await stage.nodes[former].hand_over(to)
-        assert stage.standing(former).role == "follower"
+        assert stage.leadership(former).role == "follower"
         before = stage.now()
         assert await stage.until(lambda: stage.master() is not None) - before < 0.2
         assert stage.master() == to
-        assert stage.standing(to).epoch > epoch
-        assert stage.standing(to).serve_after_seconds == 0.0
+        assert stage.leadership(to).epoch > epoch
+        assert stage.leadership(to).serve_after_seconds == 0.0
         await asyncio.sleep(0.5)
-        assert {stage.standing(name).master for name in NAMES} == {to}
+        assert {stage.leadership(name).master for name in NAMES} == {to}
 
 
 @scene
@@ -420,10 +420,10 @@ async def test_the_others_hold_back_for_a_target_that_does_not_come(stage):
     before = stage.now()
     await stage.nodes["a"].hand_over("c")
     await asyncio.sleep(1)
-    assert stage.standing("b").why == "a switchover to c is under way"
+    assert stage.leadership("b").why == "a switchover to c is under way"
     gained = await stage.until(stage.master)
     assert 3.0 <= gained - before < 4.0
-    assert stage.standing(stage.master()).serve_after_seconds == 0.0  # nothing runs anywhere
+    assert stage.leadership(stage.master()).serve_after_seconds == 0.0  # nothing runs anywhere
 
 
 @scene
@@ -444,7 +444,7 @@ async def test_hand_over_before_the_first_wait_is_over_makes_the_next_one_wait(s
     to = "b" if former == "a" else "a"
     await stage.nodes[former].hand_over(to)
     gained = await stage.until(stage.master)
-    assert stage.standing(to).serve_after_seconds - gained > 8
+    assert stage.leadership(to).serve_after_seconds - gained > 8
 
 
 @scene
@@ -493,7 +493,7 @@ def test_hand_over_that_nobody_hears_of(happened):
     @scene
     async def act(stage):
         await stage.serving()
-        epoch = stage.standing("a").epoch
+        epoch = stage.leadership("a").epoch
         client = stage.clients["a"]
 
         async def unheard(request):
@@ -507,7 +507,7 @@ def test_hand_over_that_nobody_hears_of(happened):
         stage.nodes["a"].set_fit(False, "paused")
         handing_over = asyncio.create_task(stage.nodes["a"].hand_over("b"))
         await asyncio.sleep(0.5)
-        assert stage.standing("a").role == "follower"  # already
+        assert stage.leadership("a").role == "follower"  # already
         with pytest.raises(ClusterError) as refused:
             await handing_over
         assert refused.value.stable_code == "cluster.unreachable"
@@ -516,8 +516,8 @@ def test_hand_over_that_nobody_hears_of(happened):
         if happened:
             assert stage.master() == "b"
         else:  # it goes on, though it is not fit to become the master
-            assert (stage.master(), stage.standing("a").epoch) == ("a", epoch)
-            assert stage.standing("a").serve_after_seconds <= stage.now()
+            assert (stage.master(), stage.leadership("a").epoch) == ("a", epoch)
+            assert stage.leadership("a").serve_after_seconds <= stage.now()
 
     act()
 
@@ -558,35 +558,35 @@ async def test_promote_is_refused(stage):
 @scene
 async def test_an_etcd_that_was_emptied(stage):
     await stage.serving()
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     stage.etcd.wipe()
     before = stage.now()
-    await stage.until(lambda: stage.master() and stage.standing(stage.master()).epoch > epoch)
-    master = stage.standing(stage.master())
+    await stage.until(lambda: stage.master() and stage.leadership(stage.master()).epoch > epoch)
+    master = stage.leadership(stage.master())
     assert master.serve_after_seconds - before > 8  # the one before it may not know yet
     assert int(stage.value(b"epoch-base")) == epoch
     await asyncio.sleep(3)
-    assert {stage.standing(name).epoch for name in NAMES} == {master.epoch}
+    assert {stage.leadership(name).epoch for name in NAMES} == {master.epoch}
 
 
 @scene
 async def test_a_cluster_that_had_another_mode_before(stage):
     stage.start("a", highest_epoch=1000)
     await stage.until(stage.master)
-    assert stage.standing("a").epoch > 1000
+    assert stage.leadership("a").epoch > 1000
     stage.start("b")
-    await stage.until(lambda: stage.standing("b").master == "a")
-    assert stage.standing("b").epoch == stage.standing("a").epoch
+    await stage.until(lambda: stage.leadership("b").master == "a")
+    assert stage.leadership("b").epoch == stage.leadership("a").epoch
 
 
 @scene
 async def test_a_master_of_an_older_epoch_is_not_followed_but_replaced(stage):
     await stage.serving("a")
     stage.start("b", highest_epoch=1000, highest_master="c")
-    await stage.until(lambda: stage.master() == "b" or stage.standing("a").epoch > 1000)
+    await stage.until(lambda: stage.master() == "b" or stage.leadership("a").epoch > 1000)
     newer = stage.master()
-    assert stage.standing(newer).epoch > 1000
-    assert stage.standing(newer).serve_after_seconds - stage.now() > 8
+    assert stage.leadership(newer).epoch > 1000
+    assert stage.leadership(newer).serve_after_seconds - stage.now() > 8
     assert all(s.master != "a" or s.epoch > 1000 for _, s in stage.said["b"])
 
 
@@ -594,11 +594,11 @@ async def test_a_master_of_an_older_epoch_is_not_followed_but_replaced(stage):
 async def test_one_epoch_has_one_master(stage):
     """An emptied etcd gives out a number again, to a node that did not know of it."""
     await stage.serving("a")
-    epoch = stage.standing("a").epoch
+    epoch = stage.leadership("a").epoch
     node = stage.start("b", highest_epoch=epoch, highest_master="c", fit=False)
     await asyncio.sleep(5)
-    assert node.standing.master == ""
-    assert "followed already" in node.standing.why
+    assert node.leadership.master == ""
+    assert "followed already" in node.leadership.why
     assert stage.master() == "a"  # not for a node that could not take its place
 
 
@@ -611,8 +611,8 @@ async def test_keys_that_somebody_else_wrote(stage):
         key=ROOT + b"epoch-base", value=b"many"
     )
     await asyncio.sleep(20)
-    assert stage.standing("b").role == "unknown"
-    assert "not a number" in stage.standing("b").why
+    assert stage.leadership("b").role == "unknown"
+    assert "not a number" in stage.leadership("b").why
     assert stage.master() is None
 
 
@@ -625,17 +625,17 @@ async def test_a_master_that_hears_of_a_later_epoch_takes_one_above_it(stage):
     await asyncio.sleep(15)
     known = (500, "c")
     before = stage.now()
-    await stage.until(lambda: stage.master() == "a" and stage.standing("a").epoch > 500)
+    await stage.until(lambda: stage.master() == "a" and stage.leadership("a").epoch > 500)
     roles = [(s.role, s.epoch) for at, s in stage.said["a"] if at >= before]
     assert roles[0] == ("follower", 500)
-    assert stage.standing("a").serve_after_seconds - stage.now() > 8  # whoever that is may still serve
+    assert stage.leadership("a").serve_after_seconds - stage.now() > 8  # whoever that is may still serve
 
 
 @scene
 async def test_a_new_leader_of_etcd_that_gives_no_new_lease_in_time_ends_the_term(stage):
     """The old lease is renewed and proved, but a leader that was replaced may still end it."""
     await stage.serving("a")
-    until = stage.standing("a").until_seconds
+    until = stage.leadership("a").until_seconds
     client = stage.clients["a"]
 
     async def silent(*_):
@@ -718,7 +718,7 @@ async def test_from_settings():
     assert made.config == EtcdConfig(
         "prod", "host-b", ("host-a", "host-b", "host-c"), ("127.0.0.1:1", "127.0.0.1:2"), "/p", 3.0
     )
-    assert made.standing.epoch == 4
+    assert made.leadership.epoch == 4
     assert [contact.name for contact in made.peers()] == ["127.0.0.1:1", "127.0.0.1:2"]
     with contextlib.suppress(asyncio.CancelledError):
         await made.close()

@@ -77,22 +77,24 @@ class Node:
         if not self.serves() and self.serves_from is not None and self.clock() < self.serves_from:
             self.until = self.serves_from = None  # what was still waited for is forgotten with the process
 
-    def changed(self, standing):
-        assert standing.epoch >= self.highest, f"{self.name} goes back to epoch {standing.epoch}"
-        if standing.master:
-            known = self.highest_master if standing.epoch == self.highest else ""
-            assert known in {"", standing.master}, f"{self.name} follows two masters of epoch {self.highest}"
-            self.highest_master = standing.master
-        self.highest = standing.epoch
-        if standing.role != "master":
+    def changed(self, leadership):
+        assert leadership.epoch >= self.highest, f"{self.name} goes back to epoch {leadership.epoch}"
+        if leadership.master:
+            known = self.highest_master if leadership.epoch == self.highest else ""
+            assert known in {"", leadership.master}, (
+                f"{self.name} follows two masters of epoch {self.highest}"
+            )
+            self.highest_master = leadership.master
+        self.highest = leadership.epoch
+        if leadership.role != "master":
             return
-        assert standing.master == self.name
-        holder = self.lab.epochs.setdefault(standing.epoch, self.host)
+        assert leadership.master == self.name
+        holder = self.lab.epochs.setdefault(leadership.epoch, self.host)
         if holder != self.host and not self.lab.wiped:
-            self.lab.epoch_faults.append(f"epoch {standing.epoch} is of {holder} and {self.host}")
-        if self.epoch != standing.epoch:
+            self.lab.epoch_faults.append(f"epoch {leadership.epoch} is of {holder} and {self.host}")
+        if self.epoch != leadership.epoch:
             self.end_service()
-            self.epoch = standing.epoch
+            self.epoch = leadership.epoch
         if self.handing_over:
             return
         now = self.clock()
@@ -100,8 +102,8 @@ class Node:
         if not alive:
             self.end_service()
         if self.serves_from is None:
-            self.serves_from = max(now, standing.serve_after_seconds)
-        self.until = standing.until_seconds
+            self.serves_from = max(now, leadership.serve_after_seconds)
+        self.until = leadership.until_seconds
 
     def end_service(self, at=None):
         """The guard kills at the latest a margin after the end of the lease; ``at``: it was stopped then."""
@@ -194,7 +196,7 @@ class Lab:
             self.wiped = True
 
     async def hand_over(self):
-        master = next((n for n in self.nodes.values() if n.coordinator.standing.role == "master"), None)
+        master = next((n for n in self.nodes.values() if n.coordinator.leadership.role == "master"), None)
         if master is None:
             return
         master.end_service(at=master.clock())  # stopped first, and not started again meanwhile
@@ -202,8 +204,10 @@ class Lab:
         with contextlib.suppress(ClusterError):
             await master.coordinator.hand_over(self.rng.choice([n for n in NAMES if n != master.name]))
         master.handing_over = False
-        if master.coordinator.standing.role == "master":  # it has failed, so the MetaService is started again
-            master.changed(master.coordinator.standing)
+        if (
+            master.coordinator.leadership.role == "master"
+        ):  # it has failed, so the MetaService is started again
+            master.changed(master.coordinator.leadership)
 
     async def everything_is_well_again(self):
         """Then there is one master after a while, and everybody knows it."""
@@ -218,7 +222,7 @@ class Lab:
         await asyncio.sleep(60)
         for node in self.nodes.values():
             assert not node.task.done(), node.task.exception()
-        standings = [node.coordinator.standing for node in self.nodes.values()]
+        standings = [node.coordinator.leadership for node in self.nodes.values()]
         assert sorted(s.role for s in standings) == ["follower", "follower", "master"], standings
         assert len({(s.master, s.epoch) for s in standings}) == 1, standings
 

@@ -11,7 +11,7 @@ from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
-from kvtierd.cluster.coordinators.outbox import MOST_SENDS
+from kvtierd.cluster.coordinators.outbox import MAX_SENDS
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -24,8 +24,8 @@ from kvtierd.cluster.election.messages import (
     LeaseGained,
     LeaseLost,
     LeaseRenewed,
+    LeaseRequest,
     Persist,
-    Request,
     Send,
 )
 from kvtierd.cluster.election.view import ElectorView
@@ -45,7 +45,7 @@ MADE = []
 class ScriptedElector:
     """Answers each call with the next list of effects that was put in."""
 
-    def __init__(self, config, persisted, *, booted_at_seconds, draws, held=None):
+    def __init__(self, config, persisted, *, booted_at_seconds, random_source, held=None):
         self.persisted, self.booted_at_seconds, self.held = persisted, booted_at_seconds, held
         self.script = asyncio.Queue()
         self.seen = []
@@ -111,7 +111,7 @@ class Scene:
         self.network = FakeNetwork(witnesses=more.pop("witnesses", ()))
         self.disk = store or Disk()
         self.following = Following(
-            self.network.board, SeenEpochStore(tmp_path / "seen", "prod"), self.network.refusals
+            self.network.leader_cache, SeenEpochStore(tmp_path / "seen", "prod"), self.network.refusals
         )
         self.told = []
         self.coordinator = LeaseCoordinator(
@@ -122,8 +122,8 @@ class Scene:
         return boottime_seconds() + self.offset
 
     @property
-    def standing(self):
-        return self.coordinator.standing
+    def leadership(self):
+        return self.coordinator.leadership
 
     @property
     def elector(self):
@@ -228,21 +228,21 @@ async def test_a_message_to_a_peer_that_does_not_answer_is_lost_and_not_more_tha
     scene.network.answer = lambda to, message: asyncio.shield(never)
     for number in range(30):
         await scene.message(Send("c", query("a", number)))
-    assert len(scene.network.sent) <= MOST_SENDS
+    assert len(scene.network.sent) <= MAX_SENDS
     await scene.message(Send("b", query("a", 99)), message=query("c"))
     await scene.until(lambda: ("b", query("a", 99)) in scene.network.sent)
 
 
 async def test_a_failed_disk_throws_the_elector_away_and_nothing_that_follows_is_done(scene):
     before = scene.elector
-    await scene.until(lambda: scene.standing.role == "follower")
+    await scene.until(lambda: scene.leadership.role == "follower")
     scene.disk.broken = "no space to write /epoch"
     answers = await scene.message(Persist(STATE), Send("b", query("a", 2)), Send("c", query("a", 3)))
     assert answers == []
     assert scene.network.sent == []
-    assert scene.standing.role == "unknown"
-    assert "no space" in scene.standing.why
-    assert scene.told[-1] == scene.standing
+    assert scene.leadership.role == "unknown"
+    assert "no space" in scene.leadership.why
+    assert scene.told[-1] == scene.leadership
     with pytest.raises(ClusterError, match="no space") as raised:
         await scene.coordinator.receive(query())
     assert raised.value.stable_code == "cluster.no-vote"
@@ -261,7 +261,7 @@ async def test_when_the_disk_works_again_it_begins_anew_as_a_voter_that_has_just
     assert scene.elector.persisted == STATE
     assert scene.disk.saved == [STATE]  # written once more, to see that it can be
     assert scene.elector.booted_at_seconds > before.booted_at_seconds
-    await scene.until(lambda: scene.standing.role == "follower")
+    await scene.until(lambda: scene.leadership.role == "follower")
 
 
 async def test_a_fault_of_ours_ends_the_elector_too_and_running_it_again_makes_another(tmp_path, monkeypatch):
@@ -273,10 +273,10 @@ async def test_a_fault_of_ours_ends_the_elector_too_and_running_it_again_makes_a
     before.step = lambda message, now: 1 // 0
     with pytest.raises(ExceptionGroup):
         await asyncio.gather(running_it, scene.coordinator.receive(query()))
-    assert scene.standing.role == "unknown"
-    assert "ZeroDivisionError" in scene.standing.why
+    assert scene.leadership.role == "unknown"
+    assert "ZeroDivisionError" in scene.leadership.why
     again = asyncio.create_task(scene.coordinator.run(scene.told.append))
-    await scene.until(lambda: scene.elector is not before and scene.standing.role == "follower")
+    await scene.until(lambda: scene.elector is not before and scene.leadership.role == "follower")
     again.cancel()
     await asyncio.gather(again, return_exceptions=True)
     await scene.coordinator.close()
@@ -299,7 +299,11 @@ async def test_a_master_whose_disk_fails_keeps_its_lease_to_the_end_and_may_go_o
     until = await scene.gain()
     scene.disk.broken = "io"
     await scene.message(Persist(STATE))
-    assert (scene.standing.role, scene.standing.until_seconds, scene.standing.epoch) == ("unknown", until, 5)
+    assert (scene.leadership.role, scene.leadership.until_seconds, scene.leadership.epoch) == (
+        "unknown",
+        until,
+        5,
+    )
     scene.disk.broken = ""
     before = scene.elector
     await scene.until(lambda: scene.elector is not before)
@@ -320,40 +324,40 @@ async def test_gaining_renewing_raising_and_losing_a_lease_are_told(scene):
     gained = scene.told[-1]
     assert (gained.role, gained.epoch, gained.master, gained.until_seconds) == ("master", 5, "a", until)
     assert gained.serve_after_seconds > scene.now()
-    assert scene.network.board.newest.master == "a"
+    assert scene.network.leader_cache.newest.master == "a"
     await scene.until(lambda: {"b", "c"} in scene.network.greeted)
     await scene.message(LeaseRenewed(5, until + 2))
     assert scene.told[-1].until_seconds == until + 2
     assert scene.told[-1].serve_after_seconds == gained.serve_after_seconds
-    scene.network.board.publish(
+    scene.network.leader_cache.publish(
         ClusterView(5, "a", "10.0.0.1", "tcp://10.0.0.1:5000", why="as the daemon says")
     )
     await scene.message(EpochRaised(8, until + 3))
     assert (scene.told[-1].epoch, scene.told[-1].until_seconds) == (8, until + 3)
-    assert scene.network.board.newest == ClusterView(
+    assert scene.network.leader_cache.newest == ClusterView(
         8, "a", "10.0.0.1", "tcp://10.0.0.1:5000", why="as the daemon says"
     )
     await scene.message(LeaseLost(8, "nobody answers"))
     assert (scene.told[-1].role, scene.told[-1].master) == ("follower", "")
     assert "nobody answers" in scene.told[-1].why
-    assert not scene.network.board.mine
+    assert not scene.network.leader_cache.mine
 
 
 async def test_the_guard_is_told_of_a_lease_before_the_other_nodes_are(scene):
     order = []
-    scene.coordinator._changed = lambda standing: order.append(standing.role)
-    scene.network.board.listeners.append(lambda: order.append("published"))
+    scene.coordinator._changed = lambda leadership: order.append(leadership.role)
+    scene.network.leader_cache.listeners.append(lambda: order.append("published"))
     await scene.gain()
     assert order[:2] == ["master", "published"]
 
 
 async def test_a_process_that_was_frozen_finds_its_lease_over_before_anything_else(scene):
     await scene.gain(lasts=5.0)
-    assert scene.standing.role == "master"
+    assert scene.leadership.role == "master"
     scene.offset = 6.0  # nothing of ours has run meanwhile
-    assert scene.standing.role == "follower"
-    assert scene.standing.master == ""
-    assert "run out" in scene.standing.why
+    assert scene.leadership.role == "follower"
+    assert scene.leadership.master == ""
+    assert "run out" in scene.leadership.why
 
 
 async def test_the_end_of_a_lease_is_told_even_while_the_disk_hangs(scene):
@@ -362,7 +366,7 @@ async def test_the_end_of_a_lease_is_told_even_while_the_disk_hangs(scene):
     stuck = asyncio.create_task(scene.message(Persist(STATE)))
     await scene.until(lambda: scene.told[-1].role == "follower", seconds=3)
     assert not stuck.done()
-    assert not scene.network.board.mine
+    assert not scene.network.leader_cache.mine
     scene.disk.free.set()
     await stuck
 
@@ -371,10 +375,10 @@ async def test_a_disk_that_takes_long_is_named(scene, monkeypatch):
     monkeypatch.setattr(module, "SLOW_DISK_SECONDS", 0.05)
     scene.disk.free.clear()
     stuck = asyncio.create_task(scene.message(Persist(STATE)))
-    await scene.until(lambda: "/epoch takes" in scene.standing.why)
+    await scene.until(lambda: "/epoch takes" in scene.leadership.why)
     scene.disk.free.set()
     await stuck
-    await scene.until(lambda: scene.standing.role == "follower")
+    await scene.until(lambda: scene.leadership.role == "follower")
 
 
 async def test_mail_from_before_the_freeze_renews_no_lease(tmp_path):
@@ -391,15 +395,15 @@ async def test_mail_from_before_the_freeze_renews_no_lease(tmp_path):
             return asyncio.shield(waiting)
 
         scene.network.answer = answer
-        await scene.until(lambda: any(isinstance(m, Request) for m in requests))
-        request = next(m for m in requests if isinstance(m, Request))
-        assert scene.standing.role == "master"
+        await scene.until(lambda: any(isinstance(m, LeaseRequest) for m in requests))
+        request = next(m for m in requests if isinstance(m, LeaseRequest))
+        assert scene.leadership.role == "master"
         scene.offset = 60.0
         grants = [Grant("prod", CONFIG.digest, name, 5, request.number, 0.0) for name in ("b", "c")]
         waiting.set_result(grants[:1])
         await scene.until(lambda: scene.told[-1].role == "follower")
-        after = [standing for standing in scene.told if standing.role == "master"]
-        assert all(standing.until_seconds <= held.until_seconds for standing in after)
+        after = [leadership for leadership in scene.told if leadership.role == "master"]
+        assert all(leadership.until_seconds <= held.until_seconds for leadership in after)
 
 
 async def test_a_restarted_daemon_goes_on_with_the_lease_that_its_guard_still_holds(tmp_path):
@@ -411,7 +415,7 @@ async def test_a_restarted_daemon_goes_on_with_the_lease_that_its_guard_still_ho
         assert (scene.told[-1].role, scene.told[-1].epoch) == ("master", 5)
         assert scene.told[-1].until_seconds == held.until_seconds
         assert scene.told[-1].serve_after_seconds <= scene.now()
-        assert scene.network.board.mine
+        assert scene.network.leader_cache.mine
 
 
 @pytest.mark.parametrize(
@@ -425,8 +429,8 @@ async def test_a_lease_that_is_over_or_was_given_to_somebody_else_is_not_gone_on
     async with running(tmp_path, store=store, held=HeldLease(5, boottime_seconds() + seconds)) as scene:
         await scene.until(lambda: bool(scene.told))
         await asyncio.sleep(0.1)
-        assert all(standing.role != "master" for standing in scene.told)
-        assert "cannot go on" in scene.standing.why
+        assert all(leadership.role != "master" for leadership in scene.told)
+        assert "cannot go on" in scene.leadership.why
 
 
 async def test_a_damaged_file_keeps_a_voter_from_voting_until_it_is_taken_away(tmp_path):
@@ -434,14 +438,14 @@ async def test_a_damaged_file_keeps_a_voter_from_voting_until_it_is_taken_away(t
     path.write_text("{}")
     scene = Scene(tmp_path, store=EpochStore(path, CONFIG))
     task = asyncio.create_task(scene.coordinator.run(scene.told.append))
-    await scene.until(lambda: "damaged" in scene.standing.why)
-    assert scene.standing.role == "unknown"
-    assert "move it away" in scene.standing.why
+    await scene.until(lambda: "damaged" in scene.leadership.why)
+    assert scene.leadership.role == "unknown"
+    assert "move it away" in scene.leadership.why
     with pytest.raises(ClusterError, match="damaged"):
         await scene.coordinator.receive(query())
     path.unlink()
     await scene.until(lambda: isinstance(scene.coordinator._elector, Elector))
-    assert "epoch file is missing" in scene.standing.why
+    assert "epoch file is missing" in scene.leadership.why
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     await scene.coordinator.close()
@@ -451,7 +455,7 @@ async def test_too_much_mail_is_refused(scene, monkeypatch):
     scene.disk.free.clear()
     calls = [asyncio.create_task(scene.message(Persist(STATE)))]
     await scene.until(lambda: len(scene.elector.seen) == 1)
-    calls += [asyncio.create_task(scene.coordinator.receive(query())) for _ in range(module.MOST_MAIL)]
+    calls += [asyncio.create_task(scene.coordinator.receive(query())) for _ in range(module.MAX_MAIL)]
     await asyncio.sleep(0.05)
     with pytest.raises(ClusterError, match="too slow"):
         await scene.coordinator.receive(query())
@@ -486,16 +490,16 @@ async def test_a_host_that_slept_is_found_out_though_the_timers_did_not_run(scen
 
 
 async def test_it_follows_the_newest_view_that_the_fence_lets_through(scene):
-    scene.network.board.offer(ClusterView(9, "b", why="elected"), 1, 0.0, "b")
-    await scene.until(lambda: scene.standing.master == "b")
-    assert (scene.standing.role, scene.standing.epoch) == ("follower", 9)
-    assert scene.told[-1] == scene.standing
+    scene.network.leader_cache.offer(ClusterView(9, "b", why="elected"), 1, 0.0, "b")
+    await scene.until(lambda: scene.leadership.master == "b")
+    assert (scene.leadership.role, scene.leadership.epoch) == ("follower", 9)
+    assert scene.told[-1] == scene.leadership
 
 
 async def test_a_view_that_names_this_node_makes_it_no_master(scene):
-    scene.network.board.offer(ClusterView(9, "a"), 1, 0.0, "b")
+    scene.network.leader_cache.offer(ClusterView(9, "a"), 1, 0.0, "b")
     await scene.until(lambda: scene.following.view is not None)
-    assert (scene.standing.role, scene.standing.master) == ("follower", "")
+    assert (scene.leadership.role, scene.leadership.master) == ("follower", "")
 
 
 async def test_whom_the_voter_believes_in_is_the_hint_for_the_view(scene):
@@ -538,7 +542,7 @@ async def test_handing_over_gives_the_lease_back_when_the_target_can_take_it(sce
     await scene.coordinator.hand_over("b")
     assert ("resign", "b") in scene.elector.seen
     assert {to for to, _ in scene.network.sent} == {"b", "c"}
-    assert scene.standing.role == "follower"
+    assert scene.leadership.role == "follower"
 
 
 @pytest.mark.parametrize("to", ["a", "x", ""])
@@ -548,7 +552,7 @@ async def test_nothing_is_handed_over_to_a_node_that_is_no_other_voter(scene, to
         await scene.coordinator.hand_over(to)
     assert raised.value.stable_code == "cluster.no-such-node"
     assert "b, c" in raised.value.hint
-    assert scene.standing.role == "master"
+    assert scene.leadership.role == "master"
 
 
 async def test_nothing_is_handed_over_to_a_witness(tmp_path, monkeypatch):
@@ -570,7 +574,7 @@ async def test_nothing_is_handed_over_to_a_node_that_could_not_take_it(scene, tr
     with pytest.raises(ClusterError) as raised:
         await scene.coordinator.hand_over("b")
     assert raised.value.stable_code == "cluster.unreachable"
-    assert scene.standing.role == "master"
+    assert scene.leadership.role == "master"
     assert not any(what == "resign" for what, _ in scene.elector.seen)
 
 

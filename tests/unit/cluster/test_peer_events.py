@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.cluster.peers.events import MOST_EVENTS, events_from_wire, events_to_wire
+from kvtierd.cluster.peers.events import MAX_EVENTS, events_from_wire, events_to_wire
 from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
@@ -21,19 +21,19 @@ def test_events_come_over_as_they_were() -> None:
 
 
 def test_only_later_ones_and_at_most_so_many() -> None:
-    events = [event(n) for n in range(1, 2 * MOST_EVENTS)]
+    events = [event(n) for n in range(1, 2 * MAX_EVENTS)]
     assert [e.id for e in events_from_wire(events_to_wire(events, 3, 0))] == [397, 398, 399]
     assert [e.id for e in events_from_wire(events_to_wire(events, 0, 398))] == [399]
-    assert len(events_from_wire(events_to_wire(events, 10_000, 0))) == MOST_EVENTS
+    assert len(events_from_wire(events_to_wire(events, 10_000, 0))) == MAX_EVENTS
 
 
 def test_long_ones_leave_room_for_the_newest() -> None:
-    events = [event(n, "é" * 3000) for n in range(1, MOST_EVENTS)]
+    events = [event(n, "é" * 3000) for n in range(1, MAX_EVENTS)]
     wire = events_to_wire(events, 0, 0)
     assert wire.ByteSize() <= MAX_MESSAGE_BYTES
     came = events_from_wire(wire)
-    assert came[-1].id == MOST_EVENTS - 1
-    assert 40 < len(came) < MOST_EVENTS - 1
+    assert came[-1].id == MAX_EVENTS - 1
+    assert 40 < len(came) < MAX_EVENTS - 1
     assert len(came[-1].message) == MAX_TEXT_CHARS
 
 
@@ -51,4 +51,4 @@ def test_what_no_kvtierd_would_say_is_refused(change: dict[str, object]) -> None
     with pytest.raises(ClusterError):
         events_from_wire(pb.PeerEventsReply(events=[pb.PeerEvent(**(good | change))]))  # type: ignore[arg-type]
     with pytest.raises(ClusterError):
-        events_from_wire(pb.PeerEventsReply(events=[pb.PeerEvent(**good)] * (MOST_EVENTS + 1)))  # type: ignore[arg-type]
+        events_from_wire(pb.PeerEventsReply(events=[pb.PeerEvent(**good)] * (MAX_EVENTS + 1)))  # type: ignore[arg-type]

@@ -13,8 +13,8 @@ from peer_lab import free_port, settings
 from structlog.testing import capture_logs
 
 from kvtierd.cluster.certificates.tls import PeerTls
-from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, Refusal
-from kvtierd.cluster.leadership import ClusterView, Standing
+from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal
+from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers import server as module
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -108,13 +108,13 @@ DENIED = grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_hello_is_answered_with_facts_view_and_times_and_both_sides_note_the_contact(secure):
-    secure.network.board.publish(ClusterView(4, "a", "10.0.0.1"))
-    secure.network.standing = Standing("master", 4, "a")
+    secure.network.leader_cache.publish(ClusterView(4, "a", "10.0.0.1"))
+    secure.network.leadership = LeadershipState("master", 4, "a")
     other = secure.link_of("b")
     link = other.links["a"]
     assert await other.greet(["a", "c"], 5.0) == {"a"}
     assert (link.facts.hash_seed, link.facts.role, link.facts.epoch) == ("0", "master", 4)
-    assert other.board.newest == ClusterView(4, "a", "10.0.0.1")
+    assert other.leader_cache.newest == ClusterView(4, "a", "10.0.0.1")
     assert abs(link.clock.seconds) < 1.0
     assert link.last_contact_seconds is not None
     mine = secure.network.links["b"]
@@ -126,10 +126,10 @@ async def test_hello_is_answered_with_facts_view_and_times_and_both_sides_note_t
 
 async def test_a_view_in_a_hello_is_news_for_the_server_too(secure):
     other = secure.link_of("b")
-    other.board.offer(ClusterView(9, "c"), 3, 0.0, "c")
+    other.leader_cache.offer(ClusterView(9, "c"), 3, 0.0, "c")
     await other.greet(["a"], 5.0)
-    assert secure.network.board.newest == ClusterView(9, "c")
-    assert secure.network.board.posted.revision == 3
+    assert secure.network.leader_cache.newest == ClusterView(9, "c")
+    assert secure.network.leader_cache.posted.revision == 3
 
 
 async def test_an_election_message_goes_to_the_elector_and_its_answers_come_back(secure):
@@ -137,16 +137,16 @@ async def test_an_election_message_goes_to_the_elector_and_its_answers_come_back
         assert message == QUERY
         return [EpochAnswer(CLUSTER, "digest", "a", 3, 7, True, 1.2)]
 
-    secure.network.desk.elect = elect
+    secure.network.handlers.elect = elect
     other = secure.link_of("b")
     assert await other.elect("a", QUERY, 5.0) == [EpochAnswer(CLUSTER, "digest", "a", 3, 7, True, 1.2)]
 
 
 async def test_a_voter_with_other_settings_is_counted_and_logged_once(secure):
     async def elect(message):
-        return [Refusal(CLUSTER, "digest", "a", 0, 7, "digest-differs")]
+        return [LeaseRefusal(CLUSTER, "digest", "a", 0, 7, "digest-differs")]
 
-    secure.network.desk.elect = elect
+    secure.network.handlers.elect = elect
     other = secure.link_of("b")
     with capture_logs() as logs:
         for _ in range(5):
@@ -160,7 +160,7 @@ async def test_a_voter_that_does_not_vote_says_why(secure):
     async def elect(message):
         raise ClusterError("this voter does not vote at present: no space", code="cluster.no-vote")
 
-    secure.network.desk.elect = elect
+    secure.network.handlers.elect = elect
     other = secure.link_of("b")
     with pytest.raises(ClusterError) as raised:
         await other.elect("a", QUERY, 5.0)
@@ -172,7 +172,7 @@ async def test_answers_that_are_from_somebody_else_are_refused_by_the_link(secur
     async def elect(message):
         return [EpochAnswer(CLUSTER, "digest", "c", 3, 7, True, 1.2)]
 
-    secure.network.desk.elect = elect
+    secure.network.handlers.elect = elect
     other = secure.link_of("b")
     with pytest.raises(ClusterError, match="says it is from c"):
         await other.elect("a", QUERY, 5.0)
@@ -180,16 +180,16 @@ async def test_answers_that_are_from_somebody_else_are_refused_by_the_link(secur
 
 
 async def test_taking_over_and_its_refusal_cross_with_code_reason_and_hint(secure):
-    async def take_over(sender, epoch):
+    async def apply_plan(sender, epoch):
         if epoch == 1:
             raise ClusterError("a cannot", why="paused", hint="resume", code="cluster.unfit")
         return epoch + 1
 
-    secure.network.desk.take_over = take_over
+    secure.network.handlers.apply_plan = apply_plan
     other = secure.link_of("b")
-    assert await other.take_over("a", 4, 5.0) == 5
+    assert await other.apply_plan("a", 4, 5.0) == 5
     with pytest.raises(ClusterError) as raised:
-        await other.take_over("a", 1, 5.0)
+        await other.apply_plan("a", 1, 5.0)
     error = raised.value
     assert (error.stable_code, error.message, error.why, error.hint) == (
         "cluster.unfit", "a cannot", "paused", "resume",
@@ -207,7 +207,7 @@ async def test_preparing_and_its_refusal_cross_with_code_reason_and_hint(secure)
     other = secure.link_of("b")
     with pytest.raises(ClusterError, match="cannot become the master"):
         await other.prepare("a", 4, 40.0, 5.0)
-    secure.network.desk.prepare = prepare
+    secure.network.handlers.prepare = prepare
     await other.prepare("a", 4, 40.0, 5.0)
     with pytest.raises(ClusterError) as raised:
         await other.prepare("a", 1, 40.0, 5.0)
@@ -219,7 +219,7 @@ async def test_preparing_and_its_refusal_cross_with_code_reason_and_hint(secure)
 
 async def test_what_happened_is_told_to_a_peer_and_to_nobody_else(secure):
     events = [Event(n, 5.0, "info", "k", "", f"event {n}") for n in (1, 2, 3)]
-    secure.network.desk.events = lambda: events
+    secure.network.handlers.events = lambda: events
     other = secure.link_of("b")
     assert await other.links["a"].events(0, 1, 5.0) == events[1:]
     caller = secure.caller("x")
@@ -408,20 +408,20 @@ async def test_a_watcher_gets_what_there_is_each_change_and_signs_of_life(secure
     call = secure.caller("b").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
     (nothing,) = await views_of(call, 1)
     assert (nothing.cluster, nothing.epoch) == (CLUSTER, 0)
-    secure.network.board.publish(ClusterView(3, "a", why="x"))
+    secure.network.leader_cache.publish(ClusterView(3, "a", why="x"))
     while not (view := (await views_of(call, 1))[0]).epoch:
         pass
     assert (view.epoch, view.master, view.why, view.revision, view.age_seconds) == (3, "a", "x", 1, 0.0)
     again = await views_of(call, 3)
     assert all((v.epoch, v.revision) == (3, 1) for v in again)
-    secure.network.board.withdraw()
+    secure.network.leader_cache.withdraw()
     await asyncio.sleep(0.3)
     assert (await views_of(call, 4))[-1].age_seconds > 0.2
     call.cancel()
 
 
 async def test_a_view_learned_from_one_peer_is_served_to_another_with_its_age(secure):
-    secure.network.board.offer(ClusterView(3, "c"), 5, 12.0, "c")
+    secure.network.leader_cache.offer(ClusterView(3, "c"), 5, 12.0, "c")
     call = secure.caller("b").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
     (view,) = await views_of(call, 1)
     assert (view.epoch, view.master, view.revision) == (3, "c", 5)
@@ -436,7 +436,7 @@ async def test_only_a_peers_newest_streams_stay_open(secure):
         call = caller.stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
         await views_of(call, 1)
         calls.append(call)
-    secure.network.board.publish(ClusterView(3, "a"))  # those that are over notice with the next view
+    secure.network.leader_cache.publish(ClusterView(3, "a"))  # those that are over notice with the next view
     for call in calls[:3]:
         async with asyncio.timeout(5):
             while await call.read() is not grpc.aio.EOF:
@@ -467,7 +467,7 @@ async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on
         async with asyncio.timeout(30):
             while ("b", "slow") not in secure.refused:
                 last += 1
-                secure.network.board.publish(ClusterView(3, "a", why=f"{last} " + "x" * 2000))
+                secure.network.leader_cache.publish(ClusterView(3, "a", why=f"{last} " + "x" * 2000))
                 while (await quick.read()).revision < last:
                     pass
     assert secure.refused == {("b", "slow"): 1}
@@ -502,7 +502,7 @@ async def test_a_master_has_a_pool_holder_added_or_removed(secure):
     other = secure.link_of("b")
     with pytest.raises(ClusterError):
         await other.change_holders("a", 4, "t1", "the pool is too small", 5.0, add_bytes=1 << 40)
-    secure.network.desk.change_holders = change_holders
+    secure.network.handlers.change_holders = change_holders
     assert await other.change_holders("a", 4, "t1", "too small", 5.0, add_bytes=1 << 40) == (
         "kvtier-pool-added-0",
         1 << 40,

@@ -11,10 +11,10 @@ from kvtierd.cluster.election.messages import (
     EpochAnswer,
     EpochQuery,
     Grant,
+    LeaseRefusal,
+    LeaseRequest,
     Probe,
-    Refusal,
     Release,
-    Request,
     Willing,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
@@ -39,9 +39,11 @@ BASE = (NAMES, NAMES, NAMES, EPOCHS, NUMBERS)
 MESSAGES = st.one_of(
     st.builds(Probe, *BASE, NUMBERS, SECONDS),
     st.builds(Willing, *BASE),
-    st.builds(Request, *BASE, NUMBERS, SECONDS),
+    st.builds(LeaseRequest, *BASE, NUMBERS, SECONDS),
     st.builds(Grant, *BASE, SECONDS),
-    st.builds(Refusal, *BASE, st.sampled_from(["promised", "no-memory", "digest-differs"]), NAMES, SECONDS),
+    st.builds(
+        LeaseRefusal, *BASE, st.sampled_from(["promised", "no-memory", "digest-differs"]), NAMES, SECONDS
+    ),
     st.builds(Release, *BASE, NUMBERS, NAMES),
     st.builds(EpochQuery, *BASE),
     st.builds(EpochAnswer, *BASE, st.booleans(), SECONDS),

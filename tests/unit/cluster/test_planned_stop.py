@@ -8,7 +8,7 @@ import pytest
 
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
-from kvtierd.cluster.leadership import Standing
+from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.errors import UnitError
 from kvtierd.node.cluster import mastership
 from kvtierd.node.cluster.coordination import held_lease
@@ -33,7 +33,7 @@ def stop(tmp_path, monkeypatch):
         node.settings.daemon.stop_units_on_exit = stop_units
 
         def grant(seconds=granted_seconds):
-            coordinator.standing = Standing(role, 3, until_seconds=now_seconds() + seconds)
+            coordinator.leadership = LeadershipState(role, 3, until_seconds=now_seconds() + seconds)
 
         grant(20)
         coordinator.extend_lease = mock.Mock(side_effect=grant)
@@ -60,7 +60,7 @@ async def test_the_guard_gets_what_was_granted(stop, tmp_path, case, event):
     assert events == [event]
     held = held_lease(tmp_path)
     assert held.epoch == 3
-    assert held.until_seconds == pytest.approx(coordinator.standing.until_seconds, abs=1e-3)
+    assert held.until_seconds == pytest.approx(coordinator.leadership.until_seconds, abs=1e-3)
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def test_one_that_comes_all_the_time_is_never_logged_again_one_that_comes_back_i
 
 def test_whoever_makes_names_up_gets_a_bounded_amount_of_memory_and_log(refusals):
     with capture_logs() as logs:
-        for number in range(3 * module.MOST_PAIRS):
+        for number in range(3 * module.MAX_PAIRS):
             refusals.note(f"n{number}", "not-listed")
-    assert len(refusals.counts) == module.MOST_PAIRS + 1 == len(logs)
-    assert refusals.counts[OTHERS, "not-listed"] == 2 * module.MOST_PAIRS
+    assert len(refusals.counts) == module.MAX_PAIRS + 1 == len(logs)
+    assert refusals.counts[OTHERS, "not-listed"] == 2 * module.MAX_PAIRS

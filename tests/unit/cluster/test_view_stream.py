@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from kvtierd.cluster.leadership import ClusterView
-from kvtierd.cluster.peers.leader_cache import ViewBoard
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import Offer
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.view_stream import ViewStream
@@ -60,9 +60,9 @@ class Scene:
     def __init__(self, *names, **more):
         self.links = {name: FakeLink(name) for name in names}
         self.refusals = Refusals()
-        self.board = ViewBoard("me", {"me", *names}, self.refusals)
+        self.leader_cache = LeaderCache("me", {"me", *names}, self.refusals)
         self.hint = ""
-        self.stream = ViewStream("me", self.links, self.board, hint=lambda: self.hint, **more)
+        self.stream = ViewStream("me", self.links, self.leader_cache, hint=lambda: self.hint, **more)
 
     def __getitem__(self, name):
         return self.links[name]
@@ -100,7 +100,7 @@ async def test_it_finds_the_master_by_way_of_any_peer_and_then_watches_the_maste
         await scene.until(lambda: scene.stream.source == "b")
         await scene.until(lambda: scene["c"].open == 0)
         scene["b"].say(ClusterView(3, "b", why="news"), 3)
-        await scene.until(lambda: scene.board.newest.why == "news")
+        await scene.until(lambda: scene.leader_cache.newest.why == "news")
 
 
 async def test_a_peer_that_knows_of_no_master_is_not_watched_for_long():
@@ -123,11 +123,11 @@ async def test_when_the_master_is_lost_the_view_stays_grows_old_and_comes_from_o
         await scene.until(lambda: scene.stream.source == "b")
         scene["b"].hang_up()
         await scene.until(lambda: scene.stream.source == "c")
-        assert scene.board.newest.master == "b"
+        assert scene.leader_cache.newest.master == "b"
         scene["c"].say(ClusterView(3, "b"), 1, age_seconds=30.0)
-        assert scene.board.age_seconds() < 30.0  # what the other one knows is older
+        assert scene.leader_cache.age_seconds() < 30.0  # what the other one knows is older
         scene["c"].say(ClusterView(4, "c"))
-        await scene.until(lambda: scene.board.newest.master == "c")
+        await scene.until(lambda: scene.leader_cache.newest.master == "c")
 
 
 async def test_a_master_that_comes_back_is_watched_again_but_not_tried_all_the_time():
@@ -161,29 +161,29 @@ async def test_a_sign_of_life_ends_the_back_off(monkeypatch):
 async def test_a_new_master_is_followed_at_once_also_when_the_news_come_from_elsewhere():
     async with running("b", "c") as scene:
         scene["b"].say(ClusterView(3, "b"))
-        await scene.until(lambda: scene.board.newest is not None and scene.stream.source == "b")
+        await scene.until(lambda: scene.leader_cache.newest is not None and scene.stream.source == "b")
         scene["c"].say(ClusterView(4, "c"))
-        scene.board.offer(ClusterView(4, "c"), 1, 0.0, "c")
+        scene.leader_cache.offer(ClusterView(4, "c"), 1, 0.0, "c")
         await scene.until(lambda: scene.stream.source == "c")
 
 
 async def test_the_hint_of_an_election_comes_before_the_view():
     async with running("b", "c") as scene:
         scene["b"].say(ClusterView(3, "b"))
-        await scene.until(lambda: scene.board.newest is not None and scene.stream.source == "b")
+        await scene.until(lambda: scene.leader_cache.newest is not None and scene.stream.source == "b")
         scene["c"].say(ClusterView(4, "c"))
         scene.hint = "c"
         scene.stream.look_again()
-        await scene.until(lambda: scene.board.newest.master == "c")
+        await scene.until(lambda: scene.leader_cache.newest.master == "c")
 
 
 async def test_a_replayed_lower_epoch_is_refused_and_the_stream_goes_on():
     async with running("b") as scene:
         scene["b"].say(ClusterView(5, "b"))
-        await scene.until(lambda: scene.board.newest is not None)
+        await scene.until(lambda: scene.leader_cache.newest is not None)
         scene["b"].say(ClusterView(4, "b"), 99)
         scene["b"].say(ClusterView(5, "b", why="on"), 2)
-        await scene.until(lambda: scene.board.newest.why == "on")
+        await scene.until(lambda: scene.leader_cache.newest.why == "on")
         assert scene.refusals.counts == {("b", "lower-epoch"): 1}
         assert scene["b"].opened == 1
 
@@ -192,7 +192,7 @@ async def test_a_stream_without_a_sign_of_life_is_given_up():
     async with running("b", "c", silence_seconds=0.1) as scene:
         scene["b"].say(ClusterView(3, "b"))
         await scene.until(lambda: scene["b"].opened >= 2)
-        assert scene.board.newest.master == "b"
+        assert scene.leader_cache.newest.master == "b"
 
 
 async def test_signs_of_life_keep_a_stream_and_changes_from_elsewhere_do_not():
@@ -204,7 +204,7 @@ async def test_signs_of_life_keep_a_stream_and_changes_from_elsewhere_do_not():
         assert scene["b"].opened == 1
         for number in range(10):
             await asyncio.sleep(0.05)
-            scene.board.offer(ClusterView(3, "b"), 10 + number, 0.0, "b")
+            scene.leader_cache.offer(ClusterView(3, "b"), 10 + number, 0.0, "b")
         assert scene["b"].opened >= 2
 
 
@@ -212,9 +212,9 @@ async def test_the_master_itself_watches_nobody_and_again_when_it_is_replaced():
     async with running("b") as scene:
         scene["b"].say(None)
         await scene.until(lambda: scene["b"].open == 1)
-        scene.board.publish(ClusterView(3, "me"))
+        scene.leader_cache.publish(ClusterView(3, "me"))
         await scene.until(lambda: scene["b"].open == 0)
-        scene.board.offer(ClusterView(4, "b"), 1, 0.0, "b")
+        scene.leader_cache.offer(ClusterView(4, "b"), 1, 0.0, "b")
         await scene.until(lambda: scene["b"].open == 1)
 
 
@@ -225,4 +225,4 @@ async def test_with_nobody_up_it_neither_ends_nor_spins():
         assert 4 <= scene.stream.opened <= 100
         scene["c"].up = True
         scene["c"].say(ClusterView(1, "c"))
-        await scene.until(lambda: scene.board.newest is not None)
+        await scene.until(lambda: scene.leader_cache.newest is not None)

@@ -101,7 +101,7 @@ class FakeNode:
     async def reset_policy(self):
         raise ActionError("an action is being carried out", hint="try again", code="act.busy")
 
-    def pictures(self):
+    def snapshots(self):
         if self.calls:
             raise ActionError("this kvtierd has not begun to look yet", code="act.not-yet")
         return iter(["{}", "x" * 200_000])
@@ -179,11 +179,11 @@ async def test_why_and_the_policy(served):
     assert (raised.value.stable_code, raised.value.hint) == ("act.busy", "try again")
 
 
-async def test_pictures_are_streamed_and_a_refusal_crosses(served):
-    assert [len(line) for line in await call(served[1], "pictures")] == [2, 200_000]
+async def test_snapshots_are_streamed_and_a_refusal_crosses(served):
+    assert [len(line) for line in await call(served[1], "snapshots")] == [2, 200_000]
     served[0].calls.append("begun")
     with pytest.raises(KvtierError, match="has not begun to look") as raised:
-        await call(served[1], "pictures")
+        await call(served[1], "snapshots")
     assert raised.value.stable_code == "act.not-yet"
 
 

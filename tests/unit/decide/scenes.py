@@ -1,4 +1,4 @@
-"""Pictures of a node where all is well; tests change what they are about."""
+"""Snapshots of a node where all is well; tests change what they are about."""
 
 import dataclasses
 
@@ -7,12 +7,12 @@ from kvtierd.decide.finding import Memory
 from kvtierd.decide.policy import default_policy
 from kvtierd.decide.rules.registry import REGISTRY
 from kvtierd.observe.snapshot import (
-    EnginePicture,
-    HostPicture,
-    Picture,
-    PoolPicture,
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
     PoolWindow,
-    SegmentPicture,
+    SegmentSnapshot,
+    Snapshot,
     TierWindow,
 )
 
@@ -44,8 +44,8 @@ def pool(window=QUIET, *, hour=None, **changes):
         "capacity_bytes": 64 * GIB,
         "used_bytes": 50 * GIB,
         "segments": (
-            SegmentPicture("rank-0-dram", "cpu", 0, 32 * GIB, 25 * GIB, "a", "kvtier-pool-0"),
-            SegmentPicture("rank-1-dram", "cpu", 1, 32 * GIB, 25 * GIB, "b", "kvtier-pool-0"),
+            SegmentSnapshot("rank-0-dram", "cpu", 0, 32 * GIB, 25 * GIB, "a", "kvtier-pool-0"),
+            SegmentSnapshot("rank-1-dram", "cpu", 1, 32 * GIB, 25 * GIB, "b", "kvtier-pool-0"),
         ),
         "stored_keys": 25_600,
         "mean_value_bytes": 2.0 * MIB,
@@ -53,7 +53,7 @@ def pool(window=QUIET, *, hour=None, **changes):
         "evict_low_percent": 80,
         "windows": {60: window, 300: window, 3600: hour or window},
     }
-    return PoolPicture(**{**values, **changes})
+    return PoolSnapshot(**{**values, **changes})
 
 
 def host(node="a", **changes):
@@ -65,7 +65,7 @@ def host(node="a", **changes):
         "headroom_bytes": 16 * GIB,
         "room_bytes": 20 * GIB,
     }
-    return HostPicture(**{**values, **changes})
+    return HostSnapshot(**{**values, **changes})
 
 
 HITS = {
@@ -91,10 +91,10 @@ def engine(name="one", *, hour=HITS, failed=0, **changes):
         "failed_loads": 0,
         "failed_loads_windows": {60: failed, 300: failed, 3600: failed},
     }
-    return EnginePicture(**{**values, **changes})
+    return EngineSnapshot(**{**values, **changes})
 
 
-def picture(**changes):
+def snapshot(**changes):
     values = {
         "now_seconds": NOW,
         "node": "a",
@@ -106,7 +106,7 @@ def picture(**changes):
         "peers": (host("b", room_bytes=40 * GIB),),
         "tiers": {3600: HITS},
     }
-    return Picture(**{**values, **changes})
+    return Snapshot(**{**values, **changes})
 
 
 def at(seconds, scene):

@@ -27,11 +27,11 @@ from kvtierd.decide.proposals import (
 from kvtierd.decide.rules.registry import REGISTRY
 from kvtierd.errors import StateError
 
-from .scenes import GIB, NOW, PRESSED, at, engine, host, picture, play, policy, pool, verdict
+from .scenes import GIB, NOW, PRESSED, at, engine, host, play, policy, pool, snapshot, verdict
 from .test_pool_rules import SHORT, idle_pool
 
 replace = dataclasses.replace
-SMALL = picture(pool=pool(PRESSED))
+SMALL = snapshot(pool=pool(PRESSED))
 HOUR = 3600.0
 
 
@@ -77,7 +77,7 @@ def test_a_condition_that_hovers_between_the_levels_keeps_its_time_and_one_that_
     def shaken(other):
         decider, fired = Decider(policy()), []
         for i in range(70):
-            scene = SMALL if i % 2 == 0 else picture(pool=pool(replace(PRESSED, **other)))
+            scene = SMALL if i % 2 == 0 else snapshot(pool=pool(replace(PRESSED, **other)))
             fired += decider.step(at(NOW + 5.0 * i, scene))
         return [p for p in fired if not p.is_advice]
 
@@ -89,7 +89,7 @@ def test_a_condition_that_hovers_between_the_levels_keeps_its_time_and_one_that_
 def test_a_condition_that_is_between_now_does_not_act_however_long_it_has_held():
     decider = Decider(policy())
     play(decider, SMALL, 200)
-    between = at(NOW + 205, picture(pool=pool(replace(PRESSED, turnovers_per_hour=0.7))))
+    between = at(NOW + 205, snapshot(pool=pool(replace(PRESSED, turnovers_per_hour=0.7))))
     assert actions(play(decider, between, 600)) == []
     assert "may come back" in verdict(decider, "pool-small").verdict
 
@@ -127,21 +127,21 @@ def test_nothing_is_done_while_paused_or_without_a_master(around, words):
     assert words in verdict(decider, "pool-small").verdict
 
 
-def test_nor_when_the_picture_knows_no_master():
+def test_nor_when_the_snapshot_knows_no_master():
     decider = Decider(policy())
-    hung = picture(pool=pool(hung_seconds=100.0), master="")
+    hung = snapshot(pool=pool(hung_seconds=100.0), master="")
     assert actions(play(decider, hung, HOUR)) == []
     assert verdict(decider, "meta-hung").verdict == "the cluster has no master"
 
 
 def test_l3_is_taken_from_a_failing_engine_even_without_a_master_but_not_while_paused():
-    failing = picture(engines=(engine("one", failed=50),), master="", is_master=False, pool=None)
+    failing = snapshot(engines=(engine("one", failed=50),), master="", is_master=False, pool=None)
     assert actions(play(Decider(policy()), failing, 10)) == [(0.0, DetachL3("kvtier-engine-one"))]
     assert actions(play(Decider(policy()), failing, 10, around=Circumstances(paused=True))) == []
 
 
 def test_advice_is_given_even_while_paused_and_repeated_seldom():
-    scene = picture(engines=(engine("one", failed=1),))
+    scene = snapshot(engines=(engine("one", failed=1),))
     fired = play(Decider(policy()), scene, 7 * HOUR, step=20.0, around=Circumstances(paused=True))
     assert [t for t, p in fired if p.rule == "failed-loads"] == [0.0, 6 * HOUR]
 
@@ -149,7 +149,7 @@ def test_advice_is_given_even_while_paused_and_repeated_seldom():
 def test_advice_that_was_over_in_between_is_given_again_sooner():
     decider, told = Decider(policy()), []
     for minute in range(40):
-        scene = picture(engines=(engine("one", failed=minute % 10 == 0),))
+        scene = snapshot(engines=(engine("one", failed=minute % 10 == 0),))
         told += [minute for p in decider.step(at(NOW + 60.0 * minute, scene)) if p.rule == "failed-loads"]
     assert told == [0, 20]
 
@@ -185,7 +185,7 @@ def two_engines(**changes):
 
 def test_two_engines_of_a_group_are_not_restarted_at_once():
     decider = Decider(policy())
-    scene = picture(engines=two_engines())
+    scene = snapshot(engines=two_engines())
     fired = actions(play(decider, scene, 300, succeed=None))
     assert [a for _, a in fired] == [RestartUnit("kvtier-engine-one", drained=True, rolling=True)]
     assert "both disturb" in verdict(decider, "engine-unregistered", "kvtier-engine-two").verdict
@@ -194,13 +194,13 @@ def test_two_engines_of_a_group_are_not_restarted_at_once():
 
 
 def test_engines_of_other_groups_may_be():
-    scene = picture(engines=(*(replace(e, group="") for e in two_engines()[:2]), engine("three")))
+    scene = snapshot(engines=(*(replace(e, group="") for e in two_engines()[:2]), engine("three")))
     assert len(actions(play(Decider(policy()), scene, 100, succeed=None))) == 2
 
 
 def test_the_pool_and_an_engine_are_not_disturbed_at_once():
     decider = Decider(policy(failed_loads_everywhere="purge"))
-    scene = picture(engines=(engine("one", failed=50), engine("two", failed=50)))
+    scene = snapshot(engines=(engine("one", failed=50), engine("two", failed=50)))
     fired = actions(play(decider, scene, 5, succeed=None))
     assert [a for _, a in fired] == [Purge()]
     lost = replace(scene, engines=(engine("one", registered=False), engine("two")))
@@ -209,7 +209,7 @@ def test_the_pool_and_an_engine_are_not_disturbed_at_once():
 
 def test_another_nodes_disturbance_of_the_group_is_waited_for():
     decider = Decider(policy())
-    scene = picture(engines=(engine("one", registered=False), engine("two")))
+    scene = snapshot(engines=(engine("one", registered=False), engine("two")))
     for groups in ({"chat"}, {"*"}):
         assert actions(play(decider, scene, 100, around=Circumstances(busy_groups=frozenset(groups)))) == []
     assert "another node" in verdict(decider, "engine-unregistered").verdict
@@ -220,42 +220,42 @@ def test_another_nodes_disturbance_of_the_group_is_waited_for():
 
 def test_a_restart_that_the_queue_would_hold_back_is_not_proposed_and_costs_no_budget():
     decider = Decider(policy())
-    scene = picture(engines=(engine("one", registered=False), engine("two", ready=False)))
+    scene = snapshot(engines=(engine("one", registered=False), engine("two", ready=False)))
     assert (
         actions(play(decider, scene, 300, around=Circumstances(restart_waits=lambda _: "the last one"))) == []
     )
     assert (verdict(decider, "engine-unregistered").verdict, decider.limits.done) == ("the last one", [])
-    alone = picture(engines=(engine("one", registered=False),))
+    alone = snapshot(engines=(engine("one", registered=False),))
     assert len(actions(play(Decider(policy()), alone, 100))) == 1
 
 
 def test_budgets():
     lost = (*tuple(engine(str(i), registered=False, group=f"g{i}") for i in range(9)), engine("fine"))
     decider = Decider(policy(disruptive_per_hour=2))
-    assert len(actions(play(decider, picture(engines=lost), 1800))) == 2
+    assert len(actions(play(decider, snapshot(engines=lost), 1800))) == 2
     assert (
         "budget: 2 of 2 disruptive actions"
         in verdict(decider, "engine-unregistered", "kvtier-engine-5").verdict
     )
     decider = Decider(policy(actions_per_hour=3, disruptive_per_hour=9))
-    assert len(actions(play(decider, picture(engines=lost), 1800))) == 3
+    assert len(actions(play(decider, snapshot(engines=lost), 1800))) == 3
     decider = Decider(policy(engine_actions_per_hour=1, cooldown_seconds=0.0, settle_seconds=0.0))
-    assert len(actions(play(decider, picture(engines=(lost[0], lost[-1])), 3500))) == 1
+    assert len(actions(play(decider, snapshot(engines=(lost[0], lost[-1])), 3500))) == 1
     decider = Decider(policy(actions_per_hour=0))
-    assert actions(play(decider, picture(engines=lost), 1800)) == []
+    assert actions(play(decider, snapshot(engines=lost), 1800)) == []
     assert verdict(decider, "engine-unregistered").next_seconds is None
 
 
 def test_a_growth_is_not_taken_back_at_once_unless_the_host_is_short():
     decider = Decider(policy())
     play(decider, SMALL, 300)
-    idle = picture(pool=idle_pool(), peers=(host("b", holders=("kvtier-pool-9",)),))
+    idle = snapshot(pool=idle_pool(), peers=(host("b", holders=("kvtier-pool-9",)),))
     fired = actions(play(decider, at(NOW + 305, idle), 3 * HOUR))
     assert fired[0][1] == RemoveHolder("b", "kvtier-pool-9", 32 * GIB)
     assert fired[0][0] + 305 >= 300 + 7200
     decider = Decider(policy())
     play(decider, SMALL, 300)
-    short = picture(pool=idle_pool(), peers=(SHORT,))
+    short = snapshot(pool=idle_pool(), peers=(SHORT,))
     fired = actions(play(decider, at(NOW + 305, short), 60))
     assert [t for t, _ in fired] == [30.0]
 
@@ -273,7 +273,7 @@ def test_growing_that_helps_goes_on():
     for i in range(3 * 720):
         done = len([p for p in fired if not p.is_advice])
         window = replace(PRESSED, hit_keys=2_000 + 1_000 * done)
-        for proposal in decider.step(at(NOW + 5.0 * i, picture(pool=pool(window)))):
+        for proposal in decider.step(at(NOW + 5.0 * i, snapshot(pool=pool(window)))):
             fired.append(proposal)
             decider.outcome(proposal.id, ok=True, text="", now_seconds=NOW + 5.0 * i)
     assert len([p for p in fired if not p.is_advice]) == 5
@@ -285,7 +285,7 @@ def test_l3_comes_back_after_a_while_and_later_the_next_time():
     for i in range(3600):  # 5 hours; loads fail for a minute after every attach
         now = NOW + 5.0 * i
         failing = 0 if detached or now - at_seconds > 400 else 50
-        scene = picture(engines=(engine("one", failed=failing, l3_detached=detached), engine("two")))
+        scene = snapshot(engines=(engine("one", failed=failing, l3_detached=detached), engine("two")))
         for proposal in decider.step(at(now, scene)):
             if isinstance(proposal.action, DetachL3 | AttachL3):
                 detached, at_seconds = isinstance(proposal.action, DetachL3), now
@@ -298,8 +298,8 @@ def test_l3_comes_back_after_a_while_and_later_the_next_time():
 
 def test_l3_does_not_come_back_when_no_budget_is_left_to_take_it_away_again():
     decider = Decider(policy(engine_actions_per_hour=2))
-    play(decider, picture(engines=(engine("one", failed=50), engine("two"))), 0)
-    gone = picture(engines=(engine("one", l3_detached=True), engine("two")))
+    play(decider, snapshot(engines=(engine("one", failed=50), engine("two"))), 0)
+    gone = snapshot(engines=(engine("one", l3_detached=True), engine("two")))
     assert actions(play(decider, at(NOW + 5, gone), HOUR - 10)) == []
     assert "budget" in verdict(decider, "l3-attach").verdict
 
@@ -329,9 +329,9 @@ def test_a_word_about_an_action_that_is_not_known_changes_nothing():
 
 
 def restarted(decider, now, boot="b1", a_policy=None):
-    kept = json.loads(json.dumps(decider.remember("b1")))
+    kept = json.loads(json.dumps(decider.save("b1")))
     other = Decider(a_policy or decider.policy)
-    assert other.recall(kept, boot, now) == ""
+    assert other.restore(kept, boot, now) == ""
     return other
 
 
@@ -347,13 +347,13 @@ def test_a_restart_forgets_no_cool_down_and_no_budget():
 
 def test_a_restart_remembers_what_is_under_way_and_what_was_detached():
     decider = Decider(policy())
-    failing = picture(engines=(engine("one", failed=50), engine("two")))
+    failing = snapshot(engines=(engine("one", failed=50), engine("two")))
     (proposal,) = [p for p in decider.step(failing) if not p.is_advice]
     decider = restarted(decider, NOW + 5)
     assert [p for p in decider.step(at(NOW + 10, failing)) if not p.is_advice] == []
     decider.outcome(proposal.id, ok=True, text="", now_seconds=NOW + 20)
     decider = restarted(decider, NOW + 30)
-    gone = picture(engines=(engine("one", l3_detached=True), engine("two")))
+    gone = snapshot(engines=(engine("one", l3_detached=True), engine("two")))
     assert actions(play(decider, at(NOW + 30, gone), 1900))[0][1] == AttachL3("kvtier-engine-one")
 
 
@@ -389,7 +389,7 @@ def test_futility_is_remembered():
 )
 def test_a_memory_that_cannot_be_read_is_said_and_nothing_is_done_for_a_cool_down(kept):
     decider = Decider(policy())
-    assert "cannot be read" in decider.recall(kept, "b1", NOW)
+    assert "cannot be read" in decider.restore(kept, "b1", NOW)
     fired = actions(play(decider, SMALL, 2000))
     assert fired[0][0] == 900
 
@@ -397,10 +397,10 @@ def test_a_memory_that_cannot_be_read_is_said_and_nothing_is_done_for_a_cool_dow
 def test_a_half_damaged_memory_changes_nothing_else():
     decider = Decider(policy())
     play(decider, SMALL, 400)
-    kept = json.loads(json.dumps(decider.remember("b1")))
+    kept = json.loads(json.dumps(decider.save("b1")))
     kept["limits"]["flights"] = [[1.0, {"rule": "x"}]]
     other = Decider(policy())
-    assert other.recall(kept, "b1", NOW + 400) != ""
+    assert other.restore(kept, "b1", NOW + 400) != ""
     assert other.last is None
     assert other.limits.done == []
 
@@ -428,6 +428,6 @@ def test_an_unknown_action_is_refused(kept):
 
 
 def test_a_hung_engine_is_restarted_without_a_master_and_beside_other_restarts():
-    scene = picture(engines=(engine("one", ready=False, hung="nothing moves"),))
+    scene = snapshot(engines=(engine("one", ready=False, hung="nothing moves"),))
     around = Circumstances(no_master=True, busy_groups={"chat"})
     assert [p.rule for p in Decider(policy()).step(scene, around)] == ["engine-hung"]

@@ -1,4 +1,4 @@
-"""Whatever the pictures say, the decider keeps to what it promises."""
+"""Whatever the snapshots say, the decider keeps to what it promises."""
 
 import dataclasses
 import json
@@ -14,10 +14,10 @@ from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Blocked, Circumstances, Limits
 from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
-from kvtierd.decide.recorded import picture_from_json, picture_line
-from kvtierd.observe.snapshot import SegmentPicture, TierWindow
+from kvtierd.decide.recorded import snapshot_from_json, snapshot_line
+from kvtierd.observe.snapshot import SegmentSnapshot, TierWindow
 
-from .scenes import GIB, NOW, PRESSED, engine, host, picture, pool
+from .scenes import GIB, NOW, PRESSED, engine, host, pool, snapshot
 
 replace = dataclasses.replace
 BROKEN = [None, math.nan, math.inf, -1.0, 0.0, 1e30]
@@ -58,8 +58,8 @@ def scenes(rng, now):
         evict_high_percent=rng.choice([90, 99, 70]),
         evict_low_percent=rng.choice([60, 98]),
         segments=(
-            SegmentPicture("rank-0-dram", "cpu", 0, 32 * GIB, used * GIB // 2, "a", "kvtier-pool-1"),
-            SegmentPicture("rank-1-dram", "cpu", 1, 32 * GIB, 1 * GIB, "b", "kvtier-pool-9"),
+            SegmentSnapshot("rank-0-dram", "cpu", 0, 32 * GIB, used * GIB // 2, "a", "kvtier-pool-1"),
+            SegmentSnapshot("rank-1-dram", "cpu", 1, 32 * GIB, 1 * GIB, "b", "kvtier-pool-9"),
         ),
     )
     engines = tuple(
@@ -80,7 +80,7 @@ def scenes(rng, now):
         )
         for name, group in (("one", "chat"), ("two", "chat"), ("three", ""), ("four", ""))
     )
-    return picture(
+    return snapshot(
         now_seconds=now,
         is_master=rng.choice([True, True, True, False]),
         master=rng.choice(["a", "a", "a", ""]),
@@ -94,7 +94,7 @@ def scenes(rng, now):
 
 
 def one_run(rng):
-    """Pictures with what goes on around them; conditions stay for a while, so that something happens."""
+    """Snapshots with what goes on around them; conditions stay for a while, so that something happens."""
     now, steps = NOW, []
     for _ in range(rng.randint(1, 6)):
         scene = scenes(rng, NOW)
@@ -131,11 +131,11 @@ def drive(steps, policy=HASTY, restart_every=0):
     decider, log = Decider(policy), []
     for index, (scene, around, ok) in enumerate(steps):
         if restart_every and index % restart_every == restart_every - 1:
-            kept = json.loads(json.dumps(decider.remember("b")))
+            kept = json.loads(json.dumps(decider.save("b")))
             decider = Decider(policy)
-            assert decider.recall(kept, "b", scene.now_seconds) == ""
+            assert decider.restore(kept, "b", scene.now_seconds) == ""
         for proposal in decider.step(scene, around):
-            log.append((scene, around, proposal, dict(decider.limits.flights)))
+            log.append((scene, around, proposal, dict(decider.limits.pending)))
             if ok is not None:
                 decider.outcome(proposal.id, ok=ok, text="", now_seconds=scene.now_seconds)
         assert all(e.verdict for e in decider.explain())
@@ -153,13 +153,13 @@ def test_promises(steps, restart_every):
 
 def check(log):
     acts = [(s.now_seconds, a, p, f, s) for s, a, p, f in log if not p.is_advice]
-    for now, around, proposal, flights, scene in acts:
+    for now, around, proposal, pending, scene in acts:
         # nothing while paused; without a master only what takes L3 away
         assert not around.paused
         if around.no_master or not scene.master:
             assert isinstance(proposal.action, DetachL3)
         # never two disruptive ones at once in a group
-        others = [f.proposal for i, f in flights.items() if i != proposal.id]
+        others = [f.proposal for i, f in pending.items() if i != proposal.id]
         assert all(o.target != proposal.target for o in others)
         if proposal.disruptive:
             groups = {o.group for o in others if o.disruptive} | set(around.busy_groups)
@@ -198,18 +198,18 @@ def check(log):
 
 @COMMON
 @given(runs())
-def test_the_same_pictures_give_the_same_proposals(steps):
+def test_the_same_snapshots_give_the_same_proposals(steps):
     assert [p for _, _, p, _ in drive(steps)] == [p for _, _, p, _ in drive(steps)]
 
 
 @COMMON
 @given(st.integers(0, 2**32))
-def test_a_picture_comes_back_from_json_as_it_was(seed):
+def test_a_snapshot_comes_back_from_json_as_it_was(seed):
     scene = scenes(random.Random(seed), NOW)
-    line = picture_line(scene)
-    assert picture_line(picture_from_json(json.loads(line))) == line
+    line = snapshot_line(scene)
+    assert snapshot_line(snapshot_from_json(json.loads(line))) == line
     if "NaN" not in line:
-        assert picture_from_json(json.loads(line)) == scene
+        assert snapshot_from_json(json.loads(line)) == scene
 
 
 def test_the_runs_are_not_empty():
@@ -229,13 +229,13 @@ def test_the_runs_are_not_empty():
         (finding, "age_problem", lambda *_: ""),
         (limits, "Blocked", lambda why, until=None: None if "paused" in why else Blocked(why, until)),
         (limits, "Blocked", lambda why, until=None: None if "master" in why else Blocked(why, until)),
-        (Limits, "remember", lambda self: Limits(self._policy)._remember()),
+        (Limits, "save", lambda self: Limits(self._policy)._save()),
     ],
     ids=["budget", "beside", "too soon", "stale", "paused", "no master", "forgetful"],
 )
 def test_a_decider_without_one_of_its_limits_breaks_a_promise(monkeypatch, owner, name, instead):
-    if name == "remember":
-        monkeypatch.setattr(Limits, "_remember", Limits.remember, raising=False)
+    if name == "save":
+        monkeypatch.setattr(Limits, "_save", Limits.save, raising=False)
     if name == "Blocked":
         monkeypatch.setattr(limits.Limits, "why_not", leaky(Limits.why_not, instead))
     else:

@@ -6,7 +6,7 @@ from kvtierd.decide.finding import Detached, Memory
 from kvtierd.decide.proposals import Advise, AttachL3, DetachL3, Purge, RestartUnit
 from kvtierd.observe.snapshot import EngineIdentity, TierWindow
 
-from .scenes import GIB, HITS, NOW, engine, findings, picture, policy, pool
+from .scenes import GIB, HITS, NOW, engine, findings, policy, pool, snapshot
 
 replace = dataclasses.replace
 ONE, TWO = "kvtier-engine-one", "kvtier-engine-two"
@@ -17,7 +17,7 @@ def of(rule, scene, a_policy=None, memory=None, key=ONE):
 
 
 def with_one(**changes):
-    return picture(engines=(engine("one", **changes), engine("two")))
+    return snapshot(engines=(engine("one", **changes), engine("two")))
 
 
 NOT_TO_BE_SEEN = [
@@ -56,7 +56,7 @@ def test_an_engine_without_l3_is_left_alone(rule, changes):
         ("lost, no switch", with_one(registered=False, can_switch_l3=False), "detach", "holds",
          RestartUnit(ONE, drained=True, rolling=True)),
         ("lost", with_one(registered=False), "advise", "holds", Advise),
-        ("all lost theirs", picture(engines=(engine("one", registered=False), engine("two", registered=False))),
+        ("all lost theirs", snapshot(engines=(engine("one", registered=False), engine("two", registered=False))),
          "restart", "holds", Advise),
         ("no master", replace(with_one(registered=False), master="", is_master=False), "restart", "unknown", None),
         ("no pool", replace(with_one(registered=False), pool=None), "restart", "unknown", None),
@@ -113,7 +113,7 @@ def test_what_is_done_about_failed_loads_is_the_policys(how, switch, action):
     assert found.proposal.urgent
 
 
-ALL_FAIL = picture(engines=(engine("one", failed=50), engine("two", failed=50)))
+ALL_FAIL = snapshot(engines=(engine("one", failed=50), engine("two", failed=50)))
 
 
 @pytest.mark.parametrize(
@@ -123,13 +123,13 @@ ALL_FAIL = picture(engines=(engine("one", failed=50), engine("two", failed=50)))
         ("all fail", ALL_FAIL, "advise", "holds", Advise),
         ("all fail, but the master is elsewhere", replace(ALL_FAIL, is_master=False, master="b"), "purge", "holds", Advise),
         ("one fails", with_one(failed=50), "purge", "between", None),
-        ("none fails", picture(), "purge", "clear", None),
-        ("there is one engine only", picture(engines=(engine("one", failed=50),)), "purge", "clear", None),
-        ("the other cannot be seen", picture(engines=(engine("one", failed=50), engine("two", ready=False))), "purge",
+        ("none fails", snapshot(), "purge", "clear", None),
+        ("there is one engine only", snapshot(engines=(engine("one", failed=50),)), "purge", "clear", None),
+        ("the other cannot be seen", snapshot(engines=(engine("one", failed=50), engine("two", ready=False))), "purge",
          "clear", None),
         ("the pool is not seen", replace(ALL_FAIL, pool=None), "purge", "unknown", None),
         ("the MetaService hangs", replace(ALL_FAIL, pool=pool(hung_seconds=20.0)), "purge", "unknown", None),
-        ("none can be seen", picture(engines=(engine("two", ready=False),)), "purge", "unknown", None),
+        ("none can be seen", snapshot(engines=(engine("two", ready=False),)), "purge", "unknown", None),
     ],
 )  # fmt: skip
 def test_failed_loads_everywhere(why, scene, how, state, action):

@@ -1,9 +1,9 @@
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.proposals import RestartUnit
 
-from .scenes import engine, picture, policy
+from .scenes import engine, policy, snapshot
 
-HUNG = picture(engines=(engine("one", ready=False, hung="nothing moves"), engine("two", ready=False)))
+HUNG = snapshot(engines=(engine("one", ready=False, hung="nothing moves"), engine("two", ready=False)))
 
 
 def test_a_hung_engine_is_restarted_at_once_even_when_no_other_is_ready():

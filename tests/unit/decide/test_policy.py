@@ -33,7 +33,7 @@ def test_values_arrive():
 
 @pytest.mark.parametrize("field", [f.name for f in dataclasses.fields(Policy)])
 def test_every_value_is_read_by_a_rule_or_a_limit(field):
-    text = "".join(p.read_text() for p in (*SOURCES.glob("*.py"), SOURCES.parent / "node" / "hangs.py"))
+    text = "".join(p.read_text() for p in (*SOURCES.rglob("*.py"), SOURCES.parent / "node" / "hangs.py"))
     assert re.search(rf"policy\.{field}\b|self\.{field}\b|policy\.{bare(field)}\b", text), field
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from kvtierd.decide.finding import Memory
 from kvtierd.decide.proposals import AddHolder, Advise, Rebalance, RemoveHolder
-from kvtierd.observe.snapshot import SegmentPicture
+from kvtierd.observe.snapshot import SegmentSnapshot
 
-from .scenes import GIB, NOW, PRESSED, QUIET, findings, host, picture, policy, pool
+from .scenes import GIB, NOW, PRESSED, QUIET, findings, host, policy, pool, snapshot
 
 replace = dataclasses.replace
 
@@ -35,13 +35,13 @@ def window(**changes):
     ],
 )
 def test_pool_small(why, changes, state):
-    (found,) = findings("pool-small", picture(pool=pool(window(**changes))))
+    (found,) = findings("pool-small", snapshot(pool=pool(window(**changes))))
     assert found.state == state, why
     assert (found.proposal is not None) == (state == "holds")
 
 
 def test_pool_small_grows_where_most_room_is_by_a_quarter():
-    (found,) = findings("pool-small", picture(pool=pool(PRESSED)))
+    (found,) = findings("pool-small", snapshot(pool=pool(PRESSED)))
     assert found.proposal.action == AddHolder("b", 16 * GIB)
     assert "3.00 times an hour" in found.proposal.reason
     assert found.proposal.numbers["hit_rate"] == 0.4
@@ -50,7 +50,7 @@ def test_pool_small_grows_where_most_room_is_by_a_quarter():
 
 def test_a_high_hit_rate_that_falls_is_a_reason_too():
     now, before = window(hit_keys=7_800), window(hit_keys=9_500)
-    (found,) = findings("pool-small", picture(pool=pool(now, hour=before)))
+    (found,) = findings("pool-small", snapshot(pool=pool(now, hour=before)))
     assert found.state == "holds"
     assert "95% over the last hour" in found.text
 
@@ -77,7 +77,7 @@ def test_a_high_hit_rate_that_falls_is_a_reason_too():
     ],
 )
 def test_where_the_pool_grows(why, scene, action):
-    (found,) = findings("pool-small", picture(pool=pool(PRESSED), **scene))
+    (found,) = findings("pool-small", snapshot(pool=pool(PRESSED), **scene))
     got = found.proposal and found.proposal.action
     assert got == action or isinstance(got, action if isinstance(action, type) else ()), why
     assert found.state == ("unknown" if action is None else "holds")
@@ -85,13 +85,13 @@ def test_where_the_pool_grows(why, scene, action):
 
 def test_a_pool_that_grew_in_vain_is_told_of_and_does_not_grow():
     (found,) = findings(
-        "pool-small", picture(pool=pool(PRESSED)), memory=Memory(futile_until_seconds=NOW + 1)
+        "pool-small", snapshot(pool=pool(PRESSED)), memory=Memory(futile_until_seconds=NOW + 1)
     )
     assert isinstance(found.proposal.action, Advise)
 
 
 def test_the_step_is_the_policys():
-    (found,) = findings("pool-small", picture(pool=pool(PRESSED)), policy(grow_step_bytes=3 * GIB + 5))
+    (found,) = findings("pool-small", snapshot(pool=pool(PRESSED)), policy(grow_step_bytes=3 * GIB + 5))
     assert found.proposal.action == AddHolder("b", 3 * GIB)
 
 
@@ -119,7 +119,7 @@ POOL_RULES = [
     ],
 )
 def test_nothing_is_done_about_a_pool_that_is_not_known_as_it_is(rule, why, scene):
-    found = findings(rule, picture(**scene))
+    found = findings(rule, snapshot(**scene))
     assert found, why
     assert {f.state for f in found} == {"unknown"}, why
     assert all(f.text for f in found)
@@ -127,7 +127,7 @@ def test_nothing_is_done_about_a_pool_that_is_not_known_as_it_is(rule, why, scen
 
 @pytest.mark.parametrize("rule", [r for r in POOL_RULES if r != "host-short"])
 def test_a_window_that_is_not_full_says_nothing(rule):
-    for found in findings(rule, picture(pool=pool(windows={}))):
+    for found in findings(rule, snapshot(pool=pool(windows={}))):
         assert found.state == "unknown"
         assert "not been watched" in found.text
 
@@ -139,8 +139,8 @@ def idle_pool(**changes):
     values = {
         "used_bytes": 10 * GIB,
         "segments": (
-            SegmentPicture("rank-0-dram", "cpu", 0, 32 * GIB, 8 * GIB, "a", "kvtier-pool-0"),
-            SegmentPicture("rank-1-dram", "cpu", 1, 32 * GIB, 2 * GIB, "b", "kvtier-pool-9"),
+            SegmentSnapshot("rank-0-dram", "cpu", 0, 32 * GIB, 8 * GIB, "a", "kvtier-pool-0"),
+            SegmentSnapshot("rank-1-dram", "cpu", 1, 32 * GIB, 2 * GIB, "b", "kvtier-pool-9"),
         ),
     }
     return pool(QUIET, **{**values, **changes})
@@ -160,14 +160,14 @@ def idle_pool(**changes):
 )
 def test_pool_idle(why, changes, state, action):
     hour = changes.pop("hour", QUIET)
-    scene = picture(pool=replace(idle_pool(**changes), windows={300: QUIET, 3600: hour}), peers=(IDLE_HOST,))
+    scene = snapshot(pool=replace(idle_pool(**changes), windows={300: QUIET, 3600: hour}), peers=(IDLE_HOST,))
     (found,) = findings("pool-idle", scene)
     assert found.state == state, why
     assert (found.proposal and found.proposal.action) == action, why
 
 
 def test_only_added_holders_are_taken_away():
-    (found,) = findings("pool-idle", picture(pool=idle_pool()))
+    (found,) = findings("pool-idle", snapshot(pool=idle_pool()))
     assert isinstance(found.proposal.action, Advise)
 
 
@@ -191,7 +191,7 @@ SHORT = host("b", available_bytes=15 * GIB, holders=("kvtier-pool-9",))
     ],
 )
 def test_host_short(why, hosts, state, action):
-    scene = picture(pool=idle_pool(), peers=(hosts,))
+    scene = snapshot(pool=idle_pool(), peers=(hosts,))
     found = {f.key: f for f in findings("host-short", scene)}
     assert found["a"].state == "clear"
     assert found["b"].state == state, why
@@ -202,13 +202,13 @@ def test_host_short(why, hosts, state, action):
 
 
 def test_a_short_host_whose_old_word_says_so_is_left_alone():
-    scene = picture(pool=idle_pool(), peers=(replace(SHORT, at_seconds=NOW - 100),))
+    scene = snapshot(pool=idle_pool(), peers=(replace(SHORT, at_seconds=NOW - 100),))
     assert [f.key for f in findings("host-short", scene)] == ["a"]
 
 
 def test_a_short_host_of_a_pool_in_need_hands_its_holder_to_one_with_room():
     busy = replace(idle_pool(), windows={300: PRESSED, 3600: PRESSED})
-    scene = picture(pool=busy, host=host("a", room_bytes=40 * GIB), peers=(SHORT,))
+    scene = snapshot(pool=busy, host=host("a", room_bytes=40 * GIB), peers=(SHORT,))
     found = {f.key: f for f in findings("host-short", scene)}
     assert found["b"].proposal.action == Rebalance(
         AddHolder("a", 32 * GIB), RemoveHolder("b", "kvtier-pool-9", 32 * GIB)
@@ -220,8 +220,8 @@ def uneven(a_used, b_used, **changes):
     return pool(
         PRESSED,
         segments=(
-            SegmentPicture("rank-0-dram", "cpu", 0, 32 * GIB, int(a_used * 32 * GIB), "a", "kvtier-pool-0"),
-            SegmentPicture("rank-1-dram", "cpu", 1, 8 * GIB, int(b_used * 8 * GIB), "b", "kvtier-pool-9"),
+            SegmentSnapshot("rank-0-dram", "cpu", 0, 32 * GIB, int(a_used * 32 * GIB), "a", "kvtier-pool-0"),
+            SegmentSnapshot("rank-1-dram", "cpu", 1, 8 * GIB, int(b_used * 8 * GIB), "b", "kvtier-pool-9"),
         ),
         **changes,
     )
@@ -239,17 +239,17 @@ def uneven(a_used, b_used, **changes):
         ("uneven, only more can help", uneven(0.9, 0.3), host("b"), "holds", AddHolder("a", 16 * GIB)),
         ("uneven but nothing is evicted", replace(uneven(0.9, 0.3), windows={300: QUIET}), IDLE_HOST, "clear", None),
         ("whose they are is not known", replace(uneven(0.9, 0.3), segments=(
-            SegmentPicture("rank-0-dram", "cpu", 0, GIB, GIB), )), IDLE_HOST, "unknown", None),
+            SegmentSnapshot("rank-0-dram", "cpu", 0, GIB, GIB), )), IDLE_HOST, "unknown", None),
         ("of one node", replace(uneven(0.9, 0.3), segments=uneven(0.9, 0.3).segments[:1]), IDLE_HOST, "clear", None),
     ],
 )  # fmt: skip
 def test_pool_unbalanced(why, a_pool, b, state, action):
-    (found,) = findings("pool-unbalanced", picture(pool=a_pool, peers=(b,)))
+    (found,) = findings("pool-unbalanced", snapshot(pool=a_pool, peers=(b,)))
     assert (found.state, found.proposal and found.proposal.action) == (state, action), why
 
 
 def test_an_unbalanced_pool_whose_full_node_has_no_room_is_for_a_person():
-    scene = picture(pool=uneven(0.9, 0.3), host=host("a", room_bytes=0), peers=(IDLE_HOST,))
+    scene = snapshot(pool=uneven(0.9, 0.3), host=host("a", room_bytes=0), peers=(IDLE_HOST,))
     (found,) = findings("pool-unbalanced", scene)
     assert isinstance(found.proposal.action, Advise)
 
@@ -265,7 +265,7 @@ def test_an_unbalanced_pool_whose_full_node_has_no_room_is_for_a_person():
     ],
 )
 def test_idle_memory(why, turnovers, room, state):
-    scene = picture(
+    scene = snapshot(
         pool=pool(QUIET, hour=window(turnovers_per_hour=turnovers)), host=host("a", room_bytes=room), peers=()
     )
     (found,) = findings("idle-memory", scene)

@@ -2,30 +2,30 @@ import json
 
 import pytest
 
-from kvtierd.decide.recorded import picture_from_json, picture_line, picture_to_json, read_line
-from kvtierd.decide.simulate import pictures_of, replay
+from kvtierd.decide.recorded import read_line, snapshot_from_json, snapshot_line, snapshot_to_json
+from kvtierd.decide.simulate import replay, snapshots_of
 from kvtierd.errors import StateError
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.snapshot import Snapshot
 
-from .scenes import GIB, NOW, PRESSED, QUIET, at, picture, policy, pool
+from .scenes import GIB, NOW, PRESSED, QUIET, at, policy, pool, snapshot
 
 
 def recording(seconds, window=PRESSED, step=5.0):
-    scene = picture(pool=pool(window))
-    return [picture_line(at(NOW + i * step, scene)) for i in range(int(seconds / step) + 1)]
+    scene = snapshot(pool=pool(window))
+    return [snapshot_line(at(NOW + i * step, scene)) for i in range(int(seconds / step) + 1)]
 
 
-def test_a_picture_comes_back_as_it_was():
-    scene = picture()
-    assert picture_from_json(json.loads(picture_line(scene))) == scene
-    assert picture_from_json({"now_seconds": 1, "node": "a"}) == Picture(1.0, "a")
+def test_a_snapshot_comes_back_as_it_was():
+    scene = snapshot()
+    assert snapshot_from_json(json.loads(snapshot_line(scene))) == scene
+    assert snapshot_from_json({"now_seconds": 1, "node": "a"}) == Snapshot(1.0, "a")
 
 
 def test_unknown_keys_are_passed_over():
-    kept = picture_to_json(picture())
+    kept = snapshot_to_json(snapshot())
     kept["later"] = {"x": 1}
     kept["pool"]["later"] = 5
-    assert picture_from_json(kept) == picture()
+    assert snapshot_from_json(kept) == snapshot()
 
 
 @pytest.mark.parametrize(
@@ -43,17 +43,17 @@ def test_unknown_keys_are_passed_over():
     ],
 )
 def test_a_value_of_another_kind_is_named(change, words):
-    kept = picture_to_json(picture())
+    kept = snapshot_to_json(snapshot())
     change(kept)
     with pytest.raises(StateError) as told:
-        picture_from_json(kept)
+        snapshot_from_json(kept)
     assert words in told.value.message
 
 
 @pytest.mark.parametrize("line", ["{", "[]", "5", "null", '{"now_seconds": 1}', "<html>", "[" * 100_000])
-def test_a_line_that_is_no_picture_is_named_by_its_number(line):
+def test_a_line_that_is_no_snapshot_is_named_by_its_number(line):
     with pytest.raises(StateError) as told:
-        list(pictures_of([picture_line(picture()), "", line]))
+        list(snapshots_of([snapshot_line(snapshot()), "", line]))
     assert told.value.stable_code == "state.picture-unreadable"
     assert "line 3" in told.value.message
     with pytest.raises(StateError):
@@ -61,8 +61,8 @@ def test_a_line_that_is_no_picture_is_named_by_its_number(line):
 
 
 def test_a_recording_tells_what_would_have_been_decided_and_when():
-    found = replay(pictures_of(recording(1500)), policy())
-    assert (found.pictures, found.first_seconds, found.last_seconds) == (301, NOW, NOW + 1500)
+    found = replay(snapshots_of(recording(1500)), policy())
+    assert (found.snapshots, found.first_seconds, found.last_seconds) == (301, NOW, NOW + 1500)
     acts = [d for d in found.decided if not d.proposal.is_advice]
     assert [d.at_seconds - NOW for d in acts] == [300.0, 1200.0]
     told = acts[0].as_dict()
@@ -78,16 +78,16 @@ def test_another_policy_decides_otherwise():
     assert (
         len(
             replay(
-                pictures_of(lines),
+                snapshots_of(lines),
                 policy(grow_hold_seconds=60.0, cooldown_seconds=300.0, settle_seconds=60.0),
             ).decided
         )
         > 2
     )
-    assert replay(pictures_of(lines), policy(off=("pool-small", "idle-memory"))).decided == ()
-    assert replay(pictures_of(recording(1500, QUIET)), policy()).decided == ()
+    assert replay(snapshots_of(lines), policy(off=("pool-small", "idle-memory"))).decided == ()
+    assert replay(snapshots_of(recording(1500, QUIET)), policy()).decided == ()
 
 
 def test_an_empty_recording():
-    found = replay(pictures_of([]), policy())
-    assert (found.pictures, found.first_seconds, found.decided) == (0, None, ())
+    found = replay(snapshots_of([]), policy())
+    assert (found.snapshots, found.first_seconds, found.decided) == (0, None, ())

@@ -4,14 +4,14 @@ import pytest
 
 from kvtierd.decide.finding import Memory
 from kvtierd.decide.proposals import Advise, RestartUnit, SetThresholds
-from kvtierd.observe.snapshot import SegmentPicture
+from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.units import META_ID
 
-from .scenes import GIB, MIB, PRESSED, QUIET, findings, picture, policy, pool
+from .scenes import GIB, MIB, PRESSED, QUIET, findings, policy, pool, snapshot
 
 replace = dataclasses.replace
 FAILING = replace(PRESSED, allocations=1000, failed_allocations=300)
-ONE = (SegmentPicture("rank-0-dram", "cpu", 0, GIB, GIB * 98 // 100, "a"),)
+ONE = (SegmentSnapshot("rank-0-dram", "cpu", 0, GIB, GIB * 98 // 100, "a"),)
 
 
 def full(window=FAILING, *, hour=None, value=20 * MIB, high=99, low=90, **changes):
@@ -27,7 +27,7 @@ def full(window=FAILING, *, hour=None, value=20 * MIB, high=99, low=90, **change
 
 
 def of(direction, a_pool, a_policy=None):
-    found = {f.key: f for f in findings("thresholds", picture(pool=a_pool), a_policy)}
+    found = {f.key: f for f in findings("thresholds", snapshot(pool=a_pool), a_policy)}
     return found[direction]
 
 
@@ -57,7 +57,7 @@ def test_thresholds_go_down_when_values_find_no_room_above(why, a_pool, state, a
 
 @pytest.mark.parametrize("changes", [{"value": -1}, {"high": None}, {"high": 100}, {"high": 80, "low": 85}])
 def test_thresholds_that_cannot_be_are_left_alone(changes):
-    for found in findings("thresholds", picture(pool=full(**changes))):
+    for found in findings("thresholds", snapshot(pool=full(**changes))):
         assert found.state == "unknown"
 
 
@@ -85,7 +85,7 @@ def test_thresholds_go_up_when_much_is_free_for_nothing(why, a_pool, state, acti
 
 
 def test_thresholds_do_not_go_back_to_where_values_failed():
-    scene = picture(pool=full(BUSY, value=4096, high=80, low=70))
+    scene = snapshot(pool=full(BUSY, value=4096, high=80, low=70))
     for refused, action in ((85, SetThresholds(84, 74)), (80, None), (95, SetThresholds(85, 75))):
         found = {
             f.key: f for f in findings("thresholds", scene, memory=Memory(refused_high_percent=refused))
@@ -99,7 +99,7 @@ def test_thresholds_are_always_what_memcache_takes():
             for window in (FAILING, BUSY):
                 for value in (4096, 10 * MIB, 200 * MIB):
                     for found in findings(
-                        "thresholds", picture(pool=full(window, value=value, high=high, low=low))
+                        "thresholds", snapshot(pool=full(window, value=value, high=high, low=low))
                     ):
                         action = found.proposal and found.proposal.action
                         if isinstance(action, SetThresholds):
@@ -119,7 +119,7 @@ def test_thresholds_are_always_what_memcache_takes():
     ],
 )
 def test_meta_hung(hung, state):
-    (found,) = findings("meta-hung", picture(pool=pool(hung_seconds=hung, at_seconds=0.0)))
+    (found,) = findings("meta-hung", snapshot(pool=pool(hung_seconds=hung, at_seconds=0.0)))
     assert found.state == state
     if state == "holds":
         assert found.proposal.action == RestartUnit(META_ID)
@@ -129,7 +129,7 @@ def test_meta_hung(hung, state):
 
 @pytest.mark.parametrize("scene", [{"pool": None}, {"is_master": False, "pool": pool(hung_seconds=99.0)}])
 def test_a_metaservice_that_is_not_here_is_not_restarted(scene):
-    (found,) = findings("meta-hung", picture(**scene))
+    (found,) = findings("meta-hung", snapshot(**scene))
     assert found.state == "unknown"
 
 
@@ -148,7 +148,7 @@ def test_a_metaservice_that_is_not_here_is_not_restarted(scene):
 )  # fmt: skip
 def test_alloc_failing(why, failed, changes, state, action):
     window = replace(QUIET, allocations=1000, failed_allocations=failed)
-    (found,) = findings("alloc-failing", picture(pool=pool(window, **changes)))
+    (found,) = findings("alloc-failing", snapshot(pool=pool(window, **changes)))
     got = found.proposal and found.proposal.action
     assert found.state == state, why
     assert got == action or (isinstance(action, type) and isinstance(got, action)), why
@@ -156,5 +156,5 @@ def test_alloc_failing(why, failed, changes, state, action):
 
 def test_few_allocations_say_nothing():
     window = replace(QUIET, allocations=19, failed_allocations=19)
-    (found,) = findings("alloc-failing", picture(pool=pool(window, used_bytes=0)), policy())
+    (found,) = findings("alloc-failing", snapshot(pool=pool(window, used_bytes=0)), policy())
     assert found.state == "clear"

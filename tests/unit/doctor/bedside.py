@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from kvtierd.checks import Outcome, Patient
+from kvtierd.checks import CheckContext, Outcome
 from kvtierd.doctor.registry import built_in
 from kvtierd.doctor.run import examine
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
@@ -80,7 +80,7 @@ def examined(
     async def make_plan(_):
         return plan
 
-    patient = Patient(
+    context = CheckContext(
         HostView(root, RecordedRunner(commands), machine="aarch64"),
         inventory=take_inventory,
         settings=None if settings is None else Settings.model_validate(settings),
@@ -92,6 +92,6 @@ def examined(
     chosen = [c for c in built_in() if c.id == check]
     assert chosen, f"there is no check {check}"
     started = time.monotonic()
-    (one,) = asyncio.run(examine(patient, chosen))
+    (one,) = asyncio.run(examine(context, chosen))
     assert time.monotonic() - started < 9
     return one.outcome

@@ -48,7 +48,7 @@ def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[Examined, .
         if about.get("settings"):
             settings = Path(directory) / "kvtierd.toml"
             settings.write_text(about["settings"])
-        patient = admit(
+        context = admit(
             load_plugins(),
             root=root,
             settings_file=settings,
@@ -59,7 +59,7 @@ def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[Examined, .
             machine=about.get("machine"),
         )
         checks = [check for check in built_in() if not only or check.id in only]
-        return asyncio.run(examine(patient, checks))
+        return asyncio.run(examine(context, checks))
 
 
 def told(results: tuple[Examined, ...]) -> dict[str, list[str]]:

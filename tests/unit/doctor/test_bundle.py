@@ -62,10 +62,10 @@ def host(tmp_path):
 
 
 def bundle_of(host, **more):
-    patient = admit(PluginSet({}, ()), root=host / "root", settings_file=host / "kvtierd.toml")
+    context = admit(PluginSet({}, ()), root=host / "root", settings_file=host / "kvtierd.toml")
     output = host / "b.tar.gz"
     client = ControlClient(host / "run" / "kvtierd.sock")
-    return asyncio.run(write_bundle(output, patient, (CHECK,), client, **more))
+    return asyncio.run(write_bundle(output, context, (CHECK,), client, **more))
 
 
 def test_no_planted_secret_is_in_it_and_what_helps_is(host):

@@ -8,9 +8,9 @@ import pytest
 from kvtierd.checks import (
     CannotTellError,
     Check,
+    CheckContext,
     Group,
     Outcome,
-    Patient,
     absent,
     fail,
     note,
@@ -33,7 +33,7 @@ def patient_of(tmp_path, inventory=None):
     async def small():
         return SMALL
 
-    return Patient(HostView(tmp_path, DirectoryRunner(tmp_path)), inventory=inventory or small)
+    return CheckContext(HostView(tmp_path, DirectoryRunner(tmp_path)), inventory=inventory or small)
 
 
 def check(examine, name="a.b"):
@@ -94,8 +94,8 @@ async def test_a_check_is_not_asked_where_it_does_not_apply(tmp_path, plain, unl
         asked.append(1)
         return ok("looked")
 
-    async def looks_awaiting(patient):
-        return looks(patient)
+    async def looks_awaiting(context):
+        return looks(context)
 
     group.check("b", title="t", why="w", fix="f", unless=unless)(looks if plain else looks_awaiting)
     (one,) = await examine(patient_of(tmp_path), group.checks, all_seconds=0.4)
@@ -126,7 +126,7 @@ async def test_what_many_checks_ask_is_asked_once_and_a_late_one_does_not_spoil_
         await asyncio.sleep(0.3)
         return SMALL
 
-    patient = patient_of(tmp_path, inventory)
+    context = patient_of(tmp_path, inventory)
 
     async def impatient(p):
         async with asyncio.timeout(0.05):
@@ -135,7 +135,7 @@ async def test_what_many_checks_ask_is_asked_once_and_a_late_one_does_not_spoil_
     async def patient_one(p):
         return ok((await p.inventory()).hostname)
 
-    late, good = await examine(patient, [check(impatient), check(patient_one, "a.c")])
+    late, good = await examine(context, [check(impatient), check(patient_one, "a.c")])
     assert late.severity == "unknown"
     assert good.outcome == ok("h")
     assert asked == [1]

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvtierd.checks import Check, Patient, fail, ok, unknown
+from kvtierd.checks import Check, CheckContext, fail, ok, unknown
 from kvtierd.doctor.recorded import DirectoryRunner
 from kvtierd.doctor.starting import AGAIN_SECONDS, FIRST_SECONDS, FRESH_SECONDS, StartChecks
 from kvtierd.host.view import HostView
@@ -21,7 +21,7 @@ class Lab:
 
         def admit():
             self.runs += 1
-            return Patient(HostView(tmp_path, DirectoryRunner(tmp_path)), inventory=none)
+            return CheckContext(HostView(tmp_path, DirectoryRunner(tmp_path)), inventory=none)
 
         self.checks = StartChecks(checks, admit, lambda *event: self.told.append(event), now=lambda: self.at)
 

@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from kvtierd.endpoint.peers.hop import (
     ANSWER_BYTES,
     HELLO_BYTES,
-    Answer,
     Hello,
     HopProtocolError,
+    HopReply,
+    HopVerdict,
     Port,
-    Verdict,
 )
 
 NAMES = st.text("abcxyz019._-", max_size=63)
@@ -33,14 +33,14 @@ def test_the_bytes_of_version_1_stay() -> None:
     assert data[:24] == b"kvth\x01\x02\x00\x01" + bytes(6) + b"\x01\x02" + bytes(7) + b"\x03"
     assert data[24:88] == b"prod" + bytes(60)
     assert data[88:] == b"node-b" + bytes(58)
-    answer = Answer(Verdict.STALE_EPOCH, 258, 2, 3).encode()
+    answer = HopReply(HopVerdict.STALE_EPOCH, 258, 2, 3).encode()
     assert answer == b"kvta\x01\x01\0\0" + bytes(6) + b"\x01\x02" + bytes(7) + b"\x02" + bytes(7) + b"\x03"
     assert len(answer) == ANSWER_BYTES
 
 
 @given(st.binary(max_size=HELLO_BYTES + 8))
 def test_other_bytes_are_refused_and_never_worse(data: bytes) -> None:
-    for decode in (Hello.decode, Answer.decode):
+    for decode in (Hello.decode, HopReply.decode):
         with pytest.raises(HopProtocolError, match=r"^(not-hop|other-version)$"):
             decode(data)
 
@@ -53,5 +53,5 @@ def test_another_version_is_told_from_nonsense() -> None:
 
 
 def test_an_answer_of_a_newer_endpoint_is_a_refusal_with_a_number() -> None:
-    answer = Answer.decode(Answer(200, 1).encode())
-    assert (answer.reason, Answer(Verdict.LATE_RETURN, 1).reason) == ("verdict-200", "late-return")
+    answer = HopReply.decode(HopReply(200, 1).encode())
+    assert (answer.reason, HopReply(HopVerdict.LATE_RETURN, 1).reason) == ("verdict-200", "late-return")

@@ -15,7 +15,7 @@ import trustme
 from endpoint_lab import CLUSTER, Client, EndpointCluster, Node, answer_of, exist
 
 from kvtierd.endpoint.peers import hop
-from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Answer, Hello, Port, Verdict
+from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopReply, HopVerdict, Port
 from kvtierd.memcache import framing
 
 
@@ -94,8 +94,8 @@ async def test_a_listed_peer_with_its_certificate_is_let_in(cluster: EndpointClu
         cluster["a"].ip, cluster["a"].peer_port, ssl=context(files), server_hostname="any"
     )
     writer.write(hello(port=Port.CONFIG_STORE))
-    answer = Answer.decode(await reader.readexactly(ANSWER_BYTES))
-    assert (answer.verdict, answer.epoch) == (Verdict.ACCEPTED, 3)
+    answer = HopReply.decode(await reader.readexactly(ANSWER_BYTES))
+    assert (answer.verdict, answer.epoch) == (HopVerdict.ACCEPTED, 3)
     writer.write(b"hello")
     assert await reader.read(100) == b"HELLO"
     writer.transport.abort()
@@ -116,7 +116,7 @@ async def test_certificates(cluster: EndpointCluster) -> None:
         files = cluster.authority.issue("node-b", "127.0.0.2", suffix=".odd", **issue)
         answer = await check(cluster["a"], reason, context(files), hello())
         if reason == "wrong-name":
-            assert Answer.decode(answer).verdict == Verdict.UNKNOWN_PEER
+            assert HopReply.decode(answer).verdict == HopVerdict.UNKNOWN_PEER
         else:
             assert answer == b""
     await check(cluster["a"], "no-certificate", context(None), hello())
@@ -126,7 +126,7 @@ async def test_certificates(cluster: EndpointCluster) -> None:
 async def test_a_certificate_of_ones_own_authority_with_a_plain_name(cluster: EndpointCluster) -> None:
     files = cluster.authority.issue("node-b", "127.0.0.2", names=("node-b",), suffix=".plain")
     answer = await asyncio.wait_for(_first(cluster["a"], context(files), hello()), 5)
-    assert Answer.decode(answer).verdict == Verdict.ACCEPTED
+    assert HopReply.decode(answer).verdict == HopVerdict.ACCEPTED
 
 
 async def _first(node: Node, tls: ssl.SSLContext, data: bytes) -> bytes:
@@ -166,15 +166,15 @@ async def test_what_is_not_a_hello(cluster: EndpointCluster) -> None:
 
 async def test_verdicts(cluster: EndpointCluster) -> None:
     tls = context(cluster.authority.issue("node-b", "127.0.0.2"))
-    cases: list[tuple[dict[str, object], Verdict]] = [
-        ({"cluster": "other"}, Verdict.OTHER_CLUSTER),
-        ({"node": "node-x"}, Verdict.UNKNOWN_PEER),
-        ({"node": "node-a"}, Verdict.UNKNOWN_PEER),  # itself
-        ({"epoch": 2}, Verdict.STALE_EPOCH),
-        ({"epoch": 4}, Verdict.DEPOSED),
+    cases: list[tuple[dict[str, object], HopVerdict]] = [
+        ({"cluster": "other"}, HopVerdict.OTHER_CLUSTER),
+        ({"node": "node-x"}, HopVerdict.UNKNOWN_PEER),
+        ({"node": "node-a"}, HopVerdict.UNKNOWN_PEER),  # itself
+        ({"epoch": 2}, HopVerdict.STALE_EPOCH),
+        ({"epoch": 4}, HopVerdict.DEPOSED),
     ]
     for changes, verdict in cases:
-        answer = Answer.decode(await check(cluster["a"], verdict.reason, tls, hello(**changes)))
+        answer = HopReply.decode(await check(cluster["a"], verdict.reason, tls, hello(**changes)))
         assert answer.verdict == verdict
         assert answer.life == 0
     check_log(cluster["a"])
@@ -183,8 +183,8 @@ async def test_verdicts(cluster: EndpointCluster) -> None:
 async def test_another_version_is_told_so(cluster: EndpointCluster) -> None:
     files = cluster.authority.issue("node-b", "127.0.0.2")
     newer = hello()[:4] + b"\x02" + hello()[5:]
-    answer = Answer.decode(await check(cluster["a"], "other-version", context(files), newer))
-    assert answer.verdict == Verdict.OTHER_VERSION
+    answer = HopReply.decode(await check(cluster["a"], "other-version", context(files), newer))
+    assert answer.verdict == HopVerdict.OTHER_VERSION
 
 
 async def test_a_crowd_at_the_door_is_bounded_and_does_not_keep_others_out(cluster: EndpointCluster) -> None:
@@ -200,8 +200,8 @@ async def test_a_crowd_at_the_door_is_bounded_and_does_not_keep_others_out(clust
     assert time.monotonic() - started < 0.5
     await node.until(lambda s: s["inbound"]["refused"].get("slow", 0) >= 100)
     files = cluster.authority.issue("node-b", "127.0.0.2")
-    answer = Answer.decode(await _first(node, context(files), hello()))
-    assert answer.verdict == Verdict.ACCEPTED
+    answer = HopReply.decode(await _first(node, context(files), hello()))
+    assert answer.verdict == HopVerdict.ACCEPTED
     for _, writer in crowd:
         writer.transport.abort()
     client.writer.close()

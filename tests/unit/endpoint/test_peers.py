@@ -1,11 +1,11 @@
 from __future__ import annotations
 
-from kvtierd.endpoint.clients import Counters
-from kvtierd.endpoint.peers.counters import MAX_REMEMBERED_REFUSALS, PeerRow, Refusals, row_dict
+from kvtierd.endpoint.clients import ClientCounters
+from kvtierd.endpoint.peers.counters import MAX_REMEMBERED_REFUSALS, HopRefusals, PeerRow, row_dict
 
 
 def test_a_refusal_is_said_once_and_counted_always() -> None:
-    refusals = Refusals()
+    refusals = HopRefusals()
     assert refusals.count("expired", "node-b", 0.0)
     assert not refusals.count("expired", "node-b", 10.0)
     assert refusals.count("wrong-ca", "node-b", 10.0)
@@ -15,7 +15,7 @@ def test_a_refusal_is_said_once_and_counted_always() -> None:
 
 
 def test_what_is_remembered_of_senders_is_bounded() -> None:
-    refusals = Refusals()
+    refusals = HopRefusals()
     for number in range(10 * MAX_REMEMBERED_REFUSALS):
         refusals.count("not-tls", f"10.0.{number // 256}.{number % 256}", 0.0)
     assert len(refusals._logged) == MAX_REMEMBERED_REFUSALS
@@ -24,6 +24,6 @@ def test_what_is_remembered_of_senders_is_bounded() -> None:
 
 def test_bytes_of_links_that_ended_stay_counted() -> None:
     row = PeerRow("node-b", "10.0.0.2:5443", links=2, links_total=2)
-    row.ended(Counters(bytes_from_client=5, bytes_to_client=7))
-    shown = row_dict(row, [Counters(bytes_from_client=1, bytes_to_client=2)])
+    row.ended(ClientCounters(bytes_from_client=5, bytes_to_client=7))
+    shown = row_dict(row, [ClientCounters(bytes_from_client=1, bytes_to_client=2)])
     assert (shown["links"], shown["bytes_from"], shown["bytes_to"]) == (1, 6, 9)

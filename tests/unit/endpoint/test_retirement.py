@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 from kvtierd.endpoint.relay.actions import RetireServer
-from kvtierd.endpoint.relay.retirement import MOST_ANSWERS, RETIREMENT_SECONDS, Retirement, retire
+from kvtierd.endpoint.relay.retirement import MAX_ANSWERS, RETIREMENT_SECONDS, Retirement, retire
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
 
@@ -46,7 +46,7 @@ def test_half_a_question_at_the_death_counts_when_its_rest_comes() -> None:
 def test_there_is_an_end_to_it() -> None:
     retirement = Retirement(RetireServer(b"", NOTHING, NOTHING))
     with pytest.raises(framing.FramingError):
-        retirement.feed(b"".join(asks(n) for n in range(MOST_ANSWERS + 1)))
+        retirement.feed(b"".join(asks(n) for n in range(MAX_ANSWERS + 1)))
     with pytest.raises(framing.FramingError):
         Retirement(RetireServer(b"\x16\x03\x01" + bytes(40), NOTHING, NOTHING))
 

@@ -79,7 +79,7 @@ async def test_an_engine_that_refuses_though_it_is_idle_is_believed_in_the_end()
     with pytest.raises(EngineRefusedError) as refused:
         await engine.switch(deadline=600)
     assert refused.value.why == "not idle"
-    assert len(engine.asked) == module.MOST_REFUSALS
+    assert len(engine.asked) == module.MAX_REFUSALS
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])

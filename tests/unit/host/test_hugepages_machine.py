@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from kvtierd.host.hugepage_files import PoolCounts
 from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Entry, Ledger
+from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.plan.model import HugepagePlan
 
 from .fake_kernel import MIB2, FakeKernel
@@ -66,7 +66,7 @@ class MortalLedger(Ledger):
         super().__init__(path, boot_id)
         self.mortal = mortal
 
-    def _store(self, entries: dict[tuple[int, int | None], Entry]) -> None:
+    def _store(self, entries: dict[tuple[int, int | None], LedgerEntry]) -> None:
         self.mortal.step()
         with mock.patch("os.fsync"):  # no power is cut here
             super()._store(entries)

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import HugepageError, StateError
-from kvtierd.host.ledger import Entry, Intent, Ledger, settle
+from kvtierd.host.ledger import Intent, Ledger, LedgerEntry, settle
 
 MIB2 = 2 * 1024 * 1024
 
 
-def entry(**values: object) -> Entry:
+def entry(**values: object) -> LedgerEntry:
     base = {
         "page_size_bytes": MIB2, "before_pages": 10, "asked_pages": 50, "raised_pages": 0, "others_pages": 0,
     }  # fmt: skip
-    return Entry.model_validate({**base, **values})
+    return LedgerEntry.model_validate({**base, **values})
 
 
 @pytest.mark.parametrize(

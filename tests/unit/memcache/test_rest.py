@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.http_get import MOST_BODY_BYTES, HttpError, http_get
+from kvtierd.http_get import MAX_BODY_BYTES, HttpError, http_get
 from kvtierd.memcache.rest import MetaClient, fetch_text
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
@@ -133,7 +133,7 @@ async def test_the_deadline_covers_the_whole_call(server: Server, pause_seconds:
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n-5\r\nabcde\r\n",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nabcdef\r\n",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffff\r\n",
-        f"HTTP/1.1 200 OK\r\nContent-Length: {MOST_BODY_BYTES + 1}\r\n\r\n".encode(),
+        f"HTTP/1.1 200 OK\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode(),
         b"HTTP/1.1 200 OK\r\n" + b"X: y\r\n" * 10_000,
         http(b"", "404 Not Found"),
         http(b"not json"),

@@ -31,7 +31,7 @@ class FakeSupervisor:
     def request_restart(self, unit, _reason, *, automatic):
         self.restarted.append(unit)
 
-    def poke(self):
+    def wake(self):
         """No loop runs."""
 
 

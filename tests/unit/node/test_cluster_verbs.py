@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.leadership import ClusterView, PeerContact, Standing
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
 from kvtierd.node.verbs.cluster import ClusterVerbs
@@ -33,8 +33,10 @@ class World:
         self.quiet = True
         self.unprepared = False
         self.newest = ClusterView(4, "a", since_unix_seconds=1000.0)
-        standing = (
-            Standing("master", 4, "a", "elected") if master else Standing("follower", 4, "b", "b has it")
+        leadership = (
+            LeadershipState("master", 4, "a", "elected")
+            if master
+            else LeadershipState("follower", 4, "b", "b has it")
         )
         self.node: Any = SimpleNamespace(
             state=directory, settings=Settings(pool={"dram": 1 << 30}, cluster=cluster), paused=None, plan=object(),
@@ -46,12 +48,12 @@ class World:
             n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25)) for n, f in self.facts.items()
         }
         network: Any = SimpleNamespace(
-            node="a", links=links, problem="", greet=self.greet, board=self, prepare=self.prepare,
-            facts=lambda: NodeFacts("a", memcache_version="1.3.0", world_size=16, role=standing.role, epoch=4),
+            node="a", links=links, problem="", greet=self.greet, leader_cache=self, prepare=self.prepare,
+            facts=lambda: NodeFacts("a", memcache_version="1.3.0", world_size=16, role=leadership.role, epoch=4),
             contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
         )  # fmt: skip
         coordinator: Any = SimpleNamespace(
-            standing=standing, mode=cluster["mode"], hand_over=self.hand_over, promote=self.promote
+            leadership=leadership, mode=cluster["mode"], hand_over=self.hand_over, promote=self.promote
         )
         mastership: Any = SimpleNamespace(
             is_master=master, master="a" if master else "b", end_meta=self.end_meta, handing_over=False, clean_epoch=0,

@@ -7,7 +7,7 @@ import pytest
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.epoch_store import SeenEpochStore
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
-from kvtierd.cluster.leadership import ClusterView, Standing
+from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
 from kvtierd.node.cluster.coordination import make_coordination
@@ -32,27 +32,27 @@ def seen(tmp_path: Path) -> SeenEpochStore:
 
 async def test_a_node_begins_with_the_highest_epoch_that_it_followed_in_any_mode(tmp_path: Path) -> None:
     chosen = settings(tmp_path)
-    assert make_coordination(chosen, "a", lambda: NodeFacts("a")).coordinator.standing.epoch == 0
+    assert make_coordination(chosen, "a", lambda: NodeFacts("a")).coordinator.leadership.epoch == 0
     MasterStore(tmp_path / "state/cluster/master.json", "prod").save(MasterRecord(40, "b", "a"))
-    assert make_coordination(chosen, "a", lambda: NodeFacts("a")).coordinator.standing.epoch == 40
+    assert make_coordination(chosen, "a", lambda: NodeFacts("a")).coordinator.leadership.epoch == 40
     assert seen(tmp_path).admit(50, "c")
     made = make_coordination(chosen, "a", lambda: NodeFacts("a"))
     assert isinstance(made.coordinator, EtcdCoordinator)
-    assert made.coordinator.standing.epoch == 50
+    assert made.coordinator.leadership.epoch == 50
     assert made.fence is not None
 
 
 async def test_what_the_others_say_later_is_minded_too_and_its_own_word_reaches_them(tmp_path: Path) -> None:
     made = make_coordination(settings(tmp_path), "a", lambda: NodeFacts("a"))
-    coordinator, board = made.coordinator, made.network.board
+    coordinator, leader_cache = made.coordinator, made.network.leader_cache
     assert isinstance(coordinator, EtcdCoordinator)
     assert made.fence is not None
-    board.offer(ClusterView(70, "b"), 1, 0.0, "b")
+    leader_cache.offer(ClusterView(70, "b"), 1, 0.0, "b")
     await made.fence._admit()
     assert coordinator._fence() == (70, "b")
-    coordinator._heard(Standing("follower", 71, "c"))
+    coordinator._heard(LeadershipState("follower", 71, "c"))
     assert made.network.hint == "c"
-    assert made.network.standing.epoch == 71
+    assert made.network.leadership.epoch == 71
 
 
 async def test_a_memory_that_is_damaged_is_refused_and_not_read_as_none(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.cluster.reconcile import ClientsSeen
+from kvtierd.cluster.reconcile import ClientsTarget
 from kvtierd.errors import HostError
 from kvtierd.host.hosts_file import address_of
 from kvtierd.memcache.answers import parse_cluster_status
@@ -91,7 +91,7 @@ class World:
 
 async def test_files_and_name_are_led_and_a_new_daemon_knows_it(tmp_path: Path) -> None:
     world = World(tmp_path)
-    assert world.clients.seen == ClientsSeen(0, "")
+    assert world.clients.seen == ClientsTarget(0, "")
     await world.clients.point(4, "c")
     assert world.conf.read_text() == "url = tcp://127.0.21.3:5000\n"
     assert world.hosts.read_bytes().startswith(b"127.0.0.1 localhost\n")
@@ -99,7 +99,7 @@ async def test_files_and_name_are_led_and_a_new_daemon_knows_it(tmp_path: Path) 
     kept = last_plan(world.node.settings, print)
     assert kept is not None
     assert kept.master == "c"
-    assert world.clients.seen == world.again().seen == ClientsSeen(4, "c")
+    assert world.clients.seen == world.again().seen == ClientsTarget(4, "c")
     assert world.again().life == "epoch 4"
 
 
@@ -108,9 +108,9 @@ async def test_a_plan_that_points_elsewhere_is_led_anew(tmp_path: Path) -> None:
     before = world.node.plan
     await world.clients.point(4, "c")
     world.node.plan = before  # as a reload with old knowledge leaves it
-    assert world.clients.seen == ClientsSeen(4, "")
+    assert world.clients.seen == ClientsTarget(4, "")
     await world.clients.point(4, "c")
-    assert world.clients.seen == ClientsSeen(4, "c")
+    assert world.clients.seen == ClientsTarget(4, "c")
 
 
 async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_pa
     with pytest.raises(HostError) as caught:
         await world.clients.point(4, "c")
     assert caught.value.stable_code == "hosts.foreign-line"
-    assert world.clients.seen == ClientsSeen(0, "")
+    assert world.clients.seen == ClientsTarget(0, "")
     with pytest.raises(HostError):
         await world.clients.point(4, "stranger")
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from kvtierd.act.interface import UnitNow
+from kvtierd.act.interface import UnitCondition
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.policy import actions as node_hands
-from kvtierd.node.policy.actions import NodeHands
+from kvtierd.node.policy.actions import NodeActions
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 
 GIB = 1024**3
@@ -36,13 +36,13 @@ class World:
             adjusted=KEPT, hugepages=SimpleNamespace(problem=""), view=self.views.get,
             events=SimpleNamespace(add=lambda *a, **k: self.calls.append(("event", *a))),
             supervisor=SimpleNamespace(
-                poke=lambda: self.calls.append(("poke",)),
+                wake=lambda: self.calls.append(("poke",)),
                 request_stop=lambda unit, remember: self.calls.append(("stop", unit, remember)),
             ),
         )  # fmt: skip
         self.go_on = asyncio.Event()
         self.go_on.set()
-        self.hands = NodeHands(
+        self.actions = NodeActions(
             self.node,
             SimpleNamespace(adjust=self._adjust),  # type: ignore[arg-type]
             SimpleNamespace(switch_l3=self._l3, purge=self._purge),  # type: ignore[arg-type]
@@ -66,9 +66,9 @@ class World:
 
     def join(self, *, is_master: bool = True) -> None:
         network = SimpleNamespace(links={"b": None}, change_holders=self._change)
-        self.hands.mastership = SimpleNamespace(  # type: ignore[assignment]
+        self.actions.mastership = SimpleNamespace(  # type: ignore[assignment]
             is_master=is_master, part=SimpleNamespace(network=network),
-            coordinator=SimpleNamespace(standing=SimpleNamespace(epoch=4)),
+            coordinator=SimpleNamespace(leadership=SimpleNamespace(epoch=4)),
         )  # fmt: skip
 
     def view(self, state: str, pid: int | None = None, instance: str | None = "1") -> None:
@@ -82,30 +82,35 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 async def test_what_it_says_of_the_node(world: World) -> None:
-    hands = world.hands
-    assert (hands.node, hands.adjustments(), hands.shortage(), hands.picture()) == ("a", KEPT, "", None)
+    actions = world.actions
+    assert (actions.node, actions.adjustments(), actions.shortage(), actions.snapshot()) == (
+        "a",
+        KEPT,
+        "",
+        None,
+    )
     world.node.hugepages.problem = "asked 512, got 3\nnode 0: 1\nnode 1: 2"
-    assert hands.shortage() == "asked 512, got 3"
-    assert hands.planned_bytes(UNIT) == 2 * GIB
-    assert hands.planned_bytes("kvtier-pool-added-11") == 8 * GIB, "no rank brings more than the plan says"
-    assert hands.planned_bytes("kvtier-pool-0") is None, "it was not added"
+    assert actions.shortage() == "asked 512, got 3"
+    assert actions.planned_bytes(UNIT) == 2 * GIB
+    assert actions.planned_bytes("kvtier-pool-added-11") == 8 * GIB, "no rank brings more than the plan says"
+    assert actions.planned_bytes("kvtier-pool-0") is None, "it was not added"
     world.units.clear()
-    assert hands.planned_bytes(UNIT) is None, "the plan has left it out"
+    assert actions.planned_bytes(UNIT) is None, "the plan has left it out"
     world.node.plan = None
-    assert (hands.node, hands.planned_bytes(UNIT)) == ("", None)
+    assert (actions.node, actions.planned_bytes(UNIT)) == ("", None)
 
 
 async def test_a_unit_s_run_counts_only_while_it_runs(world: World) -> None:
-    assert world.hands.unit(UNIT) is None
+    assert world.actions.unit(UNIT) is None
     world.view("ready", pid=7)
-    assert world.hands.unit(UNIT) == UnitNow("ready", "1", "so it is")
+    assert world.actions.unit(UNIT) == UnitCondition("ready", "1", "so it is")
     world.view("stopped")
-    assert world.hands.unit(UNIT) == UnitNow("stopped", None, "so it is")
+    assert world.actions.unit(UNIT) == UnitCondition("stopped", None, "so it is")
 
 
 async def test_a_plan_that_is_being_taken_over_is_taken_over_whole(world: World) -> None:
     world.go_on.clear()
-    adjusting = asyncio.ensure_future(world.hands.adjust(lambda _: NOTHING))
+    adjusting = asyncio.ensure_future(world.actions.adjust(lambda _: NOTHING))
     await asyncio.sleep(0)
     adjusting.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -113,13 +118,13 @@ async def test_a_plan_that_is_being_taken_over_is_taken_over_whole(world: World)
     world.go_on.set()
     await asyncio.sleep(0.01)
     assert world.node.adjusted == NOTHING
-    await world.hands.adjust(lambda _: KEPT)
+    await world.actions.adjust(lambda _: KEPT)
     assert world.calls[-1] == ("poke",)
 
 
 async def test_a_stop_waits_until_it_has_ended_and_is_not_the_operator_s(world: World) -> None:
     world.view("ready", pid=7)
-    stopping = asyncio.ensure_future(world.hands.stop_unit(UNIT))
+    stopping = asyncio.ensure_future(world.actions.stop_unit(UNIT))
     await asyncio.sleep(0.02)
     assert world.calls == [("stop", UNIT, False)]
     world.view("stopping")
@@ -133,28 +138,28 @@ async def test_a_stop_that_does_not_end_is_given_up(world: World, monkeypatch: p
     monkeypatch.setattr(node_hands, "STOP_SECONDS", 0.02)
     world.view("stopping", pid=7)
     with pytest.raises(UnitError, match="did not stop within") as raised:
-        await world.hands.stop_unit(UNIT)
+        await world.actions.stop_unit(UNIT)
     assert raised.value.stable_code == "unit.stop-late"
 
 
 async def test_l3_and_purge(world: World) -> None:
-    assert await world.hands.switch_l3("kvtier-engine-e", on=False) == "as it is"
+    assert await world.actions.switch_l3("kvtier-engine-e", on=False) == "as it is"
     assert world.calls == [("l3", "kvtier-engine-e", False, node_hands.L3_WAIT_SECONDS, "the policy")]
-    assert await world.hands.purge() == 2.5
+    assert await world.actions.purge() == 2.5
     assert world.calls[-1] == ("purge", "the policy")
 
 
 async def test_only_the_master_has_holders_changed_elsewhere(world: World) -> None:
     with pytest.raises(ActionError, match="not the master"):
-        await world.hands.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
+        await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
     world.join(is_master=False)
     with pytest.raises(ActionError, match="not the master any more"):
-        await world.hands.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
+        await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
     world.join()
     with pytest.raises(ClusterError, match="c is no other node of this cluster"):
-        await world.hands.holder_elsewhere("c", "add-1", "why", add_bytes=GIB)
+        await world.actions.holder_elsewhere("c", "add-1", "why", add_bytes=GIB)
     assert world.calls == []
-    assert await world.hands.holder_elsewhere("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
+    assert await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
     (name, epoch, token, reason, seconds, more) = world.calls[-1]
     assert (name, epoch, reason, seconds) == ("b", 4, "why", node_hands.ELSEWHERE_SECONDS)
     assert more == {"add_bytes": GIB, "remove_unit": ""}
@@ -167,6 +172,6 @@ async def test_a_daemon_that_counts_anew_does_not_repeat_an_earlier_one_s_tokens
     for one in (world, World()):
         one.join()
         for _ in range(2):
-            await one.hands.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
+            await one.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
         tokens |= {call[2] for call in one.calls}
     assert len(tokens) == 2

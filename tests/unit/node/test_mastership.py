@@ -11,19 +11,19 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.client_recovery import MetaServiceState
-from kvtierd.cluster.leadership import ClusterView, PoolRank, Standing
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.cluster.reconcile import ClientsSeen
+from kvtierd.cluster.reconcile import ClientsTarget
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
 from kvtierd.node.cluster.mastership import Mastership
-from kvtierd.node.cluster.remote_clients import Elsewhere
+from kvtierd.node.cluster.remote_clients import RemoteClients
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
 
 PEERS = tuple({"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1))
-MASTER = Standing("master", 4, "a", "elected", serve_after_seconds=0.0)
+MASTER = LeadershipState("master", 4, "a", "elected", serve_after_seconds=0.0)
 
 
 class Told:
@@ -35,10 +35,10 @@ class Told:
         self.status_now: dict[str, Any] = endpoint_status()
         self.refuse = False
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         """A round is due."""
 
-    def set_resting(self, unit: str, why: str) -> None:
+    def set_suspended(self, unit: str, why: str) -> None:
         self.calls.append(("resting", unit, why))
 
     async def kill_now(self, unit: str) -> None:
@@ -80,7 +80,9 @@ def endpoint_status(**changes: Any) -> dict[str, Any]:
 
 
 class World:
-    def __init__(self, directory: Path, standing: Standing = MASTER, *, guarded: bool = True) -> None:
+    def __init__(
+        self, directory: Path, leadership: LeadershipState = MASTER, *, guarded: bool = True
+    ) -> None:
         self.told = Told()
         self.events: list[tuple[str, str, str]] = []
         meta = SimpleNamespace(
@@ -107,10 +109,10 @@ class World:
         self.fit: list[tuple[bool, str]] = []
         self.links: dict[str, Any] = {}
         coordinator = SimpleNamespace(
-            standing=standing, set_fit=lambda fit, why="": self.fit.append((fit, why))
+            leadership=leadership, set_fit=lambda fit, why="": self.fit.append((fit, why))
         )
         network = SimpleNamespace(
-            node="a", board=self.told, links=self.links, problem="", differences=dict, desk=SimpleNamespace(),
+            node="a", leader_cache=self.told, links=self.links, problem="", differences=dict, handlers=SimpleNamespace(),
             contact=lambda name: SimpleNamespace(last_contact_seconds=self.links[name].ago),
         )  # fmt: skip
         part: Any = SimpleNamespace(
@@ -118,8 +120,8 @@ class World:
         )
         self.mastership = Mastership(self.node, part)
 
-    def stand(self, standing: Standing) -> None:
-        self.mastership.coordinator.standing = standing  # type: ignore[misc]
+    def stand(self, leadership: LeadershipState) -> None:
+        self.mastership.coordinator.leadership = leadership  # type: ignore[misc]
 
     def peer(self, name: str, *, ago: float = 0.5, **facts: Any) -> None:
         self.links[name] = SimpleNamespace(ago=ago, facts=NodeFacts(name, world_size=16, **facts))
@@ -158,7 +160,7 @@ async def test_a_deposed_master_takes_the_lease_back_and_kills(tmp_path: Path) -
     world = World(tmp_path, dataclasses.replace(MASTER, until_seconds=now_seconds() + 60))
     await world.mastership.round()
     world.meta = SimpleNamespace(pid=7, state="ready", reason="", instance="i")
-    world.stand(Standing("follower", 5, "b", "b has it"))
+    world.stand(LeadershipState("follower", 5, "b", "b has it"))
     world.told.calls.clear()
     await world.mastership.round()
     assert world.told.kinds()[:3] == ["withdraw", "resting", "kill"]
@@ -167,7 +169,7 @@ async def test_a_deposed_master_takes_the_lease_back_and_kills(tmp_path: Path) -
 
 
 async def test_a_follower_s_endpoint_goes_to_the_master_and_is_opened_by_its_word(tmp_path: Path) -> None:
-    world = World(tmp_path, Standing("follower", 6, "b"))
+    world = World(tmp_path, LeadershipState("follower", 6, "b"))
     world.told.newest = ClusterView(6, "b", tier_state="meta_up")
     await world.mastership.round()
     assert ("point", {"peer": "b"}, 6) in world.told.calls
@@ -233,22 +235,22 @@ def test_survivors_of_other_nodes_count_as_long_as_those_nodes_are_there(tmp_pat
     world.node.endpoint_status = endpoint_status(backend={"life": "2f", "reachable": True})
     world.peer("b", endpoint_life="2f", survivors_missing=2)
     world.peer("c", endpoint_life="", survivors_missing=0)  # has not found the new MetaService yet
-    assert world.mastership.elsewhere.survivors_missing() == 3
+    assert world.mastership.remote_clients.survivors_missing() == 3
     world.peer("c", endpoint_life="", ago=10.0)
-    assert world.mastership.elsewhere.survivors_missing() == 2
+    assert world.mastership.remote_clients.survivors_missing() == 2
     world.peer("b", endpoint_life="2f")
-    assert world.mastership.elsewhere.survivors_missing() == 0
+    assert world.mastership.remote_clients.survivors_missing() == 0
 
 
 async def test_an_epoch_that_its_master_ended_in_order_needs_no_purge(tmp_path: Path) -> None:
-    world = World(tmp_path, Standing("follower", 3, "b"))
+    world = World(tmp_path, LeadershipState("follower", 3, "b"))
     world.told.newest = ClusterView(3, "b")
     await world.mastership.round()
-    assert not world.mastership.elsewhere.handed_over
+    assert not world.mastership.remote_clients.handed_over
     world.peer("b", clean_epoch=3)
-    assert world.mastership.elsewhere.handed_over
+    assert world.mastership.remote_clients.handed_over
     world.peer("b", clean_epoch=2)
-    assert not world.mastership.elsewhere.handed_over
+    assert not world.mastership.remote_clients.handed_over
 
 
 def test_what_must_agree_is_in_the_digest_and_what_is_a_node_s_own_is_not() -> None:
@@ -276,15 +278,15 @@ def test_nodes_that_ask_another_etcd_or_look_at_other_keys_differ() -> None:
 
 def test_only_the_first_epoch_with_nobody_to_come_back_is_a_founding(tmp_path: Path) -> None:
     world = World(tmp_path, dataclasses.replace(MASTER, epoch=1))
-    assert world.mastership.elsewhere.founding
+    assert world.mastership.remote_clients.founding
     world.peer("b", survivors_missing=1)
-    assert not world.mastership.elsewhere.founding
+    assert not world.mastership.remote_clients.founding
     world.peer("b")
     world.node.endpoint_status = endpoint_status(survivors={"expected": 1, "back": 0})
-    assert not world.mastership.elsewhere.founding
+    assert not world.mastership.remote_clients.founding
     world.node.endpoint_status = endpoint_status()
     world.stand(dataclasses.replace(MASTER, epoch=2))
-    assert not world.mastership.elsewhere.founding
+    assert not world.mastership.remote_clients.founding
 
 
 def test_the_end_of_the_wait_for_the_master_before_begins_a_round(tmp_path: Path) -> None:
@@ -295,7 +297,7 @@ def test_the_end_of_the_wait_for_the_master_before_begins_a_round(tmp_path: Path
 
 
 async def test_the_target_of_a_switchover_has_its_meta_service_up_first(tmp_path: Path) -> None:
-    world = World(tmp_path, Standing("follower", 3, "b"))
+    world = World(tmp_path, LeadershipState("follower", 3, "b"))
     world.told.newest = ClusterView(3, "b")
     world.meta = SimpleNamespace(pid=None, instance="", state="stopped", reason="")
 
@@ -322,7 +324,7 @@ async def test_a_permit_ends_when_the_meta_service_does_not_come_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvtierd.node.cluster.mastership.PERMIT_REST_SECONDS", 29.9)
-    world = World(tmp_path, Standing("follower", 3, "b"))
+    world = World(tmp_path, LeadershipState("follower", 3, "b"))
     world.told.newest = ClusterView(3, "b")
     world.meta = SimpleNamespace(pid=9, instance="i", state="starting", reason="port 5001 is taken")
     with pytest.raises(ClusterError, match="does not come up") as told:
@@ -334,7 +336,7 @@ async def test_a_permit_ends_when_the_meta_service_does_not_come_up(
 
 @pytest.mark.parametrize(("master", "epoch"), [("c", 3), ("b", 2), ("b", 4)])
 async def test_only_the_master_may_ask_for_a_meta_service(tmp_path: Path, master: str, epoch: int) -> None:
-    world = World(tmp_path, Standing("follower", 3, "b"))
+    world = World(tmp_path, LeadershipState("follower", 3, "b"))
     world.told.newest = ClusterView(3, "b")
     with pytest.raises(ClusterError, match="does not know"):
         await world.mastership.prepare(master, epoch, 30.0)
@@ -358,20 +360,22 @@ class LedClients:
 
     def __init__(self) -> None:
         self.plan: Any = object()
-        self.seen: Any = ClientsSeen(3, "c")
+        self.seen: Any = ClientsTarget(3, "c")
         self.life, self.missing = "epoch 3", 2
         self.led: list[tuple[int, str]] = []
 
     async def point(self, epoch: int, master: str) -> None:
         self.led.append((epoch, master))
-        self.seen, self.life = ClientsSeen(epoch, master), f"epoch {epoch}"
+        self.seen, self.life = ClientsTarget(epoch, master), f"epoch {epoch}"
 
 
-def without_endpoint(tmp_path: Path, standing: Standing = MASTER) -> tuple[World, LedClients]:
-    world, clients = World(tmp_path, standing), LedClients()
+def without_endpoint(tmp_path: Path, leadership: LeadershipState = MASTER) -> tuple[World, LedClients]:
+    world, clients = World(tmp_path, leadership), LedClients()
     world.node.endpoint = world.node.endpoint_status = None
     world.mastership.clients = clients  # type: ignore[assignment]
-    world.mastership.elsewhere = Elsewhere(world.node, world.mastership.part, world.mastership.clients)
+    world.mastership.remote_clients = RemoteClients(
+        world.node, world.mastership.part, world.mastership.clients
+    )
     return world, clients
 
 
@@ -383,13 +387,13 @@ async def test_clients_without_endpoints_are_led_to_this_node_when_it_is_the_mas
     assert view.meta_service_url == "tcp://127.0.0.1:5001", "what it listens at, not what clients are told"
     assert world.mastership.facts().endpoint_life == "epoch 4"
     assert world.mastership.facts().survivors_missing == 2
-    assert world.mastership.elsewhere.inherited, "epoch 4: others were there before"
+    assert world.mastership.remote_clients.inherited, "epoch 4: others were there before"
     world.stand(dataclasses.replace(MASTER, epoch=1))
-    assert not world.mastership.elsewhere.inherited
+    assert not world.mastership.remote_clients.inherited
 
 
 async def test_they_are_led_to_another_and_looked_at_with_what_it_says_of_the_pool(tmp_path: Path) -> None:
-    world, clients = without_endpoint(tmp_path, Standing("follower", 6, "b"))
+    world, clients = without_endpoint(tmp_path, LeadershipState("follower", 6, "b"))
     rank = PoolRank(3, "provider", True, 64)
     world.told.newest = ClusterView(6, "b", tier_state="pool_ready", pool_ranks=(rank,))
     await world.mastership.round()
@@ -405,18 +409,18 @@ async def test_a_master_counts_the_survivors_of_nodes_without_endpoints(tmp_path
     world, _ = without_endpoint(tmp_path)
     world.peer("b", endpoint_life="epoch 4", survivors_missing=2)
     world.peer("c", endpoint_life="epoch 3")
-    assert world.mastership.elsewhere.survivors_missing() == 3, "node c has not been led yet"
+    assert world.mastership.remote_clients.survivors_missing() == 3, "node c has not been led yet"
 
 
 @pytest.mark.parametrize(
-    ("standing", "target"),
-    [(MASTER, {"meta": "127.0.0.1:5001"}), (Standing("follower", 4, "b"), {"peer": "b"})],
+    ("leadership", "target"),
+    [(MASTER, {"meta": "127.0.0.1:5001"}), (LeadershipState("follower", 4, "b"), {"peer": "b"})],
 )
 async def test_an_endpoint_that_heard_the_new_epoch_from_a_peer_first_gets_its_old_target_again(
-    tmp_path: Path, standing: Standing, target: dict[str, str]
+    tmp_path: Path, leadership: LeadershipState, target: dict[str, str]
 ) -> None:
-    world = World(tmp_path, standing)
-    world.told.newest = ClusterView(4, standing.master, tier_state="meta_up")
+    world = World(tmp_path, leadership)
+    world.told.newest = ClusterView(4, leadership.master, tier_state="meta_up")
     world.node.endpoint_status = endpoint_status(epoch=2, epoch_seen=4, target=target)
     await world.mastership.round()
     assert [call[2] for call in world.told.calls if call[0] == "point"] == [4]

@@ -24,21 +24,21 @@ from kvtierd.settings import Settings
 from kvtierd.state_formats import ADJUSTMENTS
 
 from ..act.act_lab import GIB, proposal
-from ..decide.scenes import NOW, PRESSED, at, engine, picture, policy, pool
+from ..decide.scenes import NOW, PRESSED, at, engine, policy, pool, snapshot
 
 ONE, TEN, META = "kvtier-engine-e1", "kvtier-engine-e10", "kvtier-meta-main"
-FAILING = picture(
+FAILING = snapshot(
     engines=(engine("e1", failed=50), engine("e10", failed=50), engine("e2")), pool=pool(PRESSED)
 )
 
 
-class Flown:
-    """A pilot that has seen one picture."""
+class RunningController:
+    """A pilot that has seen one snapshot."""
 
     def __init__(self, directory: Path) -> None:
         self.decider = Decider(policy(failed_loads="advise"))
         self.journal = ActionJournal(directory, "a")
-        self.pictures = [at(NOW + 15 * i, FAILING) for i in range(3)]
+        self.snapshots = [at(NOW + 15 * i, FAILING) for i in range(3)]
         self.acting = False
         self.undone = ["thresholds 80/70 are as the settings say again"]
 
@@ -58,16 +58,16 @@ class World:
             restarts=SimpleNamespace(requests=[]),
             view=self.views.get, resolve=lambda name: resolve_unit(name, list(self.views)),
         )  # fmt: skip
-        self.pilot = Flown(directory)
+        self.controller = RunningController(directory)
         self.verbs = PolicyVerbs(self.node)
-        self.verbs.fly(self.pilot)
+        self.verbs.attach(self.controller)
 
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     made = World(tmp_path, monkeypatch)
     yield made
-    made.pilot.journal.close()
+    made.controller.journal.close()
 
 
 async def test_before_the_daemon_looks_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +77,7 @@ async def test_before_the_daemon_looks_it_says_so(tmp_path: Path, monkeypatch: p
             await ask
         assert raised.value.stable_code == "act.not-yet"
     with pytest.raises(ActionError, match="has not begun to look yet"):
-        verbs.pictures()
+        verbs.snapshots()
     reply = pb.StatusReply()
     verbs.decisions(reply)
     assert not reply.HasField("last_decision")
@@ -85,7 +85,7 @@ async def test_before_the_daemon_looks_it_says_so(tmp_path: Path, monkeypatch: p
 
 
 async def test_why_everything_what_holds_comes_first(world: World) -> None:
-    world.pilot.decider.step(FAILING)
+    world.controller.decider.step(FAILING)
     reply = await world.verbs.why("", 0)
     states = [r.state for r in reply.rules]
     assert states == sorted(states, key=["holds", "between", "unknown", "clear", "off"].index)
@@ -98,9 +98,9 @@ async def test_why_everything_what_holds_comes_first(world: World) -> None:
 
 
 async def test_why_one_engine_is_not_about_another_whose_name_begins_alike(world: World) -> None:
-    world.pilot.decider.step(FAILING)
+    world.controller.decider.step(FAILING)
     for unit in (ONE, TEN):
-        world.pilot.journal.note(proposal(DetachL3(unit), target=unit), "done")
+        world.controller.journal.note(proposal(DetachL3(unit), target=unit), "done")
         world.events.add("info", "x", f"of {unit}", unit=unit)
     reply = await world.verbs.why("e1", 0)
     assert (reply.unit, reply.state) == (ONE, "ready")
@@ -112,9 +112,9 @@ async def test_why_one_engine_is_not_about_another_whose_name_begins_alike(world
 
 
 async def test_why_the_metaservice_is_about_the_pool(world: World) -> None:
-    world.pilot.decider.step(FAILING)
-    world.pilot.journal.note(proposal(DetachL3(ONE), target=ONE), "done")
-    world.pilot.journal.note(proposal(RestartUnit(META)), "done", "it is ready again")
+    world.controller.decider.step(FAILING)
+    world.controller.journal.note(proposal(DetachL3(ONE), target=ONE), "done")
+    world.controller.journal.note(proposal(RestartUnit(META)), "done", "it is ready again")
     reply = await world.verbs.why("meta", 0)
     assert [a.what for a in reply.actions] == [f"restart {META} in place"]
     rules = {r.rule for r in reply.rules}
@@ -125,12 +125,12 @@ async def test_why_the_metaservice_is_about_the_pool(world: World) -> None:
 
 async def test_as_many_actions_as_are_asked_for(world: World) -> None:
     for number in range(30):
-        world.pilot.journal.note(proposal(RestartUnit(META), reason=f"{number}"), "done")
+        world.controller.journal.note(proposal(RestartUnit(META), reason=f"{number}"), "done")
     assert [a.why for a in (await world.verbs.why("", 3)).actions] == ["27", "28", "29"]
     assert len((await world.verbs.why("", 0)).actions) == 10
     entry = (await world.verbs.why("meta", 1)).actions[0]
     assert (entry.why, entry.state, entry.node, entry.rule) == ("29", "done", "a", "pool-small")
-    begun = world.pilot.journal.begin(proposal(RestartUnit(META)))
+    begun = world.controller.journal.begin(proposal(RestartUnit(META)))
     entry = (await world.verbs.why("", 1)).actions[0]
     assert (entry.id, entry.state, entry.HasField("ended")) == (begun, "under way", False)
 
@@ -146,34 +146,34 @@ async def test_show_has_the_policy_what_it_changed_and_what_is_wrong(world: Worl
     }  # fmt: skip
     assert list(reply.problems) == []
     (world.node.state / ADJUSTMENTS.name).write_text("{")
-    world.pilot.journal.problem = "the disk is full"
+    world.controller.journal.problem = "the disk is full"
     damaged, full = (await world.verbs.show()).problems
     assert "cannot be used" in damaged
     assert full == "the disk is full"
 
 
 async def test_reset_waits_for_what_is_being_carried_out(world: World) -> None:
-    world.pilot.acting = True
+    world.controller.acting = True
     with pytest.raises(ActionError, match="an action is being carried out") as raised:
         await world.verbs.reset()
     assert raised.value.stable_code == "act.busy"
-    world.pilot.acting = False
+    world.controller.acting = False
     reply = await world.verbs.reset()
-    assert list(reply.undone) == world.pilot.undone
+    assert list(reply.undone) == world.controller.undone
     assert reply.policy_json
 
 
-def test_pictures_are_lines_that_can_be_read_again(world: World) -> None:
-    lines = list(world.verbs.pictures())
-    assert [read_line(line, 1) for line in lines] == world.pilot.pictures
+def test_snapshots_are_lines_that_can_be_read_again(world: World) -> None:
+    lines = list(world.verbs.snapshots())
+    assert [read_line(line, 1) for line in lines] == world.controller.snapshots
 
 
 async def test_status_has_the_last_decision_and_the_next(world: World) -> None:
     reply = pb.StatusReply()
     world.verbs.decisions(reply)
     assert not reply.HasField("last_decision"), "nothing was decided yet"
-    decider = world.pilot.decider = Decider(policy())
-    decider.step(picture(engines=(engine("e1", failed=50), engine("e2")), pool=pool(PRESSED)))
+    decider = world.controller.decider = Decider(policy())
+    decider.step(snapshot(engines=(engine("e1", failed=50), engine("e2")), pool=pool(PRESSED)))
     world.verbs.decisions(reply)
     last = reply.last_decision
     assert (last.rule, last.what, last.outcome) == ("failed-loads", f"detach L3 from {ONE}", "under way")

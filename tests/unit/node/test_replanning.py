@@ -10,7 +10,7 @@ import pytest
 from kvtierd.cli.hugepages import Action, hugepages
 from kvtierd.errors import KvtierError
 from kvtierd.events import EventLog
-from kvtierd.node import apply as takeover
+from kvtierd.node import apply as applier
 from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
 from kvtierd.node.state import Node
 from kvtierd.plugins import load_plugins
@@ -43,15 +43,15 @@ class Host:
         supervisor = SimpleNamespace(
             views=lambda: self.views,
             running_digests=dict,
-            poke=lambda: None,
+            wake=lambda: None,
             request_start=self.started.append,
         )
         events = EventLog(Path(settings.paths.state))
         self.node = Node(self.file, settings, load_plugins(), events, None, supervisor, None, None, None)
         self.node.plan = last_plan(settings, pytest.fail)
-        self.takeover = takeover.Takeover(self.node)
+        self.applier = applier.SettingsApplier(self.node)
         self.replanner = Replanner(
-            self.node, self.takeover, lambda: None, devices=lambda: self.devices, now=lambda: self.now
+            self.node, self.applier, lambda: None, devices=lambda: self.devices, now=lambda: self.now
         )
         await self.replanner.first(cold=cold)
 
@@ -73,7 +73,7 @@ class Host:
 def host(tmp_path, monkeypatch):
     made = Host(tmp_path)
     monkeypatch.setattr(host_plan, "inventory_of_this_host", made.take_inventory)
-    monkeypatch.setattr(takeover, "reserve_hugepages", made.reserve)
+    monkeypatch.setattr(applier, "reserve_hugepages", made.reserve)
     return made
 
 
@@ -111,7 +111,7 @@ async def test_a_refused_reload_beside_a_good_plan_stays_refused(host):
     host.write("32GiB")
     host.inventory = NO_CARDS
     with pytest.raises(KvtierError):
-        await host.takeover.reload(False)
+        await host.applier.reload(False)
     host.inventory = WHOLE
     await host.wait(100)
     assert host.node.plan.pool.budget_bytes == 64 * GIB

@@ -9,7 +9,7 @@ from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.drain import Drained
 from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import ActionError, UnitError
-from kvtierd.node.policy.actions import NodeHands
+from kvtierd.node.policy.actions import NodeActions
 from kvtierd.node.restarts import Restarter
 
 from .node_lab import event_kinds, make_node
@@ -76,7 +76,7 @@ async def test_a_drain_that_fails_cuts_nothing_off(node):
 
 def by_a_rule(node):
     proposal = Proposal("failed-loads", A, RestartUnit(A, drained=True, rolling=True), "why")
-    return asyncio.create_task(NodeHands(node, None, None).restart_unit(proposal))
+    return asyncio.create_task(NodeActions(node, None, None).restart_unit(proposal))
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 
 from kvtierd.events import EventLog
 from kvtierd.node import metrics_server as showing_module
-from kvtierd.node.metrics_server import Showing
+from kvtierd.node.metrics_server import MetricsServer
 from kvtierd.settings import Settings
 
 GIB = 1024**3
@@ -46,16 +46,16 @@ class World:
             events=self.events, exporter_problem="", snapshot=lambda: state, role="", master="", epoch=0,
             view_age_seconds=None, paused=None, settings=None,
         )  # fmt: skip
-        pilot: Any = SimpleNamespace(
-            observer=SimpleNamespace(picture=None), counts={("pool-small", "done"): 2}
+        controller: Any = SimpleNamespace(
+            observer=SimpleNamespace(snapshot=None), counts={("pool-small", "done"): 2}
         )
-        self.showing = Showing(self.node, pilot)
+        self.metrics_server = MetricsServer(self.node, controller)
 
     async def round(self, *, later: float = 1.0) -> None:
         self.clock += later
-        self.showing.round()
-        if self.showing._changing is not None:
-            await asyncio.gather(self.showing._changing, return_exceptions=True)
+        self.metrics_server.round()
+        if self.metrics_server._changing is not None:
+            await asyncio.gather(self.metrics_server._changing, return_exceptions=True)
 
     async def listen(self, address: str, **more: Any) -> None:
         self.node.settings = Settings(pool={"dram": GIB}, observe={"exporter": address, **more})
@@ -69,7 +69,7 @@ class World:
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     made = World(tmp_path, monkeypatch)
     yield made
-    await made.showing.close()
+    await made.metrics_server.close()
 
 
 async def answers(port: int) -> bool:
@@ -149,7 +149,7 @@ async def test_what_is_shown_is_the_node_now(world: World) -> None:
     world.node.master, world.node.epoch, world.node.paused = "b", 4, ""
     for number in range(60):
         world.events.add("info", "x", f"{number}")
-    shown = world.showing.look()
+    shown = world.metrics_server.look()
     assert (shown.cluster.master, shown.cluster.epoch, shown.cluster.paused) == ("b", 4, True)
     assert (len(shown.events), shown.problems) == (50, ["a problem"])
     assert shown.actions == {("pool-small", "done"): 2}
@@ -157,5 +157,5 @@ async def test_what_is_shown_is_the_node_now(world: World) -> None:
 
 async def test_closing_closes_the_port(world: World) -> None:
     await world.listen(f"127.0.0.1:{(port := free_port())}")
-    await world.showing.close()
+    await world.metrics_server.close()
     assert not await answers(port)

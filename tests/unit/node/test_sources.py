@@ -13,12 +13,12 @@ from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, Po
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node.policy import sources as node_sources
 from kvtierd.node.policy.sources import NodeSources
-from kvtierd.observe.snapshot import EngineIdentity, HostPicture
+from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.units import META_ID
 from kvtierd.settings import Settings
 
-from ..decide.scenes import picture
+from ..decide.scenes import snapshot
 
 GIB = 1024**3
 MIB = 1024**2
@@ -189,8 +189,8 @@ async def test_the_pool_is_the_master_s(world: World) -> None:
 # -- memory
 
 
-def host(**changes: Any) -> HostPicture:
-    return HostPicture(
+def host(**changes: Any) -> HostSnapshot:
+    return HostSnapshot(
         **{"node": "a", "at_seconds": NOW, "available_bytes": 20 * GIB, "shm_free_bytes": 6 * GIB, **changes}
     )
 
@@ -225,7 +225,7 @@ async def test_the_master_knows_the_others_memory_and_its_age(world: World) -> N
     world.peer("d")
     world.links["e"] = SimpleNamespace(facts=None, facts_at_seconds=None)
     b, c = world.asked.peers()
-    assert b == HostPicture(
+    assert b == HostSnapshot(
         "b", NOW - 700.0, 9 * GIB, 64 * GIB, 4 * GIB, holders=("kvtier-pool-added-0",), room_bytes=GIB
     )
     assert (c.node, c.total_bytes, c.room_bytes) == ("c", None, None), "0 and unknown are not the same"
@@ -239,7 +239,7 @@ async def test_the_master_knows_the_others_memory_and_its_age(world: World) -> N
 async def test_others_are_told_of_memory_ranks_and_engines(world: World) -> None:
     world.join()
     world.sample_clients()
-    seen = picture(
+    seen = snapshot(
         host=host(
             total_bytes=64 * GIB, headroom_bytes=4 * GIB, room_bytes=GIB, holders=("kvtier-pool-added-0",)
         )
@@ -250,7 +250,7 @@ async def test_others_are_told_of_memory_ranks_and_engines(world: World) -> None
     assert facts.ranks == (OwnRank(0, HOLDER), OwnRank(4, ENGINE), OwnRank(5, ENGINE))
     assert facts.engines == (EngineFacts(ENGINE, "chat", "0"),)
     assert world.own.tell(NodeFacts("a"), None).memory is None
-    assert world.own.tell(NodeFacts("a"), picture(host=host(available_bytes=None))).memory is None
+    assert world.own.tell(NodeFacts("a"), snapshot(host=host(available_bytes=None))).memory is None
 
 
 async def test_engines_elsewhere(world: World) -> None:

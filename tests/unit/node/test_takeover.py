@@ -12,7 +12,7 @@ from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjus
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.events import EventLog
 from kvtierd.node import apply as takeover_module
-from kvtierd.node.apply import Takeover
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 from kvtierd.plugins import load_plugins
@@ -36,14 +36,14 @@ class World:
         supervisor: Any = SimpleNamespace(
             views=lambda: self.views,
             running_digests=lambda: self.running,
-            poke=lambda: None,
+            wake=lambda: None,
             request_restart=lambda *_: None,
         )
         settings = load_settings(self.file)
         self.node = Node(
             self.file, settings, load_plugins(), EventLog(directory / "state"), backend, supervisor, None, None, None  # type: ignore[arg-type]
         )  # fmt: skip
-        self.takeover = Takeover(self.node)
+        self.applier = SettingsApplier(self.node)
 
     def say(self, *, high: int, more: str = "") -> None:
         paths = "".join(f'{n} = "{self.directory}/{n}"\n' for n in ("state", "runtime", "logs"))
@@ -68,7 +68,7 @@ class World:
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     made = World(tmp_path, monkeypatch)
-    await made.takeover.reload(False)
+    await made.applier.reload(False)
     return made
 
 
@@ -82,15 +82,15 @@ def more(before: Adjustments) -> Adjustments:
 
 async def test_it_is_in_the_plan_in_the_files_and_on_disk(world: World) -> None:
     assert "= 71" not in world.conf()
-    plan = await world.takeover.adjust(lower)
+    plan = await world.applier.adjust(lower)
     assert plan is world.node.plan
     assert "evict_threshold_high = 71" in world.conf()
     assert "evict_threshold_low = 51" in world.conf()
     assert world.on_disk() == world.node.adjusted == lower(NOTHING)
-    plan = await world.takeover.adjust(more)
+    plan = await world.applier.adjust(more)
     assert plan.unit("kvtier-pool-added-0") is not None
     assert world.on_disk() == more(lower(NOTHING)), "one change does not take back another"
-    plan = await world.takeover.adjust(lambda _: NOTHING)
+    plan = await world.applier.adjust(lambda _: NOTHING)
     assert plan.unit("kvtier-pool-added-0") is None
     assert not (world.node.state / ADJUSTMENTS.name).exists()
     assert "= 71" not in world.conf()
@@ -98,17 +98,17 @@ async def test_it_is_in_the_plan_in_the_files_and_on_disk(world: World) -> None:
 
 async def test_it_rests_on_the_settings_in_force_and_not_on_the_file(world: World) -> None:
     world.say(high=88)
-    await world.takeover.adjust(more)
+    await world.applier.adjust(more)
     assert "evict_threshold_high = 90" in world.conf(), "an operator is about to write that"
     world.file.write_text("nonsense")
-    await world.takeover.adjust(lower)
+    await world.applier.adjust(lower)
     assert "evict_threshold_high = 71" in world.conf()
 
 
 async def test_a_reload_keeps_what_was_changed(world: World) -> None:
-    await world.takeover.adjust(lower)
+    await world.applier.adjust(lower)
     world.say(high=88)
-    await world.takeover.reload(False)
+    await world.applier.reload(False)
     assert "evict_threshold_high = 71" in world.conf()
     assert world.node.adjusted == lower(NOTHING)
 
@@ -125,7 +125,7 @@ async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: py
 
     monkeypatch.setattr(takeover_module, "plan_this_host", refused)
     with pytest.raises(PlanError, match=r"the plan is refused: no room for --api-key \*\*\*\n"):
-        await world.takeover.adjust(more)
+        await world.applier.adjust(more)
     assert (world.on_disk(), world.node.adjusted, world.node.plan) == (NOTHING, NOTHING, before)
     assert world.conf() == conf
     assert world.node.problems == [], "the settings are as good as before"
@@ -137,7 +137,7 @@ async def test_it_is_on_disk_before_anything_is_done(world: World, monkeypatch: 
     monkeypatch.setattr(
         takeover_module, "sync_files", lambda files: (seen.append(world.on_disk()), sync_files(files))[1]
     )
-    await world.takeover.adjust(lower)
+    await world.applier.adjust(lower)
     assert seen == [lower(NOTHING)]
 
 
@@ -148,12 +148,12 @@ async def test_what_cannot_be_kept_is_not_done(world: World, monkeypatch: pytest
     monkeypatch.setattr(takeover_module, "write_adjustments", full)
     conf = world.conf()
     with pytest.raises(StateError, match="no space"):
-        await world.takeover.adjust(lower)
+        await world.applier.adjust(lower)
     assert (world.node.adjusted, world.conf()) == (NOTHING, conf)
 
 
 async def test_what_cannot_be_taken_over_is_taken_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    await world.takeover.adjust(more)
+    await world.applier.adjust(more)
     conf = world.conf()
 
     def full(*_: Any) -> None:
@@ -162,7 +162,7 @@ async def test_what_cannot_be_taken_over_is_taken_back(world: World, monkeypatch
     with monkeypatch.context() as patch:
         patch.setattr(takeover_module, "save_plan", full)  # after the files were written
         with pytest.raises(StateError, match="no space"):
-            await world.takeover.adjust(lower)
+            await world.applier.adjust(lower)
     assert world.on_disk() == world.node.adjusted == more(NOTHING)
     assert world.conf() == conf
     assert world.told("policy.half-done") == []
@@ -174,7 +174,7 @@ async def test_what_cannot_even_be_taken_back_is_said(world: World, monkeypatch:
 
     monkeypatch.setattr(takeover_module, "sync_files", full)
     with pytest.raises(StateError, match="no space"):
-        await world.takeover.adjust(lower)
+        await world.applier.adjust(lower)
     (said,) = world.told("policy.half-done")
     assert "stays until kvtierctl reload: no space" in said
 
@@ -182,24 +182,24 @@ async def test_what_cannot_even_be_taken_back_is_said(world: World, monkeypatch:
 async def test_an_action_does_not_hide_what_is_wrong_with_the_settings(world: World) -> None:
     world.file.write_text("nonsense")
     with pytest.raises(KvtierError):
-        await world.takeover.reload(False)
+        await world.applier.reload(False)
     problems = list(world.node.problems)
     assert problems
-    await world.takeover.adjust(lower)
+    await world.applier.adjust(lower)
     assert world.node.problems == problems
     world.say(high=90)
-    await world.takeover.reload(False)
+    await world.applier.reload(False)
     assert world.node.problems == []
 
 
 async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_next(world: World) -> None:
-    await world.takeover.adjust(more)
+    await world.applier.adjust(more)
     (world.node.state / ADJUSTMENTS.name).write_text("{")
-    await world.takeover.adjust(lower)
+    await world.applier.adjust(lower)
     assert world.on_disk() == more(lower(NOTHING)), "what is in force is known without the file"
     (world.node.state / ADJUSTMENTS.name).write_text("{")
     for _ in range(2):
-        await world.takeover.reload(False)
+        await world.applier.reload(False)
     (said,) = world.told("policy.adjustments")
     assert ": thresholds and pool holders are as the settings say" in said
     assert world.node.adjusted == NOTHING
@@ -209,15 +209,15 @@ async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_nex
 async def test_a_preview_changes_nothing_and_says_what_apply_then_does(world: World) -> None:
     before, conf = world.node.plan, world.conf()
     world.say(high=88)
-    preview = await world.takeover.preview()
+    preview = await world.applier.preview()
     assert preview.dry_run
     assert preview.changed_files
     assert (world.node.plan, world.conf()) == (before, conf)
     preview.dry_run = False
-    assert await world.takeover.reload(True) == preview
+    assert await world.applier.reload(True) == preview
     world.file.write_text("nonsense")
     with pytest.raises(KvtierError):
-        await world.takeover.preview()
+        await world.applier.preview()
     assert world.node.problems == []
 
 
@@ -225,11 +225,11 @@ async def test_the_pool_keeps_its_size_only_while_it_runs(world: World) -> None:
     assert world.node.plan is not None
     world.running = {u.id: u.digest for u in world.node.plan.units}
     world.file.write_text(world.file.read_text().replace("64MiB", "32MiB"))
-    assert (await world.takeover.reload(False)).pool_pending
-    assert (await world.takeover.adjust(lower)).pool.capacity_bytes == 64 << 20
+    assert (await world.applier.reload(False)).pool_pending
+    assert (await world.applier.adjust(lower)).pool.capacity_bytes == 64 << 20
     keeper = world.node.keeper
     del world.running["kvtier-pool-0"]
-    reply = await world.takeover.reload(False)
+    reply = await world.applier.reload(False)
     assert (reply.pool_pending, reply.pool_after_bytes) == (False, 32 << 20)
     assert reply.changed_down_units == ["kvtier-pool-0"]
     assert world.node.keeper is keeper
@@ -241,6 +241,6 @@ async def test_the_stored_plan_has_fields_of_a_resize_only_when_in_use(world: Wo
     assert "extra_holders" not in stored.read_text()
     world.running = {u.id: u.digest for u in world.node.plan.units}
     world.file.write_text(world.file.read_text().replace("64MiB", "96MiB"))
-    await world.takeover.reload(True)
+    await world.applier.reload(True)
     assert "extra_holders" in stored.read_text()
     assert "pending_bytes" not in stored.read_text()

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.checks import Patient
+from kvtierd.checks import CheckContext
 from kvtierd.doctor.registry import all_checks
 from kvtierd.errors import HostError, KvtierError, MemcacheError
 from kvtierd.events import EventLog
@@ -151,7 +151,7 @@ async def test_a_plan_of_other_users_units(place: Path, monkeypatch: pytest.Monk
     writes.on = True
     try:
         for _ in range(2):
-            await world.takeover.reload(False)
+            await world.applier.reload(False)
     finally:
         writes.on = False
     assert writes.seen > 10
@@ -296,9 +296,9 @@ async def test_an_interpreter_is_asked_as_its_user(
     async def known() -> object:
         return inventory.model_copy(update={"memcache": (found,)})
 
-    patient = Patient(HostView(), inventory=known, settings=settings)  # type: ignore[arg-type]
+    context = CheckContext(HostView(), inventory=known, settings=settings)  # type: ignore[arg-type]
     (check,) = (c for c in all_checks(load_plugins()) if c.id == "memcache.import")
-    await check.examine(patient)  # type: ignore[misc]
+    await check.examine(context)  # type: ignore[misc]
     assert len(Path(f"{python}.ran").read_text().splitlines()) == 2
     assert ran_as(python) == AS_USER
 
@@ -333,7 +333,7 @@ async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> Non
 async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(place, monkeypatch)
     world.say(high=90, more=f'[meta]\nuser = "{USER}"\n')
-    await world.takeover.reload(False)
+    await world.applier.reload(False)
     seen = []
 
     async def run(*_: object, user: str | None, **__: object) -> object:

@@ -10,14 +10,14 @@ from kvtierd.observe.logs.meta_log import ERROR_KINDS
 from kvtierd.observe.meta_metrics import COUNTERS
 from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
-    EnginePicture,
-    HostPicture,
-    NpuPicture,
-    NumaPicture,
-    Picture,
-    PoolPicture,
+    EngineSnapshot,
+    HostSnapshot,
+    NpuSnapshot,
+    NumaSnapshot,
+    PoolSnapshot,
     PoolWindow,
-    SegmentPicture,
+    SegmentSnapshot,
+    Snapshot,
     TierWindow,
 )
 from kvtierd.tier.machine import TierView
@@ -47,7 +47,7 @@ def engine(number=0, **more):
         "since_hit_seconds": {"L1": 1.0, "L2": 2.0, "L3": 3.0}, "l2_capacity_bytes": 8 * GIB,
         "waiting": 3, "running": 2, "l1_used_ratio": 0.5, "l1_capacity_tokens": 65536, "totals": tiers, "flagged": 1,
     }  # fmt: skip
-    return EnginePicture(**(figures | more))
+    return EngineSnapshot(**(figures | more))
 
 
 def pool(segments=2, **more):
@@ -55,27 +55,27 @@ def pool(segments=2, **more):
     figures = {
         "at_seconds": NOW - 1, "instance": "meta-1", "capacity_bytes": 64 * GIB, "used_bytes": 50 * GIB,
         "segments": tuple(
-            SegmentPicture(f"rank-{n}-dram", "dram", n, 32 * GIB, 25 * GIB, f"host-{n}") for n in range(segments)
+            SegmentSnapshot(f"rank-{n}-dram", "dram", n, 32 * GIB, 25 * GIB, f"host-{n}") for n in range(segments)
         ),
         "stored_keys": 50_000, "mean_value_bytes": 1e6, "evict_high_percent": 90, "evict_low_percent": 80,
         "windows": dict.fromkeys(WINDOWS_SECONDS, window), "totals": {n: 100 + i for i, n in enumerate(COUNTERS)},
         "log_errors": dict.fromkeys(ERROR_KINDS, 1), "log_evictions": 7, "metrics_at_seconds": NOW - 1,
     }  # fmt: skip
-    return PoolPicture(**(figures | more))
+    return PoolSnapshot(**(figures | more))
 
 
 def host(**more):
     figures = {
         "node": "host-0", "at_seconds": NOW - 2, "available_bytes": 100 * GIB, "total_bytes": 512 * GIB,
-        "headroom_bytes": 4 * GIB, "hugepages": (NumaPicture(0, 32 * GIB, GIB), NumaPicture(1, 32 * GIB, 0)),
+        "headroom_bytes": 4 * GIB, "hugepages": (NumaSnapshot(0, 32 * GIB, GIB), NumaSnapshot(1, 32 * GIB, 0)),
         "shm_free_bytes": 64 * GIB, "holders": ("kvtier-pool-extra",), "room_bytes": 16 * GIB,
-        "npus": (NpuPicture(0, 0, "910B3", "OK", 64 * GIB, 60 * GIB), NpuPicture(1, 1, "910B3", "Alarm", 64 * GIB, 0)),
+        "npus": (NpuSnapshot(0, 0, "910B3", "OK", 64 * GIB, 60 * GIB), NpuSnapshot(1, 1, "910B3", "Alarm", 64 * GIB, 0)),
         "npus_at_seconds": NOW - 30,
     }  # fmt: skip
-    return HostPicture(**(figures | more))
+    return HostSnapshot(**(figures | more))
 
 
-def picture(**more):
+def snapshot(**more):
     tiers = {"L1": TierWindow(2000, 500), "L2": TierWindow(1500, 300), "L3": TierWindow(1200, 960)}
     figures = {
         "now_seconds": NOW, "node": "host-0", "master": "host-0", "is_master": True, "pool": pool(),
@@ -83,13 +83,13 @@ def picture(**more):
         "peers": (host(node="host-1", at_seconds=NOW - 3, room_bytes=8 * GIB),),
         "tiers": dict.fromkeys(WINDOWS_SECONDS, tiers), "saved_tokens": 123_456,
     }  # fmt: skip
-    return Picture(**(figures | more))
+    return Snapshot(**(figures | more))
 
 
 def full(**more):
     """Every family of ``DECLARED`` has a value in it."""
     figures = {
-        "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "picture": picture(),
+        "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "snapshot": snapshot(),
         "units": (unit("meta", "meta"), unit("p0", "pool"), unit("e0"), unit("e1", state=UnitState.DEGRADED, reason="slow")),
         "tier": TierView("joinable", ()),
         "cluster": ClusterFacts("master", "host-0", 7, 0.5, paused=False),
@@ -105,10 +105,10 @@ def full(**more):
 
 def crowded(engines=8, segments=256):
     """A large node's."""
-    seen = picture(engines=tuple(engine(n) for n in range(engines)), pool=pool(segments))
+    seen = snapshot(engines=tuple(engine(n) for n in range(engines)), pool=pool(segments))
     units = (
         unit("meta", "meta"),
         *(unit(f"p{n}", "pool") for n in range(4)),
         *(unit(f"e{n}") for n in range(engines)),
     )
-    return dataclasses.replace(full(), picture=seen, units=units)
+    return dataclasses.replace(full(), snapshot=seen, units=units)

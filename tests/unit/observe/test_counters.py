@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.observe.counters import MOST_NAMES, Counters
+from kvtierd.observe.counters import MAX_NAMES, Counters
 
 
 def fed(*looks, windows=(60, 300)):
@@ -153,8 +153,8 @@ def test_memory_is_bounded_by_points_and_names():
     for step in range(100_000):
         counters.take(step / 10, "a", {"n": step})
     assert sum(len(ring._points) for ring in counters._rings.values()) <= 3 * 92
-    counters.take(1e6, "a", {f"n{i}": i for i in range(2 * MOST_NAMES)})
-    assert len(counters._counters) == MOST_NAMES
+    counters.take(1e6, "a", {f"n{i}": i for i in range(2 * MAX_NAMES)})
+    assert len(counters._counters) == MAX_NAMES
     for step in range(500):
         counters.take(1e6 + 1 + step, "a", {f"n{step}": math.nan})
     assert len(counters.flags) <= 64

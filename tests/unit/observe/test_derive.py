@@ -5,7 +5,7 @@ import pytest
 
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.derive import Derivation, EngineLook, Look, PoolLook
+from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, Room
 from kvtierd.plan.engine import EngineObservation
@@ -31,7 +31,7 @@ def metrics(stored=10, allocated=400, capacity=1000, **counters):
 
 
 def engine(at, instance="run-1", unit="e", group="", **figures):
-    return EngineLook(
+    return EngineSample(
         unit,
         group=group,
         instance=instance,
@@ -42,18 +42,18 @@ def engine(at, instance="run-1", unit="e", group="", **figures):
 
 
 def look(now, *engines, pool=None):
-    return Look(now, "host-a", "host-a", is_master=True, engines=engines, pool=pool)
+    return NodeSample(now, "host-a", "host-a", is_master=True, engines=engines, pool=pool)
 
 
 def run(derivation, seconds, make, pool=None, start=0):
     """One look a second; ``make(second)`` gives the engines' figures."""
-    picture = None
+    snapshot = None
     for second in range(start, start + seconds):
         at = float(second)
         made = make(second)
         engines = made if isinstance(made, tuple) else (engine(at, **made),)
-        picture = derivation.take(look(at, *engines, pool=pool(second) if pool else None))
-    return picture
+        snapshot = derivation.take(look(at, *engines, pool=pool(second) if pool else None))
+    return snapshot
 
 
 def steady(second):
@@ -64,14 +64,14 @@ def steady(second):
 
 
 def test_hit_rates_by_window_tier_and_over_the_node():
-    picture = run(Derivation(), 400, steady)
-    (one,) = picture.engines
+    snapshot = run(Derivation(), 400, steady)
+    (one,) = snapshot.engines
     assert set(one.windows) == {60, 300}
     assert one.windows[60]["L1"].hit_rate == pytest.approx(0.25)
     assert one.windows[300]["L3"].hit_rate == pytest.approx(0.8)
     assert "L2" not in one.windows[60]
-    assert picture.tiers[60]["L3"].hit_tokens == 60 * 600
-    assert picture.saved_tokens == 399 * 850
+    assert snapshot.tiers[60]["L3"].hit_tokens == 60 * 600
+    assert snapshot.saved_tokens == 399 * 850
     assert one.totals["L3"].query_tokens == 399 * 750
 
 
@@ -80,21 +80,21 @@ def test_the_window_and_not_the_past_decides():
         hits = min(second, 100) * 600
         return {"l3_query_tokens": 750 * second, "l3_hit_tokens": hits}
 
-    picture = run(Derivation(), 400, fading)
-    assert picture.engines[0].windows[60]["L3"].hit_rate == 0.0
-    assert picture.engines[0].since_hit_seconds["L3"] == 299
+    snapshot = run(Derivation(), 400, fading)
+    assert snapshot.engines[0].windows[60]["L3"].hit_rate == 0.0
+    assert snapshot.engines[0].since_hit_seconds["L3"] == 299
 
 
 def test_nothing_known_is_nothing_and_never_zero():
-    picture = run(Derivation(), 100, lambda _: {})
-    (one,) = picture.engines
+    snapshot = run(Derivation(), 100, lambda _: {})
+    (one,) = snapshot.engines
     assert one.windows == {}
     assert one.ttft_p50_seconds is None
     assert one.failed_loads is None
     assert one.since_hit_seconds == {}
-    assert picture.saved_tokens is None
-    assert picture.tiers == {}
-    assert picture.pool is None
+    assert snapshot.saved_tokens is None
+    assert snapshot.tiers == {}
+    assert snapshot.pool is None
 
 
 def test_a_restart_of_an_engine_goes_on():
@@ -104,10 +104,10 @@ def test_a_restart_of_an_engine_goes_on():
     def again(second):
         return (engine(float(second), instance="run-2", **steady(second - 100)),)
 
-    picture = run(derivation, 100, again, start=100)
-    assert picture.engines[0].windows[60]["L3"].hit_rate == pytest.approx(0.8)
-    assert picture.saved_tokens == 99 * 850 + 99 * 850
-    assert picture.engines[0].instance == "run-2"
+    snapshot = run(derivation, 100, again, start=100)
+    assert snapshot.engines[0].windows[60]["L3"].hit_rate == pytest.approx(0.8)
+    assert snapshot.saved_tokens == 99 * 850 + 99 * 850
+    assert snapshot.engines[0].instance == "run-2"
 
 
 def test_an_old_observation_given_again_is_not_counted_and_ages():
@@ -115,18 +115,18 @@ def test_an_old_observation_given_again_is_not_counted_and_ages():
     run(derivation, 100, steady)
     stale = engine(99.0, **steady(99))
     for second in range(100, 140):
-        picture = derivation.take(look(float(second), stale))
-    assert picture.engines[0].at_seconds == 99.0
-    assert 60 not in picture.engines[0].windows
+        snapshot = derivation.take(look(float(second), stale))
+    assert snapshot.engines[0].at_seconds == 99.0
+    assert 60 not in snapshot.engines[0].windows
 
 
 def test_a_new_run_that_was_not_read_yet_has_no_gauges():
     derivation = Derivation()
     run(derivation, 5, lambda s: {"waiting": 3, "running": 1, "l1_used_ratio": 0.5})
     old = engine(4.0, instance="run-2", waiting=3)
-    picture = derivation.take(look(5.0, old))
-    assert picture.engines[0].at_seconds is None
-    assert picture.engines[0].waiting is None
+    snapshot = derivation.take(look(5.0, old))
+    assert snapshot.engines[0].at_seconds is None
+    assert snapshot.engines[0].waiting is None
 
 
 def test_several_engines_are_added_and_one_that_knows_half_is_left_out():
@@ -138,16 +138,16 @@ def test_several_engines_are_added_and_one_that_knows_half_is_left_out():
             engine(at, unit="c", l3_query_tokens=5000 * second),
         )
 
-    picture = run(Derivation(), 70, make)
-    assert picture.tiers[60]["L3"].query_tokens == 60 * 1750
-    assert picture.tiers[60]["L3"].hit_tokens == 60 * 600
-    assert picture.engines[2].windows[60]["L3"].hit_rate is None
+    snapshot = run(Derivation(), 70, make)
+    assert snapshot.tiers[60]["L3"].query_tokens == 60 * 1750
+    assert snapshot.tiers[60]["L3"].hit_tokens == 60 * 600
+    assert snapshot.engines[2].windows[60]["L3"].hit_rate is None
 
 
 def test_more_hits_than_lookups_are_a_lie():
-    picture = run(Derivation(), 70, lambda s: {"l3_query_tokens": 10 * s, "l3_hit_tokens": 50 * s})
-    assert picture.engines[0].windows[60]["L3"].hit_rate is None
-    assert any("looked up: left out" in p for p in picture.problems)
+    snapshot = run(Derivation(), 70, lambda s: {"l3_query_tokens": 10 * s, "l3_hit_tokens": 50 * s})
+    assert snapshot.engines[0].windows[60]["L3"].hit_rate is None
+    assert any("looked up: left out" in p for p in snapshot.problems)
     close = run(Derivation(), 70, lambda s: {"l3_query_tokens": 100 * s, "l3_hit_tokens": 101 * s})
     assert close.engines[0].windows[60]["L3"].hit_rate == 1.0
 
@@ -159,20 +159,20 @@ def test_time_to_first_token_of_the_last_five_minutes():
 
     derivation = Derivation()
     assert run(derivation, 200, make).engines[0].ttft_p50_seconds is None, "not five minutes yet"
-    picture = run(derivation, 201, make, start=200)
-    assert picture.engines[0].ttft_p95_seconds == pytest.approx(0.095)
-    picture = run(derivation, 300, make, start=401)
-    assert picture.engines[0].ttft_p50_seconds == pytest.approx(0.1)
-    assert picture.engines[0].ttft_p95_seconds == pytest.approx(0.91)
+    snapshot = run(derivation, 201, make, start=200)
+    assert snapshot.engines[0].ttft_p95_seconds == pytest.approx(0.095)
+    snapshot = run(derivation, 300, make, start=401)
+    assert snapshot.engines[0].ttft_p50_seconds == pytest.approx(0.1)
+    assert snapshot.engines[0].ttft_p95_seconds == pytest.approx(0.91)
 
 
 def test_the_time_and_the_keys_of_loads_from_l3():
-    picture = run(
+    snapshot = run(
         Derivation(),
         310,
         lambda s: {"l3_load_buckets": {0.5: s, math.inf: s}, "l3_load_keys": 8 * s, "l3_saving_requests": 3},
     )
-    one = picture.engines[0]
+    one = snapshot.engines[0]
     assert one.l3_load_p95_seconds == pytest.approx(0.475)
     assert one.l3_load_keys
     assert (one.l3_saving_requests, one.l3_saving_blocks) == (3, None)
@@ -182,23 +182,23 @@ def test_the_first_failed_load_is_seen_although_its_counter_is_born_with_it():
     def make(second):
         return steady(second) | ({"failed_loads": 1} if second >= 80 else {})
 
-    picture = run(Derivation(), 100, make)
-    assert picture.engines[0].failed_loads == 1
-    assert picture.engines[0].failed_loads_windows[60] == 1
+    snapshot = run(Derivation(), 100, make)
+    assert snapshot.engines[0].failed_loads == 1
+    assert snapshot.engines[0].failed_loads_windows[60] == 1
 
 
 def test_engines_that_are_gone_are_forgotten_and_their_savings_are_not():
     derivation = Derivation()
     run(derivation, 10, steady)
-    picture = derivation.take(look(10.0))
-    assert picture.engines == ()
-    assert picture.saved_tokens == 9 * 850
+    snapshot = derivation.take(look(10.0))
+    assert snapshot.engines == ()
+    assert snapshot.saved_tokens == 9 * 850
     assert derivation._engines == {}
 
 
 def pool_look(second, instance="meta-1", **counters):
     at = float(second)
-    return PoolLook(
+    return PoolSample(
         instance, pool_state(used=500), at, metrics(stored=10, allocated=500, **counters), at,
         evict_high_percent=90, evict_low_percent=80, owners={0: ("host-b", "kvtier-pool-0")},
     )  # fmt: skip
@@ -211,8 +211,8 @@ def test_eviction_in_keys_bytes_and_turnovers():
             looked_up_keys=40 * second, found_keys=30 * second,
         )  # fmt: skip
 
-    picture = run(Derivation(), 70, steady, pool)
-    seen = picture.pool
+    snapshot = run(Derivation(), 70, steady, pool)
+    seen = snapshot.pool
     assert (seen.capacity_bytes, seen.used_bytes, seen.stored_keys) == (1000, 500, 10)
     assert seen.mean_value_bytes == 50
     minute = seen.windows[60]
@@ -239,41 +239,41 @@ def test_an_empty_pool_that_evicts_nothing_turns_over_zero_times():
 def test_a_restarted_metaservice_goes_on():
     derivation = Derivation()
     run(derivation, 50, steady, lambda s: pool_look(s, evicted_keys=10 * s))
-    picture = run(
+    snapshot = run(
         derivation, 50, steady, lambda s: pool_look(s, "meta-2", evicted_keys=10 * (s - 50)), start=50
     )
-    assert picture.pool.windows[60].evicted_keys_per_second == pytest.approx(10, rel=0.05)
-    assert picture.pool.instance == "meta-2"
+    assert snapshot.pool.windows[60].evicted_keys_per_second == pytest.approx(10, rel=0.05)
+    assert snapshot.pool.instance == "meta-2"
 
 
 def test_a_hung_metaservice_keeps_its_last_figures_and_their_age():
     derivation = Derivation()
     run(derivation, 70, steady, lambda s: pool_look(s, evicted_keys=s))
-    picture = run(derivation, 20, steady, lambda _: PoolLook("meta-1"), start=70)
-    assert picture.pool.hung_seconds == 20
-    assert picture.pool.at_seconds == 69
-    assert picture.pool.capacity_bytes == 1000
+    snapshot = run(derivation, 20, steady, lambda _: PoolSample("meta-1"), start=70)
+    assert snapshot.pool.hung_seconds == 20
+    assert snapshot.pool.at_seconds == 69
+    assert snapshot.pool.capacity_bytes == 1000
 
 
 def test_a_metaservice_that_never_answers_is_hung_from_its_start():
-    picture = run(Derivation(), 30, steady, lambda _: PoolLook("meta-1"))
-    assert picture.pool.hung_seconds == 29
-    assert picture.pool.capacity_bytes is None
-    assert picture.pool.windows == {}
+    snapshot = run(Derivation(), 30, steady, lambda _: PoolSample("meta-1"))
+    assert snapshot.pool.hung_seconds == 29
+    assert snapshot.pool.capacity_bytes is None
+    assert snapshot.pool.windows == {}
 
 
 def test_none_that_runs_is_no_pool():
-    assert run(Derivation(), 3, steady, lambda _: PoolLook(None)).pool is None
+    assert run(Derivation(), 3, steady, lambda _: PoolSample(None)).pool is None
 
 
 def test_a_lying_metaservice_is_flagged_and_not_believed():
     derivation = Derivation()
     run(derivation, 70, steady, lambda s: pool_look(s, evicted_keys=s))
-    picture = run(derivation, 5, steady, lambda s: pool_look(s, evicted_keys=math.nan), start=70)
-    assert picture.pool.flagged == 5
-    assert any("evicted_keys: is NaN" in p for p in picture.problems)
-    assert picture.pool.windows[60].evicted_keys_per_second is None
-    assert picture.pool.totals["evicted_keys"] == 69
+    snapshot = run(derivation, 5, steady, lambda s: pool_look(s, evicted_keys=math.nan), start=70)
+    assert snapshot.pool.flagged == 5
+    assert any("evicted_keys: is NaN" in p for p in snapshot.problems)
+    assert snapshot.pool.windows[60].evicted_keys_per_second is None
+    assert snapshot.pool.totals["evicted_keys"] == 69
 
 
 def test_without_metrics_the_log_tells_of_evictions():
@@ -281,13 +281,13 @@ def test_without_metrics_the_log_tells_of_evictions():
 
     def pool(second):
         log.evicted_keys, log.evictions = 3 * second, second
-        return PoolLook("meta-1", pool_state(), float(second), metrics_problem="a web page", log=log)
+        return PoolSample("meta-1", pool_state(), float(second), metrics_problem="a web page", log=log)
 
-    picture = run(Derivation(), 70, steady, pool)
-    assert picture.pool.windows[60].evicted_keys_per_second == pytest.approx(3)
-    assert picture.pool.windows[60].failed_allocations is None
-    assert picture.pool.problem == "a web page"
-    assert picture.pool.log_evictions == 69
+    snapshot = run(Derivation(), 70, steady, pool)
+    assert snapshot.pool.windows[60].evicted_keys_per_second == pytest.approx(3)
+    assert snapshot.pool.windows[60].failed_allocations is None
+    assert snapshot.pool.problem == "a web page"
+    assert snapshot.pool.log_evictions == 69
 
 
 def test_problems_are_bounded():

@@ -14,7 +14,7 @@ from kvtierd.observe.export.exporter import Exporter, ExporterError, ListenAddre
 from kvtierd.observe.export.page import load_page
 from kvtierd.observe.export.tls import ServerFiles
 
-from .full import full, picture
+from .full import full, snapshot
 
 LOCAL = ListenAddress("127.0.0.1", 0)
 
@@ -153,11 +153,11 @@ async def test_many_clients_neither_grow_nor_shut_out_a_scrape(monkeypatch):
     async with serving() as (exporter, url, port):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(100)]
         assert (await http_get(f"{url}/metrics")).status == 200, "idle ones make room"
-        assert len(exporter._server._clients) <= http_server.MOST_CLIENTS
+        assert len(exporter._server._clients) <= http_server.MAX_CLIENTS
         for _, writer in idle:
             writer.close()
         await asyncio.sleep(0.05)
-        busy = [await asyncio.open_connection("127.0.0.1", port) for _ in range(http_server.MOST_CLIENTS)]
+        busy = [await asyncio.open_connection("127.0.0.1", port) for _ in range(http_server.MAX_CLIENTS)]
         for _, writer in busy:
             writer.write(b"G")
         await asyncio.sleep(0.1)
@@ -341,13 +341,13 @@ async def test_certificates_that_cannot_be_used_are_an_error(tmp_path):
     assert caught.value.stable_code == "exporter.tls"
 
 
-async def test_before_the_first_picture_it_answers_too():
-    async with serving(lambda: full(picture=None)) as (_, url, __):
+async def test_before_the_first_snapshot_it_answers_too():
+    async with serving(lambda: full(snapshot=None)) as (_, url, __):
         assert (await http_get(f"{url}/metrics")).status == 200
         assert json.loads((await http_get(f"{url}/status.json")).body)["tiers"] == []
 
 
 def test_a_note_keeps_history():
-    exporter = Exporter(lambda: full(picture=picture(now_seconds=5.0)))
+    exporter = Exporter(lambda: full(snapshot=snapshot(now_seconds=5.0)))
     exporter.note()
     assert exporter.history.as_dict(6.0)["age_seconds"] == [1.0]

@@ -10,12 +10,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import MOST, MOST_LABEL_CHARS, ClusterFacts, Exported, metric_families
-from kvtierd.observe.snapshot import Picture
+from kvtierd.observe.export.families import MAX_LABEL_CHARS, MOST, ClusterFacts, Exported, metric_families
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.units.unit_state import UnitState
 
 from ..hostile_text import FEW, HOSTILE
-from .full import NOW, engine, full, host, picture, pool, unit
+from .full import NOW, engine, full, host, pool, snapshot, unit
 
 DOCS = Path(__file__).parents[3] / "docs" / "observability.md"
 
@@ -52,7 +52,7 @@ def as_set(families):
     }
 
 
-@pytest.mark.parametrize("state", [full(), full(picture=picture(engines=(engine(0, unit='a"b\\c\nd'),)))])
+@pytest.mark.parametrize("state", [full(), full(snapshot=snapshot(engines=(engine(0, unit='a"b\\c\nd'),)))])
 def test_both_formats_say_what_the_librarys_own_encoders_say(state):
     families = metric_families(state)
     for openmetrics, theirs, read in (
@@ -91,10 +91,10 @@ def test_values():
 
 
 def test_unknown_is_not_exported_and_zero_is():
-    bare = Picture(
+    bare = Snapshot(
         NOW, "host-0", engines=(engine(0, failed_loads=0, waiting=None, windows={}, ttft_p50_seconds=None),)
     )
-    state = full(picture=bare, cluster=ClusterFacts())
+    state = full(snapshot=bare, cluster=ClusterFacts())
     names = {name for name, _ in samples(state)}
     assert value(state, "kvtierd_engine_failed_loads_total", engine="kvtier-engine-e0") == 0
     assert "kvtierd_engine_waiting_requests" not in names
@@ -102,8 +102,8 @@ def test_unknown_is_not_exported_and_zero_is():
     assert not any(name.startswith(("kvtierd_pool_", "kvtierd_host_", "kvtierd_cluster_")) for name in names)
 
 
-def test_before_the_first_picture_there_are_units_and_tier():
-    names = {name for name, _ in samples(full(picture=None))}
+def test_before_the_first_snapshot_there_are_units_and_tier():
+    names = {name for name, _ in samples(full(snapshot=None))}
     assert {"kvtierd_build_info", "kvtierd_unit_state", "kvtierd_tier_state"} <= names
     assert "kvtierd_picture_age_seconds" not in names
     assert samples(Exported(0.0, 0.0))
@@ -111,7 +111,7 @@ def test_before_the_first_picture_there_are_units_and_tier():
 
 def test_an_engine_that_cannot_be_read_is_down():
     for broken in (engine(0, problem="no answer"), engine(0, at_seconds=None)):
-        state = full(picture=picture(engines=(broken,)))
+        state = full(snapshot=snapshot(engines=(broken,)))
         assert value(state, "kvtierd_engine_up", engine="kvtier-engine-e0") == 0
     assert value(full(), "kvtierd_engine_up", engine="kvtier-engine-e0") == 1
 
@@ -119,7 +119,7 @@ def test_an_engine_that_cannot_be_read_is_down():
 def test_cardinality_is_bounded_and_what_is_left_out_is_counted():
     state = full(
         units=tuple(unit(f"u{n}") for n in range(1000)),
-        picture=picture(
+        snapshot=snapshot(
             engines=tuple(engine(n) for n in range(1000)),
             pool=pool(5000),
             peers=tuple(host(node=f"h{n}") for n in range(1000)),
@@ -135,7 +135,7 @@ def test_cardinality_is_bounded_and_what_is_left_out_is_counted():
 
 
 def test_two_of_the_same_name_do_not_break_the_scrape():
-    state = full(picture=picture(engines=(engine(0), engine(0))))
+    state = full(snapshot=snapshot(engines=(engine(0), engine(0))))
     text = encode(metric_families(state), openmetrics=False).decode()
     lines = [line for line in text.splitlines() if not line.startswith("#")]
     assert len({line.rpartition(" ")[0] for line in lines}) == len(lines)
@@ -143,7 +143,7 @@ def test_two_of_the_same_name_do_not_break_the_scrape():
 
 @pytest.mark.parametrize("name", ['a"b\\c\nd', "\ud800", "x" * 5000, "é", ""])
 def test_labels_are_escaped_and_bounded(name):
-    state = full(picture=picture(engines=(engine(0, unit=name),)))
+    state = full(snapshot=snapshot(engines=(engine(0, unit=name),)))
     for openmetrics in (False, True):
         text = encode(metric_families(state), openmetrics=openmetrics).decode()
         assert max(len(line) for line in text.splitlines()) < 400
@@ -183,7 +183,7 @@ def test_a_state_is_not_changed_by_being_shown():
 
 def test_a_value_that_is_not_finite_is_unknown():
     state = full(
-        picture=picture(engines=(engine(0, ttft_p50_seconds=float("nan"), l1_used_ratio=float("inf")),))
+        snapshot=snapshot(engines=(engine(0, ttft_p50_seconds=float("nan"), l1_used_ratio=float("inf")),))
     )
     names = {name for name, _ in samples(state)}
     assert not {"kvtierd_engine_ttft_p50_seconds", "kvtierd_engine_l1_used_ratio"} & names
@@ -193,8 +193,8 @@ def test_a_label_of_any_text_reads_back():
     @FEW
     @given(HOSTILE)
     def check(text):
-        wanted = text[:MOST_LABEL_CHARS].encode("utf-8", "replace").decode()
-        families = metric_families(full(picture=picture(engines=(engine(0, unit=text),))))
+        wanted = text[:MAX_LABEL_CHARS].encode("utf-8", "replace").decode()
+        families = metric_families(full(snapshot=snapshot(engines=(engine(0, unit=text),))))
         for openmetrics, read in (
             (False, text_string_to_metric_families),
             (True, parser.text_string_to_metric_families),

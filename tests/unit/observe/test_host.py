@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
-from kvtierd.observe.host import NPU_MOST_SECONDS, NpuWatch, read_host
-from kvtierd.observe.snapshot import NumaPicture
+from kvtierd.observe.host import NPU_MAX_SECONDS, NpuWatch, read_host
+from kvtierd.observe.snapshot import NumaSnapshot
 
 SMI = Path(__file__).parents[2] / "fixtures" / "host" / "npu-smi"
 MIB, GIB = 1024**2, 1024**3
@@ -40,7 +40,7 @@ def test_memory_hugepages_of_each_node_and_shm(tmp_path):
     found = read_host(HostView(plant(tmp_path, tree)), "host-a", 7.0, headroom_bytes=5, free_bytes=free)
     assert (found.node, found.at_seconds, found.headroom_bytes) == ("host-a", 7.0, 5)
     assert (found.total_bytes, found.available_bytes) == (1000 * 1024, 400 * 1024)
-    assert found.hugepages == (NumaPicture(0, 200 * MIB + 2 * GIB, 50 * MIB + GIB),)
+    assert found.hugepages == (NumaSnapshot(0, 200 * MIB + 2 * GIB, 50 * MIB + GIB),)
     assert found.shm_free_bytes == 12345
     assert asked == [str(tmp_path / "dev" / "shm")]
 
@@ -49,7 +49,7 @@ def test_without_numa_the_hosts_pools_count(tmp_path):
     here = "/sys/kernel/mm/hugepages/hugepages-2048kB"
     tree = MEMINFO | {f"{here}/nr_hugepages": "10\n", f"{here}/free_hugepages": "4\n"}
     found = read_host(HostView(plant(tmp_path, tree)), "a", 0.0)
-    assert found.hugepages == (NumaPicture(0, 20 * MIB, 8 * MIB),)
+    assert found.hugepages == (NumaSnapshot(0, 20 * MIB, 8 * MIB),)
 
 
 @pytest.mark.parametrize("meminfo", ["", "\xff\x00", "MemAvailable: many kB\n", "MemTotal: -5 kB\n"])
@@ -133,7 +133,7 @@ async def test_no_npu_smi_is_no_problem_and_is_not_asked_for_again_soon(tmp_path
     await settle(watch)
     assert (watch.problem, watch.npus) == ("", ())
     asked = len(commands.asked)
-    watch.step(NPU_MOST_SECONDS - 1)
+    watch.step(NPU_MAX_SECONDS - 1)
     assert len(commands.asked) == asked
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvtierd.observe.logs.follow import (
     BLOCK_BYTES,
-    MOST_LINE_BYTES,
+    MAX_LINE_BYTES,
     LogFollower,
     PositionStore,
 )
@@ -162,12 +162,12 @@ def test_truncation_that_grew_past_the_old_end_is_seen_too(log):
 
 def test_long_lines_are_cut_and_counted(log):
     follower = follow(log)
-    sizes = (MOST_LINE_BYTES - 1, MOST_LINE_BYTES, MOST_LINE_BYTES + 1, 3 * BLOCK_BYTES, 10)
+    sizes = (MAX_LINE_BYTES - 1, MAX_LINE_BYTES, MAX_LINE_BYTES + 1, 3 * BLOCK_BYTES, 10)
     for index, size in enumerate(sizes):
         log.say(str(index) * size)
     lines = read_all(follower)
     assert [line[0] for line in lines] == ["0", "1", "2", "3", "4"]
-    assert [len(line) for line in lines] == [MOST_LINE_BYTES - 1, *[MOST_LINE_BYTES] * 3, 10]
+    assert [len(line) for line in lines] == [MAX_LINE_BYTES - 1, *[MAX_LINE_BYTES] * 3, 10]
     assert follower.cut_lines == 2
 
 
@@ -212,8 +212,8 @@ def test_an_inode_used_again_is_another_file(log):
 
 def test_a_place_in_the_middle_of_a_long_line_is_kept(log):
     follower = follow(log)
-    log.say("x" * (2 * MOST_LINE_BYTES), end="")
-    assert len(read_all(follower)[0]) == MOST_LINE_BYTES
+    log.say("x" * (2 * MAX_LINE_BYTES), end="")
+    assert len(read_all(follower)[0]) == MAX_LINE_BYTES
     position = follower.position
     log.say("xxx", "next")
     assert read_all(LogFollower(log.path, position)) == ["next"]

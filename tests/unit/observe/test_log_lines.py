@@ -89,7 +89,7 @@ async def test_a_driver_that_raises_is_named_and_then_left_alone(output):
     await say(output, "e", "boom", "tokens=5")
     assert observer.readings["e"].kv_tokens == 5, "one bad line costs only itself"
     assert "ZeroDivisionError" in observer.problems["e"]
-    await say(output, "e", *["boom"] * module.MOST_ERRORS, "tokens=9")
+    await say(output, "e", *["boom"] * module.MAX_ERRORS, "tokens=9")
     assert "not asked any more" in observer.problems["e"]
     assert observer.readings["e"].kv_tokens == 5
     await observer.close()
@@ -99,7 +99,7 @@ async def test_a_driver_that_is_slow_again_and_again_is_left_alone(output, monke
     monkeypatch.setattr(module, "SLOW_SECONDS", -1.0)
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    await say(output, "e", *["x"] * (module.MOST_SLOW + 5))
+    await say(output, "e", *["x"] * (module.MAX_SLOW + 5))
     assert "too slow" in observer.problems["e"]
     await observer.close()
 
@@ -144,13 +144,13 @@ async def test_a_driver_that_lies_about_a_line_is_named(output):
 async def test_many_lines_are_read_in_order_and_all(output):
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    for number in range(3 * module.MOST_WAITING):
+    for number in range(3 * module.MAX_WAITING):
         output.queue("e").put_nowait(f"tokens={number}")
     for _ in range(200):
         await asyncio.sleep(0.01)
-        if observer.readings.get("e") == EngineObservation(kv_tokens=3 * module.MOST_WAITING - 1):
+        if observer.readings.get("e") == EngineObservation(kv_tokens=3 * module.MAX_WAITING - 1):
             break
-    assert observer.readings["e"].kv_tokens == 3 * module.MOST_WAITING - 1
+    assert observer.readings["e"].kv_tokens == 3 * module.MAX_WAITING - 1
     await observer.close()
 
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvtierd.errors import MemcacheError
 from kvtierd.observe.counters import Counters
-from kvtierd.observe.meta_metrics import COUNTERS, MOST_CHARS, MOST_SEGMENTS, read_meta_metrics
+from kvtierd.observe.meta_metrics import COUNTERS, MAX_CHARS, MAX_SEGMENTS, read_meta_metrics
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 FRESH = (FIXTURES / "metrics.txt").read_text()
@@ -45,7 +45,7 @@ def test_a_real_scrape_after_evictions_and_values_that_did_not_fit():
         ("", "empty"),
         ("up 1\ngo_goroutines 3\n", "no metric of MemCache's"),
         ("\x00\x01\x02", "no metric"),
-        ("memcache_" + "x" * MOST_CHARS, "the limit is"),
+        ("memcache_" + "x" * MAX_CHARS, "the limit is"),
     ],
     ids=["html", "html-that-names-one", "empty", "another-service", "binary", "too-long"],
 )
@@ -98,10 +98,10 @@ def test_unknown_families_and_labels_do_no_harm():
 
 def test_segments_and_problems_are_bounded():
     text = "".join(
-        f'memcache_segment_capacity_bytes{{segment="rank-{n}-dram"}} 5\n' for n in range(MOST_SEGMENTS + 50)
+        f'memcache_segment_capacity_bytes{{segment="rank-{n}-dram"}} 5\n' for n in range(MAX_SEGMENTS + 50)
     )
     read = read_meta_metrics(text)
-    assert len(read.segments) == MOST_SEGMENTS
+    assert len(read.segments) == MAX_SEGMENTS
     assert len(read.problems) <= 8
 
 

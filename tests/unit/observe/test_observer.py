@@ -9,9 +9,9 @@ import pytest
 
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.observe import observer as module
-from kvtierd.observe.derive import EngineLook
-from kvtierd.observe.observer import Observer, PoolSource, Sources, engine_look
-from kvtierd.observe.tiers import Sample
+from kvtierd.observe.derive import EngineSample
+from kvtierd.observe.observer import Observer, PoolSource, Sources, engine_sample
+from kvtierd.observe.tiers import TimedObservation
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -86,7 +86,7 @@ async def test_one_step_brings_it_all_together(host, clock, tmp_path):
     meta = Meta()
     log = tmp_path / "mmc-meta.log"
     log.write_text("")
-    look = EngineLook(
+    look = EngineSample(
         "kvtier-engine-e", instance="1", observation=EngineObservation(waiting=2), at_seconds=1000.0
     )
     async with meta.serve() as url:
@@ -102,16 +102,16 @@ async def test_one_step_brings_it_all_together(host, clock, tmp_path):
             clock=clock,
             state_dir=tmp_path,
         )
-        picture = await observer.step()
-    assert (picture.node, picture.master, picture.is_master) == ("host-a", "host-b", False)
-    assert picture.engines[0].waiting == 2
-    assert picture.pool.stored_keys == 178
-    assert picture.pool.evict_high_percent == 90
-    assert picture.pool.log_evictions == 0
-    assert picture.host.available_bytes == 600 * 1024
-    assert picture.host.room_bytes == 600 * 1024 - 7
-    assert picture.host.holders == ("kvtier-pool-extra",)
-    assert observer.picture is picture
+        snapshot = await observer.step()
+    assert (snapshot.node, snapshot.master, snapshot.is_master) == ("host-a", "host-b", False)
+    assert snapshot.engines[0].waiting == 2
+    assert snapshot.pool.stored_keys == 178
+    assert snapshot.pool.evict_high_percent == 90
+    assert snapshot.pool.log_evictions == 0
+    assert snapshot.host.available_bytes == 600 * 1024
+    assert snapshot.host.room_bytes == 600 * 1024 - 7
+    assert snapshot.host.holders == ("kvtier-pool-extra",)
+    assert observer.snapshot is snapshot
     assert observer.problems == {}
     await observer.close()
 
@@ -136,15 +136,15 @@ async def test_a_metaservice_that_says_nonsense_is_named(host, clock, monkeypatc
     meta.answer = answer
     async with meta.serve() as url:
         observer = Observer(sources(pool=at(url, state=pool_state())), view=host, clock=clock)
-        picture = await observer.step()
-        assert why in picture.pool.problem
-        assert picture.pool.metrics_at_seconds is None
-        assert picture.pool.capacity_bytes == 1000, "what REST says still counts"
+        snapshot = await observer.step()
+        assert why in snapshot.pool.problem
+        assert snapshot.pool.metrics_at_seconds is None
+        assert snapshot.pool.capacity_bytes == 1000, "what REST says still counts"
         meta.answer = http(METRICS)
         clock.now += 10
-        picture = await observer.step()
-        assert picture.pool.problem == ""
-        assert picture.pool.stored_keys == 178
+        snapshot = await observer.step()
+        assert snapshot.pool.problem == ""
+        assert snapshot.pool.stored_keys == 178
         await observer.close()
 
 
@@ -157,10 +157,10 @@ async def test_a_slow_loris_delays_nothing_and_is_asked_once_at_a_time(host, clo
         started = time.monotonic()
         for _ in range(10):
             clock.now += 10
-            picture = await observer.step()
+            snapshot = await observer.step()
         assert time.monotonic() - started < 1.0
         assert meta.asked == 1
-        assert picture.host.available_bytes is not None
+        assert snapshot.host.available_bytes is not None
         await observer.close()
 
 
@@ -212,9 +212,9 @@ async def test_a_source_that_raises_costs_its_own_part(host, clock):
     observer = Observer(
         dataclasses.replace(sources(), engines=broken, pool=broken, peers=broken), view=host, clock=clock
     )
-    picture = await observer.step()
-    assert picture.engines == ()
-    assert picture.host is not None
+    snapshot = await observer.step()
+    assert snapshot.engines == ()
+    assert snapshot.host is not None
     assert observer.problems["engines"] == "RuntimeError: boom"
     await observer.close()
 
@@ -228,9 +228,9 @@ async def test_files_of_a_host_that_never_answer_delay_nothing(host, clock, monk
     started = time.monotonic()
     for _ in range(5):
         clock.now += 10
-        picture = await observer.step()
+        snapshot = await observer.step()
     assert time.monotonic() - started < 1.0
-    assert picture.host is None
+    assert snapshot.host is None
 
 
 async def test_the_state_of_the_pool_has_the_age_of_its_answer(host, clock):
@@ -238,14 +238,14 @@ async def test_the_state_of_the_pool_has_the_age_of_its_answer(host, clock):
     observer = Observer(sources(pool=lambda: PoolSource("m", state=state)), view=host, clock=clock)
     await observer.step()
     clock.now += 5
-    picture = await observer.step()
-    assert picture.pool.at_seconds == 1000.0
+    snapshot = await observer.step()
+    assert snapshot.pool.at_seconds == 1000.0
     state = pool_state()
     assert (await observer.step()).pool.at_seconds == 1005.0
     state = None
     clock.now += 5
-    picture = await observer.step()
-    assert picture.pool.hung_seconds == 5
+    snapshot = await observer.step()
+    assert snapshot.pool.hung_seconds == 5
     await observer.close()
 
 
@@ -288,10 +288,10 @@ def test_an_engine_from_its_unit_its_metrics_and_its_output():
     view = UnitView(
         "kvtier-engine-e", "engine", "e", UnitState.READY, "", 5, 0.0, 0, None, (), False, "run-1", None
     )
-    sample = Sample(1.0, EngineObservation(waiting=1), 77.0)
-    look = engine_look(view, sample, EngineObservation(waiting=9, failed_loads=3), problem="late")
+    sample = TimedObservation(1.0, EngineObservation(waiting=1), 77.0)
+    look = engine_sample(view, sample, EngineObservation(waiting=9, failed_loads=3), problem="late")
     assert (look.unit, look.instance, look.ready, look.at_seconds) == ("kvtier-engine-e", "run-1", True, 77.0)
     assert (look.observation.waiting, look.observation.failed_loads) == (1, 3)
     assert look.problem == "late"
     ended = dataclasses.replace(view, pid=None, state=UnitState.STOPPED)
-    assert engine_look(ended, None).instance is None
+    assert engine_sample(ended, None).instance is None

@@ -4,11 +4,11 @@ import json
 from hypothesis import given
 
 from kvtierd.events import Event
-from kvtierd.observe.export.status import HISTORY_POINTS, MOST_EVENTS, History, status_json
+from kvtierd.observe.export.status import HISTORY_POINTS, MAX_EVENTS, History, status_json
 from kvtierd.observe.snapshot import TierWindow
 
 from ..hostile_text import FEW, HOSTILE, assert_fit_for_people
-from .full import NOW, engine, full, picture, unit
+from .full import NOW, engine, full, snapshot, unit
 
 
 def told(state, history=None):
@@ -28,11 +28,11 @@ def test_it_says_what_there_is():
     assert found["problems"] == ["npu 1 is not well"]
 
 
-def test_before_the_first_picture_and_without_figures_it_is_null():
-    found = told(full(picture=None))
+def test_before_the_first_snapshot_and_without_figures_it_is_null():
+    found = told(full(snapshot=None))
     assert found["pool"] is None
     assert found["tiers"] == []
-    bare = told(full(picture=picture(tiers={}, pool=None, engines=(engine(0, ttft_p50_seconds=None),))))
+    bare = told(full(snapshot=snapshot(tiers={}, pool=None, engines=(engine(0, ttft_p50_seconds=None),))))
     assert [tier["name"] for tier in bare["tiers"]] == ["L1", "L3"]
     assert bare["tiers"][0]["hit_rate"] == {"1m": None, "5m": None, "1h": None}
     assert bare["engines"][0]["ttft_p50_seconds"] is None
@@ -45,7 +45,7 @@ def test_it_is_bounded():
         problems=tuple("y" * 10_000 for _ in range(500)),
     )
     body = status_json(state, History())
-    assert len(told(state)["events"]) == MOST_EVENTS
+    assert len(told(state)["events"]) == MAX_EVENTS
     assert len(body) < 200_000
 
 
@@ -55,7 +55,7 @@ def test_text_that_is_no_unicode_does_not_break_it():
 
 def at(seconds, rate=0.5):
     tiers = {60: {"L3": TierWindow(100, round(100 * rate))}}
-    return picture(now_seconds=seconds, tiers=tiers)
+    return snapshot(now_seconds=seconds, tiers=tiers)
 
 
 def test_the_history_takes_a_point_every_quarter_of_a_minute_for_an_hour():

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.engines import EngineObserver, Target
-from kvtierd.observe.tiers import Sample, tier_lines
+from kvtierd.observe.engines import EngineObserver, ScrapeTarget
+from kvtierd.observe.tiers import TimedObservation, tier_lines
 from kvtierd.plan.engine import EngineObservation, only_samples
 from kvtierd.tier.machine import TierView
 
@@ -22,7 +22,7 @@ def pool(total=100, used=40):
 
 
 def lines(*observations, tier=WELL, seen=pool(), now=105.0):
-    samples = [Sample(100.0 + i, o) for i, o in enumerate(observations)]
+    samples = [TimedObservation(100.0 + i, o) for i, o in enumerate(observations)]
     return {line.name: line for line in tier_lines(samples, seen, 103.0 if seen else None, tier, now)}
 
 
@@ -85,7 +85,7 @@ class Driver:
 
 
 def target(name, answer):
-    return Target(name, f"http://{name}/metrics", Driver(answer))
+    return ScrapeTarget(name, f"http://{name}/metrics", Driver(answer))
 
 
 async def test_a_broken_driver_or_engine_costs_only_itself():
@@ -128,7 +128,7 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
 
     observer = EngineObserver(fetch)
     targets = {
-        "hangs": Target("hangs", "http://x", Hangs()),
+        "hangs": ScrapeTarget("hangs", "http://x", Hangs()),
         "good": target("good", EngineObservation(running=1)),
     }
     for _ in range(5):

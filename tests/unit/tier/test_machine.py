@@ -215,7 +215,7 @@ def test_a_lost_role_is_cured_by_cutting_not_too_often_not_for_ever():
     assert story.look(pool=lost) == ()
     assert story.state == "pool_ready"
     cuts = sum("cut" in story.look() for _ in range(200))
-    assert cuts == m.MOST_CUTS
+    assert cuts == m.MAX_CUTS
     assert any("did not bring the roles back" in r for r in story.machine.view.reasons)
     story.look(pool=pool())
     assert story.state == "joinable"
@@ -242,7 +242,7 @@ def test_a_restarted_daemon_still_owes_the_purge():
     story = Story()
     story.killed_and_back()
     again = Story()
-    again.machine.recall(story.machine.remember())
+    again.machine.restore(story.machine.save())
     assert again.look(instance="run-2", pool=pool(), endpoint_mode="recover") == ("purge",)
 
 
@@ -250,7 +250,7 @@ def test_a_restarted_daemon_does_not_purge_a_healthy_pool():
     story = Story()
     story.look()
     again = Story()
-    again.machine.recall(story.machine.remember())
+    again.machine.restore(story.machine.save())
     assert again.look() == ()
     assert again.state == "joinable"
 
@@ -259,14 +259,14 @@ def test_a_daemon_that_missed_the_death_purges():
     story = Story()
     story.look()
     again = Story()
-    again.machine.recall(story.machine.remember())
+    again.machine.restore(story.machine.save())
     assert "purge" in again.look(instance="run-2")
 
 
 @pytest.mark.parametrize("kept", [{}, {"instance": 1}, {"members": 5, "instance": None, "purge_due": 0}])
 def test_a_damaged_memory_counts_as_unclean(kept):
     story = Story()
-    story.machine.recall(kept)
+    story.machine.restore(kept)
     assert "purge" in story.look()
 
 

@@ -13,11 +13,11 @@ from kvtierd.units.probes import OK, ProbeResult
 from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
-    Event,
     KillTree,
-    Seen,
+    LifecycleEvent,
     StartProcess,
     StopProcess,
+    UnitSample,
     UnitState,
     UnitStatus,
 )
@@ -39,20 +39,20 @@ def make_spec(**changes: object) -> UnitSpec:
 
 
 class Story:
-    """A unit over time. Keyword arguments of ``step`` are fields of ``Seen``; the process is kept between steps."""
+    """A unit over time. Keyword arguments of ``step`` are fields of ``UnitSample``; the process is kept between steps."""
 
     def __init__(self, **spec: object) -> None:
         self.spec = make_spec(**spec)
         self.status = UnitStatus()
         self.now = 1000.0
         self.process: UnitProcess | None = None
-        self.events: list[Event] = []
+        self.events: list[LifecycleEvent] = []
         self.runs = 0
 
     def step(self, after: float = 0.0, **seen: object) -> Action | None:
         self.now += after
         fields: dict[str, object] = {"now": self.now, "process": self.process}
-        step = advance(self.spec, self.status, Seen(**(fields | seen)))  # type: ignore[arg-type]
+        step = advance(self.spec, self.status, UnitSample(**(fields | seen)))  # type: ignore[arg-type]
         self.status = step.status
         self.events += step.events
         return step.action

@@ -15,9 +15,9 @@ from kvtierd.units.probes import OK, ProbeResult
 from kvtierd.units.unit_state import (
     ActionFailure,
     KillTree,
-    Seen,
     StartProcess,
     StopProcess,
+    UnitSample,
     UnitState,
     UnitStatus,
 )
@@ -69,7 +69,7 @@ class UnitMachine(RuleBasedStateMachine):
     def step(self, seconds: float, random: float) -> None:
         self.now += seconds
         before = self.status
-        seen = Seen(
+        seen = UnitSample(
             now=self.now,
             desired=self.desired,  # type: ignore[arg-type]
             process=self.process,
@@ -96,7 +96,7 @@ class UnitMachine(RuleBasedStateMachine):
         if self.status.state is UnitState.BACKOFF and self.status.failures != before.failures:
             self.check_delay(before)
 
-    def check_action(self, before: UnitStatus, seen: Seen, action: object) -> None:
+    def check_action(self, before: UnitStatus, seen: UnitSample, action: object) -> None:
         running = self.process is not None and self.process.running
         if isinstance(action, StartProcess):
             assert not running, "a second start without an end in between"

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.units.shim.log import OutputLog
-from kvtierd.units.shim.log_reader import LogFollower, last_lines
+from kvtierd.units.shim.log_reader import OutputFollower, last_lines
 
 
 @pytest.fixture
@@ -13,7 +13,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "u.log"
 
 
-def read_all(follower: LogFollower) -> list[bytes]:
+def read_all(follower: OutputFollower) -> list[bytes]:
     lines: list[bytes] = []
     for _ in range(50):
         lines += follower.read()
@@ -61,7 +61,7 @@ def test_last_lines_of_a_huge_file_read_little(path: Path) -> None:
 def test_follower_starts_with_the_last_lines_and_goes_on(path: Path) -> None:
     log = OutputLog(str(path), 1000, 1)
     write(log, 0, 5)
-    follower = LogFollower(path, 2)
+    follower = OutputFollower(path, 2)
     write(log, 5, 8)
     assert read_all(follower) == numbered(3, 8)
     follower.close()
@@ -69,7 +69,7 @@ def test_follower_starts_with_the_last_lines_and_goes_on(path: Path) -> None:
 
 def test_follower_loses_nothing_in_many_rotations(path: Path) -> None:
     log = OutputLog(str(path), 40, 20)
-    follower = LogFollower(path, 0)
+    follower = OutputFollower(path, 0)
     seen: list[bytes] = []
     for start in range(0, 100, 25):  # several rotations between two reads
         write(log, start, start + 25)
@@ -81,7 +81,7 @@ def test_follower_loses_nothing_in_many_rotations(path: Path) -> None:
 def test_follower_goes_on_with_the_oldest_file_when_its_own_is_gone(path: Path) -> None:
     log = OutputLog(str(path), 40, 2)
     write(log, 0, 3)
-    follower = LogFollower(path, 0)
+    follower = OutputFollower(path, 0)
     write(log, 3, 100)
     seen = read_all(follower)
     assert seen[-1] == b"line 99"
@@ -93,7 +93,7 @@ def test_follower_goes_on_with_the_oldest_file_when_its_own_is_gone(path: Path) 
 
 def test_follower_holds_back_an_unfinished_line(path: Path) -> None:
     path.write_bytes(b"one\ntw")
-    follower = LogFollower(path, 5)
+    follower = OutputFollower(path, 5)
     assert read_all(follower) == [b"one"]
     with path.open("ab") as file:
         file.write(b"o\n")
@@ -102,7 +102,7 @@ def test_follower_holds_back_an_unfinished_line(path: Path) -> None:
 
 
 def test_follower_waits_for_a_file_that_is_not_there(path: Path) -> None:
-    follower = LogFollower(path, 5)
+    follower = OutputFollower(path, 5)
     assert read_all(follower) == []
     path.write_bytes(b"now\n")
     assert read_all(follower) == [b"now"]
@@ -111,7 +111,7 @@ def test_follower_waits_for_a_file_that_is_not_there(path: Path) -> None:
 
 def test_follower_notices_a_file_emptied_in_place(path: Path) -> None:
     path.write_bytes(b"one\ntwo\n")
-    follower = LogFollower(path, 0)
+    follower = OutputFollower(path, 0)
     assert read_all(follower) == []
     path.write_bytes(b"new\n")
     assert read_all(follower) == [b"new"]

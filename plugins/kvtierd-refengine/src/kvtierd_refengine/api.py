@@ -14,7 +14,7 @@ from kvtierd_refengine.tokenizer import VOCABULARY_SIZE, chat_prompt, encode
 
 _DEFAULT_COMPLETION_TOKENS: Final = 16  # OpenAI's default for completions
 _DEFAULT_CHAT_TOKENS: Final = 256
-_MOST_MESSAGES: Final = 1000
+_MAX_MESSAGES: Final = 1000
 
 
 class ApiError(Exception):
@@ -125,7 +125,7 @@ class Message(BaseModel):
 class ChatRequest(_Request):
     """``POST /v1/chat/completions``. Texts only."""
 
-    messages: Annotated[list[Message], Field(min_length=1, max_length=_MOST_MESSAGES)]
+    messages: Annotated[list[Message], Field(min_length=1, max_length=_MAX_MESSAGES)]
     max_completion_tokens: Annotated[StrictInt, Field(ge=1)] | None = None
 
     def prompt_tokens(self) -> list[int]:

@@ -36,10 +36,10 @@ class _Box(Generic[_Result]):
 class CallGuard:
     """Runs calls with a limit and opens for ``cooldown_seconds`` after a failure. Thread-safe.
 
-    At most ``MOST_STUCK`` abandoned calls may be outstanding; beyond that the tier is skipped until one returns.
+    At most ``MAX_STUCK`` abandoned calls may be outstanding; beyond that the tier is skipped until one returns.
     """
 
-    MOST_STUCK: Final = 3
+    MAX_STUCK: Final = 3
 
     def __init__(
         self,
@@ -141,4 +141,4 @@ class CallGuard:
             on_late()
 
     def _is_skipping(self) -> bool:
-        return self._shut or self._clock() < self._open_until or self._stuck >= self.MOST_STUCK
+        return self._shut or self._clock() < self._open_until or self._stuck >= self.MAX_STUCK

@@ -26,9 +26,9 @@ from kvtierd_refengine.l3store import KEY_GONE, SIZE_DIFFERS, BlockStore, Span
 FloatArray = npt.NDArray[np.float32]
 FailedLoad = Literal["wrong-bytes", "gone", "error", "timeout"]
 _log = logging.getLogger(__name__)
-_LANES: Final = CallGuard.MOST_STUCK + 1
+_LANES: Final = CallGuard.MAX_STUCK + 1
 _LANE_BLOCKS: Final = 8
-_MOST_LOADS: Final = 64
+_MAX_LOADS: Final = 64
 _CLOSE_SECONDS: Final = 5.0
 
 
@@ -111,7 +111,7 @@ class L3Tier:
         self._span = span
         self._attachment = self._new_attachment()
         self._switching = threading.Lock()
-        self._loads: queue.Queue[LoadJob] = queue.Queue(_MOST_LOADS)
+        self._loads: queue.Queue[LoadJob] = queue.Queue(_MAX_LOADS)
         self._saves: queue.SimpleQueue[SaveJob] = queue.SimpleQueue()
         self._pending_lock = threading.Lock()
         self._pending_saves: set[bytes] = set()

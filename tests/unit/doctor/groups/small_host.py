@@ -46,11 +46,11 @@ class SmallHost:
         if settings:
             file = self.root.parent / "kvtierd.toml"
             file.write_text('[pool]\ndram = "1GiB"\n[meta]\npython = "/opt/e/bin/python3"\n' + settings)
-        patient = admit(
+        context = admit(
             PluginSet({}, ()), root=self.root, settings_file=file,
             confs=tuple(self.root / c.lstrip("/") for c in confs), engine_argv=engine,
             daemon=None if daemon is None else Answers(**daemon), now_unix=now, machine="aarch64",
         )  # fmt: skip
-        assert not patient.settings_problems
-        (examined,) = asyncio.run(examine(patient, [c for c in built_in() if c.id == check]))
+        assert not context.settings_problems
+        (examined,) = asyncio.run(examine(context, [c for c in built_in() if c.id == check]))
         return examined.outcome

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvtierd.checks import Patient
+from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import network_cards
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Npu
@@ -44,8 +44,8 @@ def test_checks_take_turns_and_ask_again(tmp_path):
         return WITH_GAP
 
     async def both():
-        patient = Patient(HostView(tmp_path, tool), inventory=inventory)
-        return await asyncio.gather(network_cards.hccn_link(patient), network_cards.mtu(patient))
+        context = CheckContext(HostView(tmp_path, tool), inventory=inventory)
+        return await asyncio.gather(network_cards.hccn_link(context), network_cards.mtu(context))
 
     assert [outcome.severity for outcome in asyncio.run(both())] == ["ok", "ok"]
     assert tool.cards == {"0", "2"}

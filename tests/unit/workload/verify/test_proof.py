@@ -11,7 +11,7 @@ from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.plan.model import EngineTalk, UnitSpec
 from kvtierd.workload.verify import proof as proof_module
 from kvtierd.workload.verify.proof import ProofOptions, prompt_of, prove
-from kvtierd.workload.verify.subject import Subject
+from kvtierd.workload.verify.subject import EngineUnderTest
 
 BLOCK = 100
 
@@ -126,7 +126,7 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, trait
         metrics_url=f"{base}/metrics",
         talk=EngineTalk(base_url=base),
     )
-    subject = Subject(
+    subject = EngineUnderTest(
         spec=spec, driver=Driver(), flush=flush, no_flush="it cannot", restart=restarter, **traits or {}
     )
     defaults = {"seed": 7, "length": 1050, "deadline_seconds": 5.0, "settle_seconds": 0.01}
@@ -208,7 +208,9 @@ async def test_an_engine_that_cannot_be_flushed_is_restarted_when_asked():
 async def test_a_dead_engine_is_an_error():
     spec = UnitSpec(id="e", kind="engine", name="e", argv=(), talk=EngineTalk(base_url="http://127.0.0.1:9"))
     with pytest.raises(KvtierError) as caught:
-        await prove(Subject(spec=spec, driver=Driver(), flush=()), ProofOptions(seed=1), lambda _: None)
+        await prove(
+            EngineUnderTest(spec=spec, driver=Driver(), flush=()), ProofOptions(seed=1), lambda _: None
+        )
     assert caught.value.stable_code == "engine.no-answer"
 
 

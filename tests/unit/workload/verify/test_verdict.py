@@ -2,8 +2,8 @@ import pytest
 
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.verdict import (
-    Step,
     Stored,
+    VerifyStep,
     enough_restored,
     judge_again,
     judge_cold,
@@ -15,7 +15,7 @@ from kvtierd.workload.verify.verdict import (
 
 
 def step(l1=0, l2=None, l3=0, text="t", prompt=1000):
-    return Step("cold", TierTokens(prompt=prompt, l1=l1, l2=l2, l3=l3), text, 0.1)
+    return VerifyStep("cold", TierTokens(prompt=prompt, l1=l1, l2=l2, l3=l3), text, 0.1)
 
 
 WARM = step(l1=960)

@@ -54,7 +54,7 @@ class TierGuard:
     """
 
     # Calls left behind: each holds a thread and perhaps a buffer, for a minute at the most.
-    MOST_LATE: Final = 8
+    MAX_LATE: Final = 8
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class TierGuard:
             on_late()
 
     def _refuses(self) -> bool:
-        return self._skipping or self._wake.is_set() or self._late >= self.MOST_LATE
+        return self._skipping or self._wake.is_set() or self._late >= self.MAX_LATE
 
     def _recover(self) -> None:
         delay = self._probe_seconds
@@ -213,7 +213,7 @@ class TierGuard:
         if self._probe is None:
             return True
         with self._lock:
-            if self._late >= self.MOST_LATE:
+            if self._late >= self.MAX_LATE:
                 return False
         try:
             pending = self._spawn("probe", self._probe, self.limit_seconds, lambda: None)
