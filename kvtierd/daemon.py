@@ -12,7 +12,7 @@ import contextlib
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +20,16 @@ import structlog
 
 from kvtierd import __version__
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
-from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.proof import GenerationProof
-from kvtierd.errors import ClusterError, KvtierError
+from kvtierd.errors import KvtierError
 from kvtierd.events import EventLog
 from kvtierd.files import DirectoryLock
 from kvtierd.http_get import fetch_text
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.cluster.coordination import facts_of, make_coordination, name_of_witness
-from kvtierd.node.cluster.mastership import Mastership
+from kvtierd.node.engine_monitor import EngineMonitor
 from kvtierd.node.gating import Gates, make_start_checks
 from kvtierd.node.metrics_server import MetricsServer
 from kvtierd.node.policy.actions import NodeActions
@@ -43,14 +41,15 @@ from kvtierd.node.restarts import Restarter
 from kvtierd.node.state import Node
 from kvtierd.node.tier_monitor import TierMonitor
 from kvtierd.node.verbs.service import NodeVerbs
-from kvtierd.observe.engines import EngineObserver, ScrapeTarget
-from kvtierd.observe.logs.engine_lines import LineObserver, watch_output
+from kvtierd.observe.engines import EngineObserver
+from kvtierd.observe.logs.engine_lines import LineObserver
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plugins import load_plugins
 from kvtierd.provision.assembly import DEFAULT_SETTINGS, SOCKET_NAME
 from kvtierd.provision.carry_out import last_plan
+from kvtierd.provision.witness import is_witness
 from kvtierd.readable import readable_lines
 from kvtierd.service import ServiceManager, configure_logging
 from kvtierd.settings import Settings, load_settings
@@ -64,7 +63,6 @@ log = structlog.get_logger(__name__)
 ROUND_SECONDS = 1.0  # when all is well; changes of units are seen at once, whatever this is
 BUSY_ROUND_SECONDS = 0.5  # while something is not
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
-CLUSTER_AGAIN_SECONDS = 2.0
 RESTING = frozenset({"ready", "stopped", "failed"})
 STOP_ALL_SECONDS = 60.0
 
@@ -75,8 +73,28 @@ class NodeDaemon:
     def __init__(
         self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool = False
     ) -> None:
-        backend = choice.backend
         self._proof = GenerationProof(self._driver)
+        self.node = node = self._make_node(settings_file, settings, choice, witness=witness)
+        self._applier = SettingsApplier(node)
+        self._replanner = Replanner(node, self._applier, node.mastership.join_cluster)
+        self._verbs = NodeVerbs(node, self._reload, self._applier.preview)
+        self._start_checks = make_start_checks(node)
+        self._gates = Gates(node, self._start_checks)
+        self._tier = TierMonitor(node)
+        self._engines = EngineMonitor(node)
+        self._clients = ClientWatcher(node)
+        self._restarter = Restarter(node, self._verbs)
+        self._sources = NodeSources(node)
+        node.observer.adjust = self._sources.hangs.without_probes
+        self._actions = NodeActions(node, self._applier, self._verbs)
+        # These two need the node's name, so they are made after the first plan.
+        self._controller: PolicyController | None = None
+        self._metrics_server: MetricsServer | None = None
+        self._stopping = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def _make_node(self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool) -> Node:
+        backend = choice.backend
         supervisor = Supervisor(
             backend,
             gate=self._why_not_start,
@@ -88,7 +106,7 @@ class NodeDaemon:
             state_dir=Path(settings.paths.runtime),
         )
         events = EventLog(Path(settings.paths.state))
-        self.node = Node(
+        return Node(
             settings_file=settings_file,
             settings=settings,
             plugins=load_plugins(),
@@ -102,26 +120,8 @@ class NodeDaemon:
             adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
             witness=witness,
         )
-        self._applier = SettingsApplier(self.node)
-        self._replanner = Replanner(self.node, self._applier, self._join_cluster)
-        self._verbs = NodeVerbs(self.node, self._reload, self._applier.preview)
-        self._stopping = asyncio.Event()
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._observing: asyncio.Task[None] | None = None
-        self._next_observation = 0.0
-        self._gates = Gates(self.node)
-        self._gates.start_checks = make_start_checks(self.node)
-        self._tier = TierMonitor(self.node)
-        self._restarter = Restarter(self.node, self._verbs)
-        self._clients = ClientWatcher(self.node)
-        self._sources = NodeSources(self.node)
-        self.node.observer.adjust = self._sources.hangs.without_probes
-        self._actions = NodeActions(self.node, self._applier, self._verbs)
-        self._controller: PolicyController | None = None
-        self._metrics_server: MetricsServer | None = None
-        self._mastership: Mastership | None = None
 
-    # -- life
+    # -- start and stop
 
     async def run(self, service: ServiceManager) -> None:
         """Until a signal ends it. Units stay, unless the settings say otherwise.
@@ -129,33 +129,34 @@ class NodeDaemon:
         Raises:
             KvtierError: the control socket cannot be used, or the units cannot be looked at.
         """
-        node = self.node
-        server = ControlServer(self._verbs, node.runtime / SOCKET_NAME)
+        server = ControlServer(self._verbs, self.node.runtime / SOCKET_NAME)
         try:
-            adopted = await node.supervisor.adopt()
-            node.plan = last_plan(node.settings, node.events.damaged)
-            if node.plan is not None:
-                await self._applier.connect_tier(node.settings, node.plan)
-                self._join_cluster()  # at once: a lease that an earlier daemon held goes on
-            await server.start()
-            self._watch_signals(service)
-            node.events.add(
-                "info", "daemon.started", f"kvtierd {__version__} started, {len(adopted)} running units found"
-            )
-            service.ready()
-            if node.witness:
-                self._join_cluster()
-                node.planned = True
-                await self._loop(service)
-                return
-            # Beside the loop: a hung npu-smi must keep neither the watchdog nor the running units waiting.
-            self._spawn(self._plan())
+            await self._start(server, service)
             await self._loop(service)
-            if self._mastership is not None:
-                await self._mastership.extend_lease()
+            await self.node.mastership.extend_lease()
         finally:
             service.stopping()
             await self._wind_up(server)
+
+    async def _start(self, server: ControlServer, service: ServiceManager) -> None:
+        """Adopts running units under the saved plan, opens the control socket and begins planning."""
+        node = self.node
+        adopted = await node.supervisor.adopt()
+        node.plan = last_plan(node.settings, node.events.damaged)
+        if node.plan is not None:
+            await self._applier.connect_tier(node.settings, node.plan)
+        node.mastership.join_cluster()  # early, to renew the lease that the previous daemon held
+        await server.start()
+        self._watch_signals(service)
+        node.events.add(
+            "info", "daemon.started", f"kvtierd {__version__} started, {len(adopted)} running units found"
+        )
+        service.ready()
+        if node.witness:
+            node.planned = True
+        else:
+            # In the background: a hung npu-smi must block neither the watchdog nor supervision.
+            self._spawn(self._plan())
 
     def _watch_signals(self, service: ServiceManager) -> None:
         loop = asyncio.get_running_loop()
@@ -163,7 +164,7 @@ class NodeDaemon:
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_signal_handler(signal.SIGHUP, lambda: self._spawn(self._reload_by_signal(service)))
 
-    def _spawn(self, work: Any) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -173,66 +174,16 @@ class NodeDaemon:
             cold=self.node.supervisor.running_digests().keys() <= {META_ID, ENDPOINT_ID}
         )
         self.node.planned = True
-        if self._gates.start_checks is not None:
-            self._gates.start_checks.begin()
+        self._start_checks.begin()
         await self._replanner.run()
-
-    def _join_cluster(self) -> None:
-        """Takes part in the cluster, once it is known which of its nodes this is."""
-        node = self.node
-        if self._mastership is not None or node.settings.cluster.mode == "standalone":
-            return
-        if node.plan is None and not node.witness:
-            return
-        meta = node.view(META_ID)
-        part = make_coordination(
-            node.settings,
-            node.plan.node if node.plan is not None else name_of_witness(node.settings),
-            self._facts,
-            witness=node.witness,
-            meta_runs=meta is not None and meta.pid is not None,
-        )
-        self._mastership = Mastership(node, part)
-        self._gates.mastership = self._tier.mastership = self._mastership
-        if self._controller is not None:
-            self._controller.join(self._mastership)
-        self._mastership.judge_fitness()  # before an election can begin
-        self._verbs.cluster.join(part, self._mastership)
-        # Whatever the master says anew is acted on at once, not in the next round.
-        part.network.leader_cache.listeners.append(node.supervisor.wake)
-        self._spawn(self._keep_running("network", part.network.run))
-        if (fence := part.fence) is not None:
-            self._spawn(self._keep_running("fence", lambda: fence.run(node.supervisor.wake)))
-        self._spawn(
-            self._keep_running("coordinator", lambda: part.coordinator.run(lambda _: node.supervisor.wake()))
-        )
-
-    def _facts(self) -> NodeFacts:
-        if self._mastership is None:
-            return facts_of(self.node.plan, self.node.settings)
-        return self._mastership.facts()
-
-    async def _keep_running(self, what: str, run: Callable[[], Awaitable[None]]) -> None:
-        """A fault in here must not end the daemon, and not go unseen."""
-        while True:
-            try:
-                await run()
-            except KvtierError as error:
-                self.node.events.add("error", f"cluster.{what}", str(error))
-            except Exception as error:
-                log.exception("cluster.failed", what=what)
-                self.node.events.add(
-                    "error", f"cluster.{what}", f"internal error: {type(error).__name__}: {error}"
-                )
-            await asyncio.sleep(CLUSTER_AGAIN_SECONDS)
 
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
         reply = await self._applier.reload(restart_changed)
         self._replanner.stop_waiting()
         if self.node.planned:
-            self._join_cluster()  # when the first plan of this start failed, or there was no cluster in it
-        if self._mastership is not None and self._mastership.outdated:
-            reply.notes.append(self._mastership.outdated)
+            self.node.mastership.join_cluster()  # the first plan may have failed, or been standalone
+        if note := self.node.mastership.outdated:
+            reply.notes.append(note)
         return reply
 
     async def _reload_by_signal(self, service: ServiceManager) -> None:
@@ -251,21 +202,17 @@ class NodeDaemon:
                 await self._verbs.stop_all(STOP_ALL_SECONDS, remember=False)
             going_round.cancel()
         self._restarter.cancel()
-        for task in (*self._tasks, self._observing):
-            if task is not None:
-                task.cancel()
+        for task in self._tasks:
+            task.cancel()
         if self._metrics_server is not None:
             await self._metrics_server.close()
         if self._controller is not None:
             await self._controller.close()
-        if self._mastership is not None:
-            await self._mastership.part.coordinator.close()
-            await self._mastership.part.network.close()
-        if self._gates.start_checks is not None:
-            await self._gates.start_checks.close()
+        await node.mastership.close()
+        await self._start_checks.close()
         self._sources.hangs.cancel()
         await self._proof.close()
-        await node.lines.close()
+        await self._engines.close()
         if node.keeper is not None:
             await node.keeper.close()
         await server.close()
@@ -301,18 +248,17 @@ class NodeDaemon:
     async def _round(self) -> None:
         plan = self.node.plan
         if plan is None:
-            if self.node.witness and self._mastership is not None:
-                self._mastership.show()
+            if self.node.witness:
+                self.node.mastership.show()
             await self.node.supervisor.step(None)
             self._restarter.round(None)
             return
-        if self._mastership is not None:
-            await self._mastership.round()
+        await self.node.mastership.round()
         await self.node.supervisor.step(plan.units)
         await self._tier.round(at_rest=self._at_rest())
         self._sources.hangs.round(plan)
-        self._observe(plan)
-        self._clients.round(plan, self._mastership)
+        self._engines.round(plan)
+        self._clients.round(plan)
         self._run_policy()
         self._restarter.round(self._controller)
 
@@ -323,8 +269,6 @@ class NodeDaemon:
         if self._controller is None:
             self._controller = PolicyController(self.node, self._sources, self._actions)
             self._verbs.policy.attach(self._controller)
-            if self._mastership is not None:
-                self._controller.join(self._mastership)
             self._metrics_server = MetricsServer(self.node, self._controller)
         self._controller.round()
         if self._metrics_server is not None:
@@ -335,11 +279,7 @@ class NodeDaemon:
             return ROUND_SECONDS
         held_up = self.node.tier.phase == "recovering" or not self._tier.endpoint_is_open
         pause_seconds = RECOVERY_ROUND_SECONDS if held_up else BUSY_ROUND_SECONDS
-        return (
-            pause_seconds
-            if self._mastership is None
-            else min(pause_seconds, self._mastership.due_in_seconds())
-        )
+        return min(pause_seconds, self.node.mastership.due_in_seconds())
 
     def _at_rest(self) -> bool:
         """Everything is as it should be: then looking seldom is enough."""
@@ -349,20 +289,6 @@ class NodeDaemon:
         views = self.node.supervisor.views()
         ready = sum(v.state == "ready" for v in views)
         return f"tier {self.node.tier.state.replace('_', ' ')}; {ready} of {len(views)} units ready"
-
-    def _observe(self, plan: NodePlan) -> None:
-        if time.monotonic() < self._next_observation or (self._observing and not self._observing.done()):
-            return
-        self._next_observation = time.monotonic() + self.node.settings.observe.interval
-        targets = {}
-        units = [self.node.supervisor.running_spec(unit) for unit in plan.units]
-        for unit in units:
-            view = self.node.view(unit.id)
-            driver = self.node.plugins.drivers.get(unit.plugin or "")
-            if view and driver and unit.metrics_url and view.state in {"ready", "degraded"}:
-                targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
-        self._observing = asyncio.create_task(self.node.observer.look(targets))
-        watch_output(self.node.lines, self.node.supervisor, units, self._driver)
 
     # -- what the supervisor asks
 
@@ -383,17 +309,6 @@ async def _run(
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
     await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
-
-
-def is_witness(settings: Settings, *, required: bool = False) -> bool:
-    """Whether [cluster] peers names this machine as a witness. Raises ``ClusterError`` if not, and ``required``."""
-    try:
-        name_of_witness(settings)
-    except ClusterError:
-        if required:
-            raise
-        return False
-    return True
 
 
 def argument_parser() -> argparse.ArgumentParser:
@@ -422,21 +337,19 @@ def main() -> None:
     arguments = argument_parser().parse_args()
     file = arguments.settings.absolute()
     service = ServiceManager()
-    locks: list[DirectoryLock] = []
     try:
         settings = load_settings(file)
         witness = is_witness(settings, required=arguments.witness)
         configure_logging(settings.daemon.log_level, settings.daemon.log_format)
-        for directory in (settings.paths.state, settings.paths.runtime):
-            locks.append(DirectoryLock(Path(directory)))
-            locks[-1].acquire()
-        asyncio.run(_run(file, settings, service, witness=witness))
+        with contextlib.ExitStack() as locks:
+            for directory in (settings.paths.state, settings.paths.runtime):
+                lock = DirectoryLock(Path(directory))
+                locks.callback(lock.release)
+                lock.acquire()
+            asyncio.run(_run(file, settings, service, witness=witness))
     except KvtierError as error:
         print(readable_lines(f"kvtierd: {error}"), file=sys.stderr)
         sys.exit(error.exit_code)
-    finally:
-        for lock in locks:
-            lock.release()
 
 
 if __name__ == "__main__":

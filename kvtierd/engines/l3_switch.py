@@ -11,13 +11,12 @@ import dataclasses
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 from kvtierd.engines.drain import Observe, drain
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import HttpCall, UnitSpec
-from kvtierd.state_file import StateFile, as_stored
+from kvtierd.state_file import StateFile
 from kvtierd.state_formats import L3_DETACHED
 
 CALL_SECONDS = 60.0  # an engine with many ranks joins the pool in this time, or something is wrong
@@ -123,21 +122,17 @@ class DetachedEngines:
 
     def __init__(self, path: Path, say: Callable[[str], object] = lambda _: None) -> None:
         self._file = StateFile(path, L3_DETACHED, say)
-        self._instances: dict[str, str] = {}
-        self._by: dict[str, str] = {}
-        found: dict[str, Any] = self._file.load(as_stored, {})
-        for unit, run in found.items():
-            # Before there was a policy, only the run stood here.
-            instance, by = run if isinstance(run, list) and len(run) == 2 else (run, OPERATOR)
-            self._instances[unit], self._by[unit] = str(instance), str(by)
+        self._detached: dict[str, tuple[str, str]] = self._file.load(
+            lambda saved: {unit: (str(instance), str(by)) for unit, (instance, by) in saved.items()}, {}
+        )
 
     def is_off(self, unit_id: str, instance: str | None) -> bool:
         """Whether this run of the engine had its L3 taken off."""
-        return instance is not None and self._instances.get(unit_id) == instance
+        return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def by(self, unit_id: str) -> str:
         """Who took it off, in words."""
-        return self._by.get(unit_id, OPERATOR)
+        return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def mark(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:
         """L3 of this run is off; ``None``: it is on.
@@ -145,9 +140,8 @@ class DetachedEngines:
         Raises:
             StateError: it is known now, but a new daemon will not know it.
         """
-        before = dict(self._instances)
-        self._instances.pop(unit_id, None)
+        before = self._detached.pop(unit_id, None)
         if instance is not None:
-            self._instances[unit_id], self._by[unit_id] = instance, by
-        if self._instances != before:
-            self._file.write({unit: [run, self.by(unit)] for unit, run in self._instances.items()})
+            self._detached[unit_id] = (instance, by)
+        if self._detached.get(unit_id) != before:
+            self._file.write(self._detached)

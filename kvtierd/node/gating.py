@@ -9,7 +9,6 @@ from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
 from kvtierd.doctor.registry import all_checks
 from kvtierd.doctor.starting import StartChecks
 from kvtierd.host.view import HostView
-from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory
@@ -24,22 +23,19 @@ class Gates:
     """Over a running node.
 
     Attributes:
-        mastership: This node's part in its cluster, once it has one.
         start_checks: What doctor says before each start.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, start_checks: StartChecks | None = None) -> None:
         self._node = node
-        self.mastership: Mastership | None = None
-        self.start_checks: StartChecks | None = None
+        self.start_checks = start_checks
         self._meta_verified: str | None = None
 
     def why_not(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Why a unit may not start yet. Only starts are gated: what runs is never stopped by this."""
         why = self._why_wait(spec, views)
-        if (
-            why is None and self.start_checks is not None
-        ):  # last: a unit that waits for its turn asks for no run
+        # Last, so that a unit that waits anyway triggers no run of the checks.
+        if why is None and self.start_checks is not None:
             why = self.start_checks.why_not(spec.kind)
         return why
 
@@ -49,9 +45,7 @@ class Gates:
             return "waits until this start's settings are planned"
         if spec.blocked:
             return spec.blocked
-        clustered = node.settings.cluster.mode != "standalone"
-        permitted = self.mastership is not None and self.mastership.may_run_meta
-        if spec.kind == "meta" and clustered and not permitted:
+        if spec.kind == "meta" and not node.mastership.may_run_meta:
             return "waits until this node is the master"  # its unit may be newer than what said that it rests
         if spec.kind in {"pool", "engine"} and node.hugepages.problem:
             return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
@@ -60,13 +54,8 @@ class Gates:
             if view is None or view.state not in {"ready", "degraded"}:
                 return f"waits for {other} ({view.state if view else 'not there'})"
         tier = node.tier
-        if self.mastership is not None and spec.kind in {"pool", "engine"}:
-            # An endpoint that has not said yet whether it reaches the master counts as one that does not.
-            reached = node.endpoint_status is not None and node.endpoint_status["backend"]["reachable"]
-            if node.endpoint is not None and not reached:
-                return f"waits for the MetaService of {node.master or 'a master'}"
-            if (why := self.mastership.client_gate()) is not None:
-                return why
+        if spec.kind in {"pool", "engine"} and (why := node.mastership.client_gate()):
+            return why
         if node.keeper is not None and node.endpoint is None and tier.phase == "recovering":
             return "waits until those that knew the MetaService are back"  # no endpoint holds newcomers here
         standalone = node.plan is not None and node.plan.pool.placement == "standalone"

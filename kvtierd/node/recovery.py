@@ -11,8 +11,6 @@ from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.engines.restart_queue import DISCONNECTED, Restart
 from kvtierd.errors import KvtierError
 from kvtierd.node.clients import find_clients
-from kvtierd.node.cluster.direct import pool_ranks
-from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.state_file import StateFile
@@ -23,16 +21,9 @@ IDLE_SAMPLE_SECONDS = 5.0  # any change of the MetaService or its ranks is sampl
 FIND_SECONDS = 5.0
 
 
-def meta_service_state(node: Node, mastership: Mastership | None) -> MetaServiceState:
+def meta_service_state(node: Node) -> MetaServiceState:
     """What the master says of its MetaService, and where there is an endpoint, whether that reaches it."""
-    keeper, status = node.keeper, node.endpoint_status
-    meta = MetaServiceState()
-    if mastership is not None:
-        meta = mastership.meta_service()
-    elif keeper is not None and keeper.pool is not None and keeper.view.state != "down":
-        meta = MetaServiceState(
-            0, True, keeper.view.phase == "serving", {r.rank: r for r in pool_ranks(keeper.pool)}
-        )
+    meta, status = node.mastership.meta_service(), node.endpoint_status
     if node.endpoint is None:
         return meta
     if status is None or status["epoch"] != meta.epoch or not status["backend"]["reachable"]:
@@ -56,12 +47,12 @@ class ClientWatcher:
         self._asked: dict[str, Restart] = {}
         self._error = ""
 
-    def round(self, plan: NodePlan, mastership: Mastership | None) -> None:
+    def round(self, plan: NodePlan) -> None:
         """Begins a sample when it is time; returns at once."""
         if self._sampling is not None and not self._sampling.done():
             return
         recovery, now = self._node.recovery, time.monotonic()
-        meta = meta_service_state(self._node, mastership)
+        meta = meta_service_state(self._node)
         pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
         if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:
             self._sampled_seconds = now

@@ -13,6 +13,7 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.events import EventLog
+from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.report import ClusterState, NodeState, unit_problems
 from kvtierd.observe.engines import EngineObserver
 from kvtierd.observe.logs.engine_lines import LineObserver, merged
@@ -84,12 +85,14 @@ class Node:
     paused: str | None = None
     exporter_problem: str = ""
     restarts: RestartQueue = dataclasses.field(init=False)
+    mastership: Mastership = dataclasses.field(init=False)
     recovery: ClientRecovery = dataclasses.field(default_factory=ClientRecovery)
     start_problems: Callable[[], list[str]] = list
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def __post_init__(self) -> None:
         self.restarts = RestartQueue(self.units, lambda view: self.recovery.connected(view.id, view.instance))
+        self.mastership = Mastership(self)
 
     def units(self) -> dict[str, UnitView]:
         """All units as last seen, by id."""

@@ -10,7 +10,6 @@ from typing import Any
 from kvtierd.cluster.client_recovery import DEADLINE_SECONDS
 from kvtierd.endpoint.status import lets_everybody_in
 from kvtierd.errors import KvtierError
-from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.cluster.remote_clients import missing_survivors
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
@@ -23,12 +22,10 @@ class TierMonitor:
     """Looks at MetaService, pool and endpoint, and has the keeper act.
 
     Attributes:
-        mastership: This node's part in its cluster, once it has one.
     """
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.mastership: Mastership | None = None
         self._meta_instance: str | None = None
         self._next_seconds = 0.0
 
@@ -43,7 +40,7 @@ class TierMonitor:
     def endpoint_is_open(self) -> bool:
         """In a cluster: this node's endpoint lets everything and everybody pass; one that says nothing counts as open."""
         endpoint = self._node.endpoint_status
-        return self.mastership is None or endpoint is None or lets_everybody_in(endpoint)
+        return not self._node.mastership.clustered or endpoint is None or lets_everybody_in(endpoint)
 
     async def round(self, *, at_rest: bool) -> None:
         """Looks, seldom when all is well."""
@@ -56,20 +53,21 @@ class TierMonitor:
         node, keeper = self._node, self._node.keeper
         if keeper is None:
             return
-        mastership = self.mastership
-        if mastership is not None and not mastership.is_master:
+        mastership = node.mastership
+        if mastership.clustered and not mastership.is_master:
             node.endpoint_status = await self._ask_endpoint()
             return  # the master looks after the tier
         meta = node.view(META_ID)
         instance = meta.instance if meta is not None and meta.pid is not None else None
         pool, node.endpoint_status = await asyncio.gather(
-            keeper.look() if instance is not None else _nothing(), self._ask_endpoint()
+            keeper.look() if instance is not None else asyncio.sleep(0), self._ask_endpoint()
         )
         if keeper is not node.keeper:
             return  # a reload has put another in its place
         clean = node.clean_stop_instance is not None and node.clean_stop_instance == self._meta_instance
         status = node.endpoint_status
-        direct = mastership is not None and mastership.clients.plan is not None
+        remote = mastership.remote_clients
+        direct = mastership.clustered and mastership.clients.plan is not None
         await keeper.step(
             TierInputs(
                 now_seconds=time.monotonic(),
@@ -82,23 +80,23 @@ class TierMonitor:
                 endpoint_mode=str(status["mode"]) if status else None,
                 endpoint_admission=str(status["admission"]) if status else None,
                 clean_stop=clean,
-                handed_over=mastership is not None and mastership.remote_clients.handed_over,
-                founding=mastership is not None and mastership.remote_clients.founding,
-                many_nodes=mastership is not None and (node.endpoint is not None or direct),
+                handed_over=remote.handed_over,
+                founding=remote.founding,
+                many_nodes=direct or (mastership.clustered and node.endpoint is not None),
                 survivors_missing=missing_survivors(status)
-                + (mastership.remote_clients.survivors_missing() if mastership is not None else 0)
-                + (mastership.clients.missing if mastership is not None else 0),
-                inherited=mastership is not None and mastership.remote_clients.inherited,
+                + remote.survivors_missing()
+                + mastership.clients.missing,
+                inherited=direct and remote.inherited,
                 survivors_seconds=DEADLINE_SECONDS if direct else SURVIVORS_SECONDS,
                 # Without the endpoint, clients of other nodes may be there that only the MetaService knows.
                 clients_alive=node.endpoint is None
-                or mastership is not None
+                or mastership.clustered
                 or any(v.kind in {"pool", "engine"} and v.pid for v in node.supervisor.views()),
             )
         )
-        if mastership is not None and (direct or not self.endpoint_is_open):
+        if direct or not self.endpoint_is_open:
             if keeper.view.phase == "recovering":
-                mastership.remote_clients.hear_from_all()
+                remote.hear_from_all()
             elif not direct:  # it may just have been opened: the others wait to hear of it
                 node.endpoint_status = await self._ask_endpoint()
                 if self.endpoint_is_open:
@@ -113,7 +111,3 @@ class TierMonitor:
             return await self._node.endpoint.status()
         except KvtierError:
             return None
-
-
-async def _nothing() -> None:
-    return None

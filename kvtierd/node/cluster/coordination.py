@@ -6,15 +6,15 @@ followed. ``RUNTIME/lease-epoch`` says under which epoch the guard was armed las
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import hashlib
 import json
-import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import psutil
+import structlog
 
 from kvtierd import __version__
 from kvtierd.cluster.certificates.tls import PeerTls
@@ -22,6 +22,7 @@ from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore
 from kvtierd.cluster.coordinators.observer import ObserverCoordinator
+from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import HeldLease
@@ -30,12 +31,16 @@ from kvtierd.cluster.etcd.coordinator import etcd_coordinator
 from kvtierd.cluster.leadership import Coordinator
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
-from kvtierd.errors import ClusterError
+from kvtierd.errors import KvtierError
+from kvtierd.events import EventLog
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import LEASE_FILE
-from kvtierd.settings import Settings
+from kvtierd.settings import ClusterSettings, Settings
 from kvtierd.units.guard_file import now_seconds, read_deadline
 
+log = structlog.get_logger(__name__)
+
+RETRY_SECONDS = 2.0
 HASH_SEED = "PYTHONHASHSEED"
 LEASE_EPOCH_FILE = "lease-epoch"
 
@@ -47,7 +52,49 @@ class Coordination:
     network: PeerNetwork
     coordinator: Coordinator
     security: PeerTls
-    fence: Following | None  # where the coordinator does not keep the highest epoch itself: to be run as well
+    fence: Following | None  # saves the highest epoch seen, where the coordinator does not
+    _tasks: list[asyncio.Task[None]] = dataclasses.field(default_factory=list, init=False)
+
+    def start(self, wake: Callable[[], None], events: EventLog) -> None:
+        """Opens the peer port and starts the coordinator. ``wake`` is called when leadership or the view changes."""
+
+        def spawn(name: str, run: Callable[[], Awaitable[None]]) -> None:
+            self._tasks.append(asyncio.create_task(_keep_running(name, run, events)))
+
+        self.network.leader_cache.listeners.append(wake)
+        spawn("network", self.network.run)
+        if (fence := self.fence) is not None:
+            spawn("fence", lambda: fence.run(wake))
+        spawn("coordinator", lambda: self.coordinator.run(lambda _: wake()))
+
+    async def close(self) -> None:
+        """Cancels the tasks and closes all connections; mastership is not given up."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.sleep(0)  # they see the cancellation before their connections close
+        await self.coordinator.close()
+        await self.network.close()
+
+
+async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
+    """Runs it again after a failure, which becomes an event and must not end the daemon."""
+    while True:
+        try:
+            await run()
+        except KvtierError as error:
+            events.add("error", f"cluster.{what}", str(error))
+        except Exception as error:
+            log.exception("cluster.failed", what=what)
+            events.add("error", f"cluster.{what}", f"internal error: {type(error).__name__}: {error}")
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def cluster_of_one(settings: Callable[[], ClusterSettings]) -> Coordination:
+    """A network without peers. It is never started, so no port is opened."""
+    alone = ClusterSettings()
+    security = PeerTls(alone)
+    network = PeerNetwork(alone, "", security, host="127.0.0.1")
+    return Coordination(network, StandaloneCoordinator(settings), security, None)
 
 
 def make_coordination(
@@ -109,27 +156,6 @@ def make_coordination(
     else:
         coordinator = ObserverCoordinator(network, following)
     return Coordination(network, coordinator, security, None)
-
-
-def name_of_witness(settings: Settings) -> str:
-    """This machine's name among the peers: as written, or by its address.
-
-    Raises:
-        ClusterError: it is not there, or not as a witness.
-    """
-    mine = {address.address for addresses in psutil.net_if_addrs().values() for address in addresses}
-    peers = settings.cluster.peers
-    by_address = next((p.name for p in peers if p.address in mine), "")
-    name = settings.node.name or by_address or socket.gethostname()
-    peer = next((p for p in peers if p.name == name), None)
-    if peer is None or not peer.witness:
-        witnesses = ", ".join(p.name for p in peers if p.witness) or "none"
-        raise ClusterError(
-            f"this machine ({name}) is no witness of the cluster",
-            hint=f"witnesses in [cluster] peers: {witnesses}; without --witness it is a node like the others",
-            code="cluster.no-witness",
-        )
-    return name
 
 
 def held_lease(runtime: Path) -> HeldLease | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.cluster.reconcile import ClientsTarget
@@ -15,13 +16,15 @@ from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.state import Node
 from kvtierd.plan.direct import repointed
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan
 from kvtierd.provision.carry_out import save_plan, sync_files
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import DIRECT
+
+if TYPE_CHECKING:
+    from kvtierd.node.state import Node
 
 
 class DirectClients:

@@ -10,10 +10,11 @@ import dataclasses
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -34,14 +35,23 @@ from kvtierd.cluster.reconcile import (
 )
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.files import write_atomic
-from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, Coordination, facts_of
+from kvtierd.node.cluster.coordination import (
+    LEASE_EPOCH_FILE,
+    Coordination,
+    cluster_of_one,
+    facts_of,
+    make_coordination,
+)
 from kvtierd.node.cluster.direct import DirectClients, pool_ranks
 from kvtierd.node.cluster.remote_clients import RemoteClients, missing_survivors
-from kvtierd.node.state import Node
 from kvtierd.plan.units import LEASE_FILE, META_ID
+from kvtierd.provision.witness import peer_name
 from kvtierd.tier.machine import TierView
 from kvtierd.units.guard_file import now_seconds, write_deadline
 from kvtierd.units.shutdown import is_shutting_down
+
+if TYPE_CHECKING:
+    from kvtierd.node.state import Node
 
 PREPARE_POLL_SECONDS = 0.1
 EXTEND_POLL_SECONDS = 0.05
@@ -65,14 +75,10 @@ class Mastership:
         tell_more: Adds what others know of the node to what the other nodes are told.
     """
 
-    def __init__(self, node: Node, part: Coordination) -> None:
+    def __init__(self, node: Node, coordination: Coordination | None = None) -> None:
         self._node = node
-        self.part = part
-        self.coordinator = part.coordinator
-        self.leader_cache = part.network.leader_cache
-        self._joined_with = node.settings.cluster
         self.clients = DirectClients(node)
-        self.remote_clients = RemoteClients(node, part, self.clients)
+        self._use(coordination or cluster_of_one(lambda: node.settings.cluster))
         self.handing_over = False
         self.clean_epoch = 0
         self._lease_file = str(node.runtime / LEASE_FILE)
@@ -83,8 +89,43 @@ class Mastership:
         self._problem = ""
         self._permit_until_seconds = 0.0
         self.tell_more: Callable[[NodeFacts], NodeFacts] = lambda facts: facts
-        part.network.handlers.prepare = self.prepare
-        part.network.handlers.events = node.events.last
+
+    def _use(self, coordination: Coordination) -> None:
+        self._coordination = coordination
+        self._joined_with = self._node.settings.cluster
+        self.coordinator, self.network = coordination.coordinator, coordination.network
+        self.leader_cache = self.network.leader_cache
+        self.remote_clients = RemoteClients(self._node, coordination, self.clients)
+
+    def join_cluster(self) -> None:
+        """Joins the cluster of the settings, once: as soon as there is one and the node knows its own name.
+
+        Raises:
+            ClusterError: the settings are not safe, or a stored epoch is damaged.
+        """
+        node = self._node
+        if self.clustered or node.settings.cluster.mode == "standalone":
+            return
+        if node.plan is None and not node.witness:
+            return
+        name = node.plan.node if node.plan is not None else peer_name(node.settings)
+        coordination = make_coordination(
+            node.settings, name, self.facts, witness=node.witness, meta_runs=self._meta_seen().running
+        )
+        handlers = coordination.network.handlers
+        handlers.prepare, handlers.events = self.prepare, node.events.last
+        handlers.change_holders = self.network.handlers.change_holders  # set by the policy controller
+        self._use(coordination)
+        self.judge_fitness()  # before an election can begin
+        coordination.start(node.supervisor.wake, node.events)
+
+    async def close(self) -> None:
+        await self._coordination.close()
+
+    @property
+    def clustered(self) -> bool:
+        """The node has joined a cluster: there are epochs, and the pool may have clients on other nodes."""
+        return not isinstance(self.coordinator, StandaloneCoordinator)
 
     @property
     def is_master(self) -> bool:
@@ -100,7 +141,7 @@ class Mastership:
     @property
     def outdated(self) -> str:
         """What a reload of the settings could not change; "" when it is all in force."""
-        if self._node.settings.cluster == self._joined_with:
+        if not self.clustered or self._node.settings.cluster == self._joined_with:
             return ""
         return "[cluster] has changed; this node takes part as before until kvtierd is restarted, which no unit notices"
 
@@ -114,10 +155,13 @@ class Mastership:
 
     @property
     def _name(self) -> str:
-        return self.part.network.node
+        plan = self._node.plan
+        return self.network.node or (plan.node if plan is not None else "")
 
     async def round(self) -> None:
         """Does what is due. Never raises for something that the next round may mend."""
+        if not self.clustered:
+            return  # no lease to enforce, and the plan gives the endpoint its target
         self._tell_of_changes()
         self.judge_fitness()
         self.show()
@@ -225,7 +269,7 @@ class Mastership:
     def facts(self) -> NodeFacts:
         """What this node says of itself to the others."""
         endpoint = self._node.endpoint_status
-        life = endpoint["backend"]["life"] if endpoint is not None and "epoch" in endpoint else None
+        life = endpoint["backend"]["life"] if endpoint is not None else None
         if self.clients.plan is not None:
             life = self.clients.life
         facts = dataclasses.replace(
@@ -254,13 +298,22 @@ class Mastership:
 
     def client_gate(self) -> str | None:
         """Why a client without an endpoint may not start now."""
-        if self.clients.plan is None:
-            return None
+        node = self._node
+        if not self.clustered:
+            return None  # the units are ordered after the local MetaService
+        # An endpoint that has not reported yet counts as not reaching the master.
+        reached = node.endpoint_status is not None and node.endpoint_status["backend"]["reachable"]
+        if node.endpoint is not None and not reached:
+            return f"waits for the MetaService of {self.master or 'a master'}"
         epoch, up, is_open = self._reached()
         return self.clients.gate(epoch, up=up, is_open=is_open)
 
     def _reached(self) -> tuple[int, bool, bool]:
         """The master's epoch, whether its MetaService answers, whether newcomers may join."""
+        if not self.clustered:
+            keeper = self._node.keeper
+            up = keeper is not None and keeper.pool is not None and keeper.view.state != "down"
+            return 0, up, up and self._tier_serving
         if self.is_master:
             ready = self._meta_seen().ready
             return (
@@ -293,13 +346,11 @@ class Mastership:
         else:
             reasons = () if view.tier_state == "joinable" else (f"as {view.master}, the master, says",)
             node.master_tier = TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
-        found = [self.part.network.problem, self.part.security.problem]
+        found = [self.network.problem, self._coordination.security.problem]
         if leadership.role == "unknown":
             found.append(f"who is the master is not known: {leadership.why}")
         found.append(self.outdated)
-        found += [
-            f"{name}: {text}" for name, texts in self.part.network.differences().items() for text in texts
-        ]
+        found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
         node.cluster_problems = [text for text in found if text]
 
     # -- looking
@@ -340,7 +391,7 @@ class Mastership:
         leadership, view = self.coordinator.leadership, self.leader_cache.newest
         if view is not None and view.master != self._name:
             self.remote_clients.epoch_before = view.epoch
-        self.part.network.leadership = leadership  # what it tells the others
+        self.network.leadership = leadership  # what it tells the others
         before, self._told = self._told, leadership
         if before is not None and (before.role, before.epoch, before.master) == (
             leadership.role,
@@ -476,7 +527,7 @@ class Mastership:
 
 def _endpoint_seen(status: Mapping[str, Any] | None, node: str) -> EndpointSample | None:
     """The endpoint's status as the duties need it; an endpoint of before epochs is none."""
-    if status is None or status.get("protocol", 1) < 2:
+    if status is None:
         return None
     target, told, seen = status["target"], int(status["epoch"]), int(status["epoch_seen"])
     # Once a peer has named a later epoch, the endpoint relays nothing until it gets a target again, even the same one.

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtierd.node.cluster.coordination import Coordination
 from kvtierd.node.cluster.direct import DirectClients
-from kvtierd.node.state import Node
+
+if TYPE_CHECKING:
+    from kvtierd.node.state import Node
 
 # While survivors of other nodes are waited for: all of them are asked again after so long, and a node.
 GREET_AGAIN_SECONDS = 0.1
@@ -62,7 +64,7 @@ class RemoteClients:
         A node whose endpoint has not reached this MetaService yet counts as one.
         """
         status = self._node.endpoint_status
-        life = str(status["backend"]["life"] or "") if status is not None and "epoch" in status else ""
+        life = str(status["backend"]["life"] or "") if status is not None else ""
         if self._clients.plan is not None:
             life = f"epoch {self._part.coordinator.leadership.epoch}"
         missing = 0

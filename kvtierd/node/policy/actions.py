@@ -13,7 +13,6 @@ from kvtierd.engines.l3_switch import POLICY
 from kvtierd.engines.restart_queue import Restart
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
 from kvtierd.node.verbs.service import NodeVerbs
 from kvtierd.observe.snapshot import Snapshot
@@ -35,7 +34,6 @@ class NodeActions:
     """``kvtierd.act.interface.ActionInterface`` over a running node.
 
     Attributes:
-        mastership: This node's part in its cluster, once it has one.
         newest: The newest snapshot.
     """
 
@@ -43,7 +41,6 @@ class NodeActions:
         self._node = node
         self._applier = applier
         self._verbs = verbs
-        self.mastership: Mastership | None = None
         self.newest: Snapshot | None = None
         # A daemon that has lost count of its proposals must not be given the answer to an earlier one.
         self._run = secrets.token_hex(4)
@@ -129,10 +126,10 @@ class NodeActions:
         Raises:
             ClusterError: this is not the master, or the other one refuses or cannot be reached.
         """
-        mastership = self.mastership
-        if mastership is None or not mastership.is_master:
+        mastership = self._node.mastership
+        if not mastership.is_master:
             raise ActionError("this node is not the master any more", code="act.not-master")
-        network = mastership.part.network
+        network = mastership.network
         if node not in network.links:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
         epoch = mastership.coordinator.leadership.epoch

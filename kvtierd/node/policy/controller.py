@@ -28,7 +28,6 @@ from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.events import Severity
-from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.policy.actions import NodeActions, restart_of
 from kvtierd.node.policy.sources import NodeSources
 from kvtierd.node.state import Node
@@ -77,7 +76,6 @@ class PolicyController:
         self._executor = Executor(
             actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline_seconds
         )
-        self._mastership: Mastership | None = None
         self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
         self.counts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._keeping = asyncio.Lock()
@@ -92,13 +90,8 @@ class PolicyController:
                 "warning", "policy.half-done",
                 f"kvtierd ended while it was to {entry.what}: {entry.step or 'how far it came is not known'}",
             )  # fmt: skip
-
-    def join(self, mastership: Mastership) -> None:
-        """The node takes part in a cluster: others hear of its memory, and its master may have holders changed."""
-        self._mastership = mastership
-        self._sources.mastership = self._actions.mastership = mastership
-        mastership.tell_more = self._tell
-        mastership.part.network.handlers.change_holders = self._change_holders
+        node.mastership.tell_more = self._tell
+        node.mastership.network.handlers.change_holders = self._change_holders
 
     @property
     def acting(self) -> bool:
@@ -120,12 +113,10 @@ class PolicyController:
         return dataclasses.replace(told, busy_groups=tuple(sorted(busy)))
 
     def _busy_elsewhere(self) -> frozenset[str]:
-        if self._mastership is None:
-            return frozenset()
         now = boottime_seconds()
         return frozenset(
             group
-            for link in self._mastership.part.network.links.values()
+            for link in self._node.mastership.network.links.values()
             if link.facts is not None and now - (link.facts_at_seconds or 0.0) < HEARD_SECONDS
             for group in link.facts.busy_groups
         )
@@ -150,8 +141,8 @@ class PolicyController:
         if restart.budgeted:
             self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
             self._next_keeping = 0.0
-        if self._mastership is not None and self._node.restarts.busy_groups():
-            self._mastership.remote_clients.hear_from_all()
+        if self._node.restarts.busy_groups():
+            self._node.mastership.remote_clients.hear_from_all()
 
     # -- the loop's part
 
@@ -186,10 +177,9 @@ class PolicyController:
         self._actions.newest = snapshot
         if not self.snapshots or snapshot.now_seconds - self.snapshots[-1].now_seconds >= SNAPSHOT_SECONDS:
             self.snapshots.append(snapshot)
-        clustered = node.settings.cluster.mode != "standalone"
         around = Circumstances(
             paused=node.paused is not None,
-            no_master=clustered and not node.master,
+            no_master=not node.mastership.master,
             busy_groups=self._busy_elsewhere(),
             under_way=frozenset(self._acting),
             restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
@@ -201,7 +191,7 @@ class PolicyController:
             await self._keep()
 
     async def _take_up(self, proposal: Proposal) -> None:
-        node, unit = self._node, proposal.target if node_has(self._node, proposal.target) else ""
+        node, unit = self._node, proposal.target if self._node.view(proposal.target) is not None else ""
         told = f"{proposal.rule}: {proposal.reason}"
         if proposal.is_advice:
             node.events.add(proposal.severity, "policy.advice", f"{told}; {proposal.action.text}", unit=unit)
@@ -216,8 +206,8 @@ class PolicyController:
             await asyncio.to_thread(self.journal.note, proposal, "dry run")
             return
         node.events.add(proposal.severity, "policy.acts", f"{told}; {proposal.action.text}", unit=unit)
-        if proposal.disruptive and self._mastership is not None:
-            self._mastership.remote_clients.hear_from_all()  # they hear of it with the same words
+        if proposal.disruptive:
+            self._node.mastership.remote_clients.hear_from_all()  # they hear of it with the same words
         self._acting[proposal.id] = task = asyncio.create_task(self._act(proposal, unit))
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
@@ -261,8 +251,8 @@ class PolicyController:
 
     async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
         """Raises ``KvtierError``: not by this sender, not now, or it did not work and was undone."""
-        node, mastership = self._node, self._mastership
-        view = mastership.leader_cache.newest if mastership is not None else None
+        node = self._node
+        view = node.mastership.leader_cache.newest
         if view is None or (view.master, view.epoch) != (change.sender, change.epoch):
             raise ActionError(
                 f"{self._actions.node} does not know {change.sender} as the master (epoch {change.epoch})",
@@ -342,8 +332,3 @@ class PolicyController:
 def _recovery(unit: str) -> Proposal:
     """A restart by client recovery, as the budgets count it."""
     return Proposal(DISCONNECTED, unit, RestartUnit(unit, drained=True, rolling=True), "")
-
-
-def node_has(node: Node, target: str) -> bool:
-    """Whether a rule's target is a unit of this node."""
-    return node.view(target) is not None

@@ -17,7 +17,7 @@ def node(**more: Any) -> Any:
     return SimpleNamespace(
         **{
             "planned": True,
-            "settings": SimpleNamespace(cluster=SimpleNamespace(mode="standalone")),
+            "mastership": mastership(may_run_meta=True),
             "hugepages": SimpleNamespace(problem=""),
             "tier": SimpleNamespace(state="joinable", phase="serving", reasons=()),
             "endpoint": None,
@@ -70,27 +70,14 @@ def test_a_unit_waits_until_those_before_it_are_ready() -> None:
 
 
 def test_a_meta_service_waits_for_mastership_and_nothing_else_does() -> None:
-    gates = Gates(node(settings=SimpleNamespace(cluster=SimpleNamespace(mode="lease"))))
+    gates = Gates(node(mastership=mastership()))
     assert gates.why_not(unit("meta"), {}) == "waits until this node is the master"
-    gates.mastership = mastership()
-    assert gates.why_not(unit("meta"), {}) == "waits until this node is the master"
-    gates.mastership = mastership(may_run_meta=True)
-    assert gates.why_not(unit("meta"), {}) is None
     assert gates.why_not(unit("endpoint"), {}) is None
 
 
-@pytest.mark.parametrize(
-    ("status", "free"),
-    [(None, False), ({"backend": {"reachable": False}}, False), ({"backend": {"reachable": True}}, True)],
-)
-def test_clients_wait_until_their_endpoint_reaches_the_master(status: Any, free: bool) -> None:
-    gates = Gates(node(endpoint=object(), endpoint_status=status, master="b"))
-    gates.mastership = mastership()
-    for kind in ("pool", "engine"):
-        told = gates.why_not(unit(kind), {})
-        assert told == (None if free else "waits for the MetaService of b")
-    gates.mastership = mastership(client_gate=lambda: "waits for a master to be led to")
-    assert bool(gates.why_not(unit("pool"), {})) is True
+def test_only_clients_wait_for_the_master() -> None:
+    gates = Gates(node(mastership=mastership(client_gate=lambda: "why")))
+    assert [gates.why_not(unit(kind), {}) for kind in ("pool", "engine", "endpoint")] == ["why", "why", None]
 
 
 class StubChecks:

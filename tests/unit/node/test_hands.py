@@ -66,8 +66,8 @@ class World:
 
     def join(self, *, is_master: bool = True) -> None:
         network = SimpleNamespace(links={"b": None}, change_holders=self._change)
-        self.actions.mastership = SimpleNamespace(  # type: ignore[assignment]
-            is_master=is_master, part=SimpleNamespace(network=network),
+        self.node.mastership = SimpleNamespace(
+            is_master=is_master, network=network,
             coordinator=SimpleNamespace(leadership=SimpleNamespace(epoch=4)),
         )  # fmt: skip
 
@@ -150,8 +150,6 @@ async def test_l3_and_purge(world: World) -> None:
 
 
 async def test_only_the_master_has_holders_changed_elsewhere(world: World) -> None:
-    with pytest.raises(ActionError, match="not the master"):
-        await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
     world.join(is_master=False)
     with pytest.raises(ActionError, match="not the master any more"):
         await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)

@@ -15,12 +15,14 @@ from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.reconcile import ClientsTarget
 from kvtierd.errors import ClusterError, EndpointError
-from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
+from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, Coordination, held_lease, settings_digest
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.cluster.remote_clients import RemoteClients
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
+
+from .node_lab import event_kinds, make_node
 
 PEERS = tuple({"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1))
 MASTER = LeadershipState("master", 4, "a", "elected", serve_after_seconds=0.0)
@@ -199,13 +201,6 @@ async def test_what_goes_wrong_is_said_once_and_tried_again(tmp_path: Path) -> N
     assert "point" in world.told.kinds()
 
 
-async def test_an_endpoint_of_before_epochs_is_left_alone(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    del world.node.endpoint_status["protocol"]
-    await world.mastership.round()
-    assert "point" not in world.told.kinds()
-
-
 @pytest.mark.parametrize(
     ("change", "why"),
     [
@@ -374,7 +369,7 @@ def without_endpoint(tmp_path: Path, leadership: LeadershipState = MASTER) -> tu
     world.node.endpoint = world.node.endpoint_status = None
     world.mastership.clients = clients  # type: ignore[assignment]
     world.mastership.remote_clients = RemoteClients(
-        world.node, world.mastership.part, world.mastership.clients
+        world.node, world.mastership._coordination, world.mastership.clients
     )
     return world, clients
 
@@ -424,3 +419,47 @@ async def test_an_endpoint_that_heard_the_new_epoch_from_a_peer_first_gets_its_o
     world.node.endpoint_status = endpoint_status(epoch=2, epoch_seen=4, target=target)
     await world.mastership.round()
     assert [call[2] for call in world.told.calls if call[0] == "point"] == [4]
+
+
+@pytest.mark.parametrize("reachable", [None, False, True])
+def test_clients_wait_until_their_endpoint_reaches_the_master(tmp_path, reachable):
+    world = World(tmp_path, LeadershipState("follower", 4, "b"))
+    world.node.endpoint_status = None if reachable is None else {"backend": {"reachable": reachable}}
+    assert world.mastership.client_gate() == (None if reachable else "waits for the MetaService of b")
+
+
+@pytest.fixture
+def started(monkeypatch):
+    """The nodes whose peer port would have been opened."""
+    names = []
+    monkeypatch.setattr(Coordination, "start", lambda self, *_: names.append(self.network.node))
+    return names
+
+
+async def test_a_standalone_node_is_its_own_master_and_shows_no_cluster(tmp_path, started):
+    node = make_node(tmp_path)
+    node.endpoint, mastership = object(), node.mastership
+    mastership.join_cluster()
+    await mastership.round()
+    await mastership.extend_lease()
+    assert (mastership.master, mastership.may_run_meta, mastership.client_gate()) == ("a", True, None)
+    assert (started, event_kinds(node), node.role, node.master) == ([], [], "", "")
+    await mastership.close()
+
+
+async def test_a_node_joins_once_when_it_has_a_cluster_and_knows_its_name(tmp_path, started):
+    node = make_node(tmp_path)
+    mastership, plan, node.plan = node.mastership, node.plan, None
+    mastership.network.handlers.change_holders = handler = object()
+    node.settings = Settings(
+        pool={"dram": 1 << 30},
+        paths=node.settings.paths,
+        cluster={"mode": "static", "master": "a", "peers": PEERS},
+    )
+    mastership.join_cluster()
+    assert (started, mastership.master, mastership.may_run_meta, mastership.outdated) == ([], "", False, "")
+    node.plan = plan
+    mastership.join_cluster()
+    mastership.join_cluster()
+    assert (started, list(mastership.network.links), mastership.outdated) == (["a"], ["b", "c"], "")
+    assert mastership.network.handlers.change_holders is handler

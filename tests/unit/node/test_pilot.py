@@ -65,12 +65,18 @@ class World:
         monkeypatch.setattr(controller_module, "boot_id", lambda: "this boot")
         self.events = EventLog(directory)
         self.node: Any = SimpleNamespace(
-            state=directory, settings=self.settings(**policy), events=self.events, paused=None, master="a",
+            state=directory, settings=self.settings(**policy), events=self.events, paused=None,
             supervisor=SimpleNamespace(wake=lambda: None), restarts=RestartQueue(dict, bool),
             view=lambda unit: SimpleNamespace(id=unit) if unit.startswith("kvtier-engine") else None,
         )  # fmt: skip
+        self.node.mastership = SimpleNamespace(
+            master="a",
+            leader_cache=SimpleNamespace(newest=SimpleNamespace(master="m", epoch=3)),
+            network=SimpleNamespace(handlers=SimpleNamespace(), links={}),
+            remote_clients=SimpleNamespace(hear_from_all=lambda: None),
+        )
         self.sources: Any = SimpleNamespace(
-            sources=lambda: Sources(node=lambda: "a", cluster=lambda: ("a", True)), mastership=None,
+            sources=lambda: Sources(node=lambda: "a", cluster=lambda: ("a", True)),
             tell=self._tell,
         )  # fmt: skip
         self.controller = self.begin()
@@ -212,11 +218,11 @@ async def test_without_a_master_the_pool_is_left_alone(world: World) -> None:
         pool={"dram": GIB}, policy={"failed_loads_everywhere": "purge"},
         cluster={"mode": "lease", "peers": [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", 1)]},
     )  # fmt: skip
-    world.node.master = ""
+    world.node.mastership.master = ""
     await world.see(everywhere)
     assert world.actions.calls == []
     assert "the cluster has no master" in {e.verdict for e in world.controller.decider.explain()}
-    world.node.master = "a"
+    world.node.mastership.master = "a"
     await world.see(everywhere)
     assert world.actions.calls == [("purge",)]
 
@@ -420,21 +426,12 @@ ASKED = HolderChange("m", 3, "3-x-add-1", "pool-small", add_bytes=2 * GIB, remov
 @pytest.fixture
 def asked(world: World) -> Any:
     """As the peer server has it: the node knows m as the master of epoch 3."""
-    leader_cache = SimpleNamespace(newest=SimpleNamespace(master="m", epoch=3))
-    handlers = SimpleNamespace(change_holders=None)
-    network = SimpleNamespace(handlers=handlers, links={})
-    mastership: Any = SimpleNamespace(
-        leader_cache=leader_cache,
-        part=SimpleNamespace(network=network),
-        elsewhere=SimpleNamespace(hear_from_all=lambda: None),
-    )
-    world.controller.join(mastership)
+    mastership = world.node.mastership
+    handlers, leader_cache = mastership.network.handlers, mastership.leader_cache
     return SimpleNamespace(take=handlers.change_holders, leader_cache=leader_cache, mastership=mastership)
 
 
-async def test_joining_tells_everybody_of_the_master(world: World, asked: Any) -> None:
-    assert world.sources.mastership is asked.mastership
-    assert world.actions.mastership is asked.mastership  # type: ignore[attr-defined]
+async def test_the_facts_for_peers_include_the_memory(world: World, asked: Any) -> None:
     await world.see(WELL)
     told = asked.mastership.tell_more(NodeFacts("a"))
     assert told == NodeFacts("a", memory=HostMemory(1))
@@ -447,7 +444,7 @@ async def test_nodes_hear_what_others_disturb_and_keep_out_of_it(world: World, a
     )
     decider.limits.pending[7] = PendingAction(0.0, disturbing)
     assert asked.mastership.tell_more(NodeFacts("a")).busy_groups == ("g",)
-    links = asked.mastership.part.network.links
+    links = asked.mastership.network.links
     now = controller_module.boottime_seconds()
     links["b"] = SimpleNamespace(facts=NodeFacts("b", busy_groups=("h",)), facts_at_seconds=now - 1)
     links["c"] = SimpleNamespace(facts=NodeFacts("c", busy_groups=("long ago",)), facts_at_seconds=now - 100)

@@ -109,8 +109,8 @@ def test_the_meta_service_is_up_when_the_endpoint_reaches_it(tmp_path, changes, 
     node.endpoint = object()
     backend = {"reachable": True, "life": "x"}
     node.endpoint_status = {"epoch": 4, "mode": "serve", "admission": "all", "backend": backend} | changes
-    mastership = SimpleNamespace(meta_service=lambda: MetaServiceState(4, True, True, RANKS))
-    assert meta_service_state(node, mastership) == expected
+    node.mastership = SimpleNamespace(meta_service=lambda: MetaServiceState(4, True, True, RANKS))
+    assert meta_service_state(node) == expected
 
 
 @pytest.mark.parametrize(
