@@ -1,7 +1,7 @@
-"""kvtierd: settings -> inventory -> plan -> hugepages -> files -> units -> tier -> observation, in one loop.
+"""The kvtierd process: builds the node's components and runs the reconcile loop.
 
-This is the only file that names every stage. One round of the loop compares plan and reality and starts what
-follows from it; nothing else changes the host. A fault of the daemon never stops a unit.
+The stages are settings -> inventory -> plan -> hugepages -> files -> units -> tier -> observation. Each round
+compares the plan with what runs and starts the work that follows. A fault of the daemon never stops a unit.
 """
 
 from __future__ import annotations
@@ -60,15 +60,15 @@ from kvtierd.units.views import UnitEvent, UnitView
 
 log = structlog.get_logger(__name__)
 
-ROUND_SECONDS = 1.0  # when all is well; changes of units are seen at once, whatever this is
-BUSY_ROUND_SECONDS = 0.5  # while something is not
+ROUND_SECONDS = 1.0  # in steady state; a change of a unit wakes the loop at once
+BUSY_ROUND_SECONDS = 0.5  # while a unit or the tier is changing
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
-RESTING = frozenset({"ready", "stopped", "failed"})
+STEADY_STATES = frozenset({"ready", "stopped", "failed"})
 STOP_ALL_SECONDS = 60.0
 
 
 class NodeDaemon:
-    """The stages and the loop of one node."""
+    """Owns the components of one node and calls them in order."""
 
     def __init__(
         self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool = False
@@ -124,10 +124,10 @@ class NodeDaemon:
     # -- start and stop
 
     async def run(self, service: ServiceManager) -> None:
-        """Until a signal ends it. Units stay, unless the settings say otherwise.
+        """Runs until SIGTERM or SIGINT. Units keep running unless ``stop_units_on_exit`` is set.
 
         Raises:
-            KvtierError: the control socket cannot be used, or the units cannot be looked at.
+            KvtierError: the control socket cannot be used, or the units cannot be listed.
         """
         server = ControlServer(self._verbs, self.node.runtime / SOCKET_NAME)
         try:
@@ -136,7 +136,7 @@ class NodeDaemon:
             await self.node.mastership.extend_lease()
         finally:
             service.stopping()
-            await self._wind_up(server)
+            await self._shut_down(server)
 
     async def _start(self, server: ControlServer, service: ServiceManager) -> None:
         """Adopts running units under the saved plan, opens the control socket and begins planning."""
@@ -194,13 +194,13 @@ class NodeDaemon:
         finally:
             service.ready()
 
-    async def _wind_up(self, server: ControlServer) -> None:
+    async def _shut_down(self, server: ControlServer) -> None:
         node = self.node
         if node.settings.daemon.stop_units_on_exit and node.planned:
-            going_round = asyncio.create_task(self._go_round())
+            looping = asyncio.create_task(self._loop_while_stopping())
             with contextlib.suppress(KvtierError):
                 await self._verbs.stop_all(STOP_ALL_SECONDS, remember=False)
-            going_round.cancel()
+            looping.cancel()
         self._restarter.cancel()
         for task in self._tasks:
             task.cancel()
@@ -220,7 +220,7 @@ class NodeDaemon:
         await node.backend.close()
         node.events.add("info", "daemon.stopped", "kvtierd stopped; units that run go on")
 
-    async def _go_round(self) -> None:
+    async def _loop_while_stopping(self) -> None:
         while True:
             await self._round()
             await asyncio.sleep(RECOVERY_ROUND_SECONDS)
@@ -232,7 +232,7 @@ class NodeDaemon:
             try:
                 await self._round()
             except Exception:
-                # A fault of ours must not take the supervision away; if every round fails, the watchdog ends us.
+                # A bug must not end supervision; if every round fails, the watchdog restarts the daemon.
                 log.exception("round.failed")
                 await asyncio.sleep(BUSY_ROUND_SECONDS)
             else:
@@ -249,13 +249,13 @@ class NodeDaemon:
         plan = self.node.plan
         if plan is None:
             if self.node.witness:
-                self.node.mastership.show()
+                self.node.mastership.update_status()
             await self.node.supervisor.step(None)
             self._restarter.round(None)
             return
         await self.node.mastership.round()
         await self.node.supervisor.step(plan.units)
-        await self._tier.round(at_rest=self._at_rest())
+        await self._tier.round(steady=self._is_steady())
         self._sources.hangs.round(plan)
         self._engines.round(plan)
         self._clients.round(plan)
@@ -263,7 +263,7 @@ class NodeDaemon:
         self._restarter.round(self._controller)
 
     def _run_policy(self) -> None:
-        """What the policy makes of what is seen, and showing it; from the first plan of this start on."""
+        """Runs the policy controller and the metrics server, after the first attempt to plan."""
         if not self.node.planned or self._stopping.is_set():  # units that are being stopped need no help
             return
         if self._controller is None:
@@ -275,22 +275,22 @@ class NodeDaemon:
             self._metrics_server.round()
 
     def _pause_seconds(self) -> float:
-        if self._at_rest():
+        if self._is_steady():
             return ROUND_SECONDS
-        held_up = self.node.tier.phase == "recovering" or not self._tier.endpoint_is_open
-        pause_seconds = RECOVERY_ROUND_SECONDS if held_up else BUSY_ROUND_SECONDS
+        clients_blocked = self.node.tier.phase == "recovering" or not self._tier.endpoint_is_open
+        pause_seconds = RECOVERY_ROUND_SECONDS if clients_blocked else BUSY_ROUND_SECONDS
         return min(pause_seconds, self.node.mastership.due_in_seconds())
 
-    def _at_rest(self) -> bool:
-        """Everything is as it should be: then looking seldom is enough."""
-        return self._tier.is_well and all(v.state in RESTING for v in self.node.supervisor.views())
+    def _is_steady(self) -> bool:
+        """The tier is healthy and no unit is changing state, so slow polling is enough."""
+        return self._tier.healthy and all(v.state in STEADY_STATES for v in self.node.supervisor.views())
 
     def _status_line(self) -> str:
         views = self.node.supervisor.views()
         ready = sum(v.state == "ready" for v in views)
         return f"tier {self.node.tier.state.replace('_', ' ')}; {ready} of {len(views)} units ready"
 
-    # -- what the supervisor asks
+    # -- callbacks of the supervisor
 
     def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         cards = self._replanner.why_wait() if spec.kind in {"pool", "engine"} else None

@@ -1,1 +1,1 @@
-"""The life of engines on top of units: ready by a generated token, drained before a stop, restarted one by one."""
+"""Operations on engines: readiness by a generated token, draining, L3 attach and detach, and ordered restarts."""

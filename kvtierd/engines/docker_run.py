@@ -17,12 +17,12 @@ from pathlib import Path
 from types import FrameType
 
 EXIT_NO_DOCKER = 78  # trying again cannot help
-SHORT_SECONDS = 15.0
+COMMAND_SECONDS = 15.0
 STOP_AGAIN_SECONDS = 2  # a stop that came before the container was there has stopped nothing
 
 
 def main() -> int:
-    """The process; its exit status is the container's."""
+    """Runs the container and returns its exit status."""
     parser = argparse.ArgumentParser(prog="kvtierd.engines.docker_run")
     parser.add_argument("--name", required=True)
     parser.add_argument("--docker", help="the program; default: by PATH")
@@ -49,7 +49,7 @@ def main() -> int:
     stops: list[subprocess.Popen[bytes]] = []
 
     def stop(_number: int, _frame: FrameType | None) -> None:
-        # One that still waits must not be repeated: many programs take a second SIGTERM for impatience.
+        # Do not repeat a pending stop: many programs exit uncleanly on a second SIGTERM.
         if not stops or stops[-1].poll() is not None:
             # -t is the one spelling that every docker takes: 28.0 renamed the long option.
             stops[:] = [subprocess.Popen(
@@ -86,11 +86,11 @@ def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
 
 
 def _quietly(argv: list[str]) -> None:
-    """A command whose failure does not matter, bounded."""
+    """Runs a command with a timeout, ignoring its output and exit status."""
     try:
         subprocess.run(
             argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            timeout=SHORT_SECONDS, check=False,
+            timeout=COMMAND_SECONDS, check=False,
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired):
         print(f"kvtierd: {' '.join(argv[1:])} did not end", file=sys.stderr)

@@ -1,7 +1,7 @@
-"""Draining: wait until an engine has nothing to do, up to a deadline, and say what is cut off if it has.
+"""Waits until an engine has no requests, up to a deadline, and reports how many are left.
 
-kvtierd does not stand in front of engines, so it cannot turn requests away: whoever balances load takes the engine
-out first. Draining then only waits, and a drain that ends early is told as such.
+kvtierd is not in the request path, so it cannot reject requests: the engine must be taken out of the load
+balancer first.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ class Drained:
         return self.left == 0
 
     def describe(self) -> str:
-        """For people."""
         if self.left is None:
             return f"it does not say how many requests it has; waited {self.seconds:.1f} s"
         if self.left:
@@ -41,12 +40,12 @@ class Drained:
 
 
 async def drain(
-    look: Observe, *, deadline_seconds: float, clock: Callable[[], float] = time.monotonic
+    observe: Observe, *, deadline_seconds: float, clock: Callable[[], float] = time.monotonic
 ) -> Drained:
     """Waits until the engine has been without requests for a moment.
 
     Args:
-        look: one fresh observation of the engine, ``None`` when it does not answer.
+        observe: one fresh observation of the engine, ``None`` when it does not answer.
         deadline_seconds: the longest to wait.
         clock: monotonic seconds.
     """
@@ -54,12 +53,12 @@ async def drain(
     quiet_since: float | None = None
     left: int | None = None
     while True:
-        seen = await look()
+        sample = await observe()
         now = clock()
-        if seen is None or (seen.running is None and seen.waiting is None):
+        if sample is None or (sample.running is None and sample.waiting is None):
             left, quiet_since = None, None
         else:
-            left = (seen.running or 0) + (seen.waiting or 0)
+            left = (sample.running or 0) + (sample.waiting or 0)
             quiet_since = (quiet_since if quiet_since is not None else now) if left == 0 else None
         if quiet_since is not None and now - quiet_since >= QUIET_SECONDS:
             return Drained(now - started, 0)

@@ -1,7 +1,7 @@
-"""Taking an engine's L3 off and on while it runs, and remembering what an operator took off.
+"""Attaches and detaches the L3 of a running engine, and records which engines are detached.
 
-An engine may want to be without requests for that (SGLang does). kvtierd cannot turn requests away, so it waits for
-such a moment; a request that slips in makes the engine refuse, and then it waits again, up to the deadline.
+Some engines (SGLang) must be idle for that. kvtierd cannot reject requests, so it waits for an idle moment; if a
+request arrives meanwhile and the engine refuses, it waits again, up to the deadline.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from kvtierd.state_formats import L3_DETACHED
 
 CALL_SECONDS = 60.0  # an engine with many ranks joins the pool in this time, or something is wrong
 RETRY_SECONDS = 0.5
-MAX_REFUSALS = 5  # of an engine that had nothing to do: more tries would not change its mind
-NOT_ALLOWED = frozenset({401, 403, 404, 405, 501})  # answers that no wait changes
+MAX_REFUSALS = 5  # by an idle engine; more attempts would not help
+NOT_ALLOWED = frozenset({401, 403, 404, 405, 501})  # not worth retrying
 
 Ask = Callable[[HttpCall], Awaitable[bytes]]
 
@@ -49,13 +49,12 @@ def calls_of(spec: UnitSpec, *, on: bool) -> tuple[HttpCall, ...]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Switched:
-    """How it went: the time it took in all, and how often the engine refused before it did it."""
+    """The total time of a switch, and how often the engine refused before it succeeded."""
 
     seconds: float
     refusals: int
 
     def describe(self) -> str:
-        """For people."""
         again = f", after {self.refusals} refusal(s) because of requests" if self.refusals else ""
         return f"in {self.seconds:.1f} s{again}"
 
@@ -64,7 +63,7 @@ async def switch(
     unit_id: str,
     calls: tuple[HttpCall, ...],
     ask: Ask,
-    look: Observe,
+    observe: Observe,
     *,
     deadline_seconds: float,
     clock: Callable[[], float] = time.monotonic,
@@ -73,15 +72,15 @@ async def switch(
 
     Args:
         unit_id: For messages.
-        calls: What the plan says.
+        calls: The HTTP calls from the plan.
         ask: Makes one call; raises UnitError.
-        look: One fresh observation of the engine.
+        observe: One fresh observation of the engine.
         deadline_seconds: The longest to wait for a moment without requests, over all calls.
         clock: Monotonic seconds.
 
     Raises:
         UnitError: ``engine.busy``: it never was without requests. ``engine.refused``, ``engine.no-answer`` and the
-            others of :func:`kvtierd.engines.talk.ask`. What calls before it did is done.
+            others of :func:`kvtierd.engines.talk.ask`. Earlier calls are not undone.
     """
     started = clock()
     refusals = 0
@@ -89,7 +88,7 @@ async def switch(
         while True:
             left_seconds = max(0.0, deadline_seconds - (clock() - started))
             if call.needs_idle:
-                drained = await drain(look, deadline_seconds=left_seconds, clock=clock)
+                drained = await drain(observe, deadline_seconds=left_seconds, clock=clock)
                 if drained.left:
                     raise UnitError(
                         f"{unit_id} was not without requests for {deadline_seconds:.0f} s",
@@ -115,9 +114,9 @@ OPERATOR, POLICY = "an operator", "the policy"
 
 
 class DetachedEngines:
-    """Which engines run without L3 because somebody took it off. A small file, so that a new daemon knows it.
+    """The engines whose L3 is detached, saved to a file for the next daemon.
 
-    It is about one run of an engine: the next one starts with its L3, and what is written here says nothing of it.
+    An entry applies to one instance: a restarted engine has its L3 again.
     """
 
     def __init__(self, path: Path, say: Callable[[str], object] = lambda _: None) -> None:
@@ -127,18 +126,18 @@ class DetachedEngines:
         )
 
     def is_off(self, unit_id: str, instance: str | None) -> bool:
-        """Whether this run of the engine had its L3 taken off."""
+        """Whether the L3 of this instance is detached."""
         return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def by(self, unit_id: str) -> str:
-        """Who took it off, in words."""
+        """Who detached it: ``OPERATOR`` or ``POLICY``."""
         return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def mark(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:
-        """L3 of this run is off; ``None``: it is on.
+        """Records that this instance's L3 is detached; ``None``: that the engine's is attached.
 
         Raises:
-            StateError: it is known now, but a new daemon will not know it.
+            StateError: the change is recorded in memory but could not be saved.
         """
         before = self._detached.pop(unit_id, None)
         if instance is not None:

@@ -1,7 +1,7 @@
-"""Ready is proved by a real generated token, not by an open port: vLLM answers /health before it can generate,
-and an engine whose worker died goes on answering.
+"""The engines' readiness check: an engine is ready once it has generated a token.
 
-Proved once a run of the engine, when the probes already hold; afterwards ``node.hangs`` watches it.
+An open port is not enough: vLLM answers /health before it can generate, and an engine whose worker died keeps
+answering. The check runs once per instance, after the probes pass; then ``node.hangs`` watches the engine.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ FindDriver = Callable[[str], EngineDriver | None]
 
 
 class GenerationProof:
-    """A readiness check of engines for the supervisor. It never waits itself: the request runs beside it."""
+    """The check that the supervisor polls; the request itself runs in the background."""
 
     def __init__(self, find_driver: FindDriver) -> None:
         self._find_driver = find_driver
         self._calls = ForeignCalls()
         self._proved: dict[str, str] = {}  # unit -> instance
-        self._asking: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        self._requests: dict[str, tuple[str, asyncio.Task[None]]] = {}
         self._failed: dict[str, tuple[str, str, float]] = {}  # unit -> instance, why, when
 
     async def check(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        """``None`` when this run has generated a token (or need not), else what it waits for."""
+        """``None`` when this instance has generated a token (or need not), else what it waits for."""
         if spec.talk is None or spec.talk.generation is None:
             return None
         if self._proved.get(spec.id) == process.instance:
             return None
         loop = asyncio.get_running_loop()
-        instance, task = self._asking.get(spec.id, ("", None))
+        instance, task = self._requests.get(spec.id, ("", None))
         if task is not None and instance != process.instance:
             task.cancel()
             task = None
@@ -50,7 +50,7 @@ class GenerationProof:
         idle = task is None or task.done()
         if idle and (known is None or loop.time() - known[2] >= RETRY_SECONDS):
             task = asyncio.create_task(self._prove(spec, process), name=f"proof {spec.id}")
-            self._asking[spec.id] = (process.instance, task)
+            self._requests[spec.id] = (process.instance, task)
             await asyncio.wait({task}, timeout=0.2)  # a small engine has answered by then
             if self._proved.get(spec.id) == process.instance:
                 return None
@@ -73,7 +73,7 @@ class GenerationProof:
                 )
         except UnitError as error:
             why = error.message + (f": {error.why}" if error.why else "")
-        except Exception as error:  # noqa: BLE001 - the driver is foreign code
+        except Exception as error:  # noqa: BLE001 - the driver is plugin code
             why = told_of(error)
         else:
             self._proved[spec.id] = process.instance
@@ -82,7 +82,7 @@ class GenerationProof:
         self._failed[spec.id] = (process.instance, why, asyncio.get_running_loop().time())
 
     async def close(self) -> None:
-        """Ends requests under way."""
-        for _, task in self._asking.values():
+        """Cancels the requests in progress."""
+        for _, task in self._requests.values():
             task.cancel()
-        await asyncio.gather(*(task for _, task in self._asking.values()), return_exceptions=True)
+        await asyncio.gather(*(task for _, task in self._requests.values()), return_exceptions=True)

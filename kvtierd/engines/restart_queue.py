@@ -1,7 +1,7 @@
-"""PURE: the queue of restarts. Operators, changed settings, client recovery and the policy ask; this decides when.
+"""Decides when the restarts requested by operators, changed settings, client recovery and the policy may begin.
 
-A request is about one run of a unit, and any new run fulfils it. Units that end or fail their probes are started again
-by the supervisor, which takes nothing away that still serves.
+Pure: no I/O, no clock. A request applies to one instance of a unit, and any new instance fulfils it. Units that
+exit or fail their probes bypass the queue: the supervisor restarts them, since they no longer serve.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the r
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Restart:
-    """One request, and what became of it.
+    """A restart request and its progress.
 
     Attributes:
         cause: Names the fault or change. While a restart for it has not helped, no other is made for it.
         drain: An engine's requests are waited for first.
-        force: It waits for nothing.
-        budgeted: It counts against the budgets of ``[policy]`` when it begins. A rule has paid when it asks.
+        force: It begins at once, whatever the constraints.
+        budgeted: It counts against the budgets of ``[policy]`` when it begins. A rule's is charged when proposed.
         detail: Why it waits, or how it ended.
         before: The unit when this was asked for.
     """
@@ -47,11 +47,9 @@ class Restart:
 
     @property
     def pending(self) -> bool:
-        """It has not ended."""
         return self.state in {"waiting", "running"}
 
     def end(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
-        """Records how it ended."""
         self.state, self.detail = state, detail
 
     def describe(self) -> str:
@@ -77,11 +75,11 @@ class Constraints:
 
 
 class RestartQueue:
-    """Requests in the order in which they came, and of each unit the last ones that ended.
+    """The pending requests in order of arrival, and each unit's last finished ones.
 
     Args:
         units: The node's units as they are now, by id.
-        connected: Whether a unit's run is known to be registered with the MetaService.
+        connected: Whether a unit's instance is known to be registered with the MetaService.
     """
 
     def __init__(self, units: Callable[[], Units], connected: Callable[[UnitView], bool | None]) -> None:
@@ -112,7 +110,7 @@ class RestartQueue:
                 restart.end("dropped", why)
 
     def forget(self, cause: str) -> None:
-        """The fault is a new one: restarts that did not help before say nothing of it."""
+        """Clears the unsuccessful restarts for a cause, because the fault is a new one."""
         self._unproven = [r for r in self._unproven if r.cause != cause]
 
     def busy_groups(self) -> set[str]:
@@ -132,7 +130,7 @@ class RestartQueue:
             unit = units[restart.unit]
             # A unit that is stopping needs no further stop, and one that an operator stops must not be started by this.
             stopping = unit.state == "stopping" and restart.requester != "operator"
-            under_way = any(r.state == "running" and _same_run(r, unit) for r in self.requests)
+            under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
             joins = not restart.force and (stopping or under_way)
             restart.detail = "" if joins else self.why_wait(restart)
             if restart.detail:
@@ -163,7 +161,11 @@ class RestartQueue:
         """After the drain: whether the unit is stopped now. It waits again when its group has come to need it."""
         units = self._units()
         unit = units.get(restart.unit)
-        if unit is None or unit.state == "stopping" or not (restart.pending and _same_run(restart, unit)):
+        if (
+            unit is None
+            or unit.state == "stopping"
+            or not (restart.pending and _same_instance(restart, unit))
+        ):
             return False
         why = _last_of_group(restart, units) if unit.serving else ""
         for other in self.requests:
@@ -173,7 +175,7 @@ class RestartQueue:
         return not why
 
     def _not_helped(self, restart: Restart, units: Units) -> str:
-        """Engines go one after the other for one cause, each only when the one before is well."""
+        """For one cause engines restart one at a time, each only after the previous one has recovered."""
         for earlier in self._unproven:
             engines = all(u in units and units[u].kind == "engine" for u in (earlier.unit, restart.unit))
             if earlier.cause == restart.cause and (engines or earlier.unit == restart.unit):
@@ -195,23 +197,23 @@ class RestartQueue:
         """The restart has helped, or its unit does not count any more."""
         if unit is None or unit.state == "stopped":
             return True
-        mended = restart.cause != DISCONNECTED or bool(self._connected(unit))
-        return mended and unit.serving and not _same_run(restart, unit)
+        fixed = restart.cause != DISCONNECTED or bool(self._connected(unit))
+        return fixed and unit.serving and not _same_instance(restart, unit)
 
     def _finish_if_over(self, restart: Restart, unit: UnitView | None, now_seconds: float) -> None:
         if unit is None or restart.before is None:
             restart.end("dropped", "there is no such unit")
             return
         changed = unit.since_unix_seconds != restart.before.since_unix_seconds
-        new_run = unit.pid is not None and not _same_run(restart, unit)
+        new_instance = unit.pid is not None and not _same_instance(restart, unit)
         if unit.state == "stopped" and (changed or restart.requester != "operator"):
             restart.end("dropped", "it is stopped")
         elif restart.state == "waiting":
-            if new_run:
+            if new_instance:
                 restart.end("done", "it was restarted meanwhile")
             elif restart.cause == DISCONNECTED and self._connected(unit):
                 restart.end("dropped", "it has reconnected")
-        elif new_run and unit.serving:
+        elif new_instance and unit.serving:
             restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
         elif (unit.state == "failed" and changed) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
             restart.end("failed", f"it is {unit.state}: {unit.reason}")
@@ -239,6 +241,6 @@ def _last_of_group(restart: Restart, units: Units) -> str:
     return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"
 
 
-def _same_run(restart: Restart, unit: UnitView) -> bool:
+def _same_instance(restart: Restart, unit: UnitView) -> bool:
     before = restart.before
     return bool(unit.pid and before and (before.id, before.instance) == (unit.id, unit.instance))

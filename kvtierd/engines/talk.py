@@ -1,4 +1,4 @@
-"""Speaking with an engine as its plan says: one bounded request at a time, errors that name the engine."""
+"""Sends the HTTP calls of an engine's plan, with limits on time and size, and errors that name the engine."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The running node: what the daemon's loop is made of, what it knows, and what operators can ask of it."""
+"""The running node: its state, the components of the daemon's loop, and the control verbs."""

@@ -1,7 +1,6 @@
-"""Taking over settings: a new plan, checked for harm, then hugepages, files, directories, and the tier's keeper.
+"""Applies settings: makes and checks a plan, then sets up hugepages, directories, files and the tier keeper.
 
-Everything here leaves the host as it is when it raises before ``_apply_plan``, and says what is wrong when it raises
-within.
+An error before ``_apply_plan`` leaves the host unchanged, apart from an early reservation of hugepages.
 """
 
 from __future__ import annotations
@@ -66,21 +65,21 @@ class _Candidate:
 
 
 class SettingsApplier:
-    """Brings a node under new settings. One at a time.
+    """Applies settings and policy adjustments to a node, one change at a time.
 
     Attributes:
-        accepted: A plan has been taken over since the daemon started.
+        accepted: A plan has been applied since the daemon started.
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
     """
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self._reload_lock = asyncio.Lock()
-        self._keeper_basis: object = None
+        self._keeper_config: object = None
         self._adjustments = adjustments_file(
             node.state, lambda text: node.events.add("error", "policy.adjustments", text)
         )
-        self._told: set[str] = set()  # once, until it changes
+        self._reported: set[str] = set()  # problems that already have an event
         self.accepted = False
         self.seen_dies: int | None = None
         self._requested = node.settings  # as read at the start or by the last reload
@@ -94,7 +93,7 @@ class SettingsApplier:
         return self._gaps > 0 if self.accepted else not self._needs_apply
 
     async def retry(self, *, restart_changed: bool) -> bool:
-        """Plans again without reading the settings file, which somebody may be editing; whether a plan was taken over.
+        """Plans again without reading the settings file, which may be half edited; returns whether it applied a plan.
 
         An accepted plan is replaced only by one for the same settings with more NPUs or fewer gaps.
 
@@ -120,10 +119,10 @@ class SettingsApplier:
             return True
 
     async def reload(self, restart_changed: bool) -> pb.ReloadReply:
-        """Reads settings, makes a new plan and takes it over; a plan with refusals leaves everything as it is.
+        """Reads the settings, makes a plan and applies it; a refused plan changes nothing.
 
         Raises:
-            KvtierError: the settings are wrong, the plan is refused, or the host does not take it.
+            KvtierError: the settings are wrong, the plan is refused, or applying it failed.
         """
         async with self._reload_lock:
             node = self.node
@@ -147,9 +146,9 @@ class SettingsApplier:
             return reply
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> NodePlan:
-        """Takes over what an action changes beside the settings; the plan that is in force then.
+        """Applies a change to the policy's adjustments and returns the new plan.
 
-        The settings are those in force. What was changed is kept on disk before anything else is done.
+        The settings file is not read again. The adjustments are saved before the host is changed.
 
         Raises:
             KvtierError: as ``reload`` does; nothing has changed then.
@@ -164,13 +163,13 @@ class SettingsApplier:
             try:
                 await self._apply_plan(new, restart_changed=False)
             except BaseException:
-                await self._take_back(new.plan)
+                await self._roll_back(new.plan)
                 raise
             return new.plan
 
     @contextlib.contextmanager
     def _shown_in_status(self) -> Iterator[None]:
-        """What runs goes on under the plan in force; status says what is wrong until an attempt succeeds."""
+        """Shows an error in the status until a later attempt succeeds; the current plan stays in force."""
         try:
             yield
         except KvtierError as error:
@@ -215,8 +214,8 @@ class SettingsApplier:
         if node.hugepages.problem and not reported:
             node.events.add("error", "hugepages.short", node.hugepages.problem)
 
-    async def _take_back(self, plan: NodePlan) -> None:
-        """A change that could not be taken over is not kept either; files that it has written already are as before."""
+    async def _roll_back(self, plan: NodePlan) -> None:
+        """Restores the saved adjustments and the generated files after a change failed."""
         node = self.node
         if node.plan is plan:
             return  # it is in force
@@ -228,11 +227,11 @@ class SettingsApplier:
             node.events.add(
                 "error",
                 "policy.half-done",
-                f"a change could not be taken over, and what was written of it stays until kvtierctl reload: {error}",
+                f"a change could not be applied, and what was written of it stays until kvtierctl reload: {error}",
             )
 
-    def _refuse_harm(self, settings: Settings, plan: NodePlan, *, restart_changed: bool) -> None:
-        """What a reload must not do to units that run.
+    def _refuse_breakage(self, settings: Settings, plan: NodePlan, *, restart_changed: bool) -> None:
+        """Refuses a plan that would break running units.
 
         Raises:
             PlanError: an engine would be stopped because its plugin is broken; or, without ``restart_changed``, the
@@ -246,7 +245,7 @@ class SettingsApplier:
                 raise PlanError(
                     f"engine {engine.name!r} runs, but would not be in the new plan",
                     why=plan.left_out.get(engine.name, ""),
-                    hint="the engine goes on as it is; mend its plugin (kvtierctl plugins), then kvtierctl reload",
+                    hint="the engine goes on as it is; fix its plugin (kvtierctl plugins), then kvtierctl reload",
                     code="plan.engine-lost",
                 )
         before = {u.id: u.digest for u in self.node.plan.units} if self.node.plan else {}
@@ -282,12 +281,12 @@ class SettingsApplier:
     ) -> _Candidate:
         node = self.node
         found: list[Inventory] = []
-        led_to = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
+        master = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
         adjusted = read_adjustments(self._adjustments) if adjustments is None else adjustments
         plan = await plan_this_host(
             settings,
             plugins,
-            master=led_to,
+            master=master,
             adjustments=adjusted,
             running=self._running_pool(),
             resize=restart_changed,
@@ -305,7 +304,7 @@ class SettingsApplier:
                 hint=redact("; ".join(dict.fromkeys(r.hint for r in plan.refusals if r.hint))),
                 code="plan.refused",
             )
-        self._refuse_harm(new.settings, plan, restart_changed=restart_changed)
+        self._refuse_breakage(new.settings, plan, restart_changed=restart_changed)
 
     def _running_pool(self) -> PoolPlan | None:
         """The pool in force, while any member of it runs."""
@@ -328,8 +327,8 @@ class SettingsApplier:
             notes=[*pending_notes(plan.pool), *(note.message for note in plan.notes)],
         )
 
-    def _tell_of_faults(self, plan: NodePlan, programs: list[str]) -> None:
-        """Events for what is wrong with plugins and programs: each text when it comes up, not with every reload."""
+    def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
+        """Adds an event for each new problem with a plugin or program, not again with every reload."""
         found: dict[str, tuple[Severity, str]] = dict.fromkeys(programs, ("warning", "unit.open-program"))
         for plugin in self.node.plugins.plugins:
             if plugin.problem:
@@ -337,9 +336,9 @@ class SettingsApplier:
             found |= {f"plugin {plugin.name}: {text}": ("warning", "plugin.old") for text in plugin.warnings}
         found |= dict.fromkeys(plan.left_out.values(), ("error", "engine.left-out"))
         for text, (severity, code) in found.items():
-            if text not in self._told:
+            if text not in self._reported:
                 self.node.events.add(severity, code, text)
-        self._told = set(found)
+        self._reported = set(found)
 
     async def _apply_plan(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
         node, settings, plan = self.node, new.settings, new.plan
@@ -356,7 +355,7 @@ class SettingsApplier:
         node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
         self._gaps = new.gaps
         await self.connect_tier(settings, plan)
-        self._tell_of_faults(plan, await asyncio.to_thread(open_programs, plan))
+        self._report_problems(plan, await asyncio.to_thread(open_programs, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:
             node.events.add(
@@ -376,24 +375,24 @@ class SettingsApplier:
             if running.get(unit.id, unit.digest) != unit.digest:
                 self.node.ask_restart(Restart(unit.id, "settings", "its specification changed", cause))
             else:
-                self.node.restarts.withdraw(unit.id, "settings", "the change was taken back")
+                self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")
 
     async def connect_tier(self, settings: Settings, plan: NodePlan) -> None:
-        """Makes the keeper that the plan needs; one whose basis has not changed stays, with what it knows."""
+        """Creates the tier keeper for the plan; the current one is kept if its configuration is unchanged."""
         node, meta = self.node, plan.unit(META_ID)
         relay = plan.unit(ENDPOINT_ID) is not None
         expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
         purge = settings.pool.purge_on_unclean
         address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
-        basis = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
-        if node.keeper is not None and basis == self._keeper_basis:
+        config = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
+        if node.keeper is not None and config == self._keeper_config:
             # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
             node.keeper.expect(expected)
-            return  # what it knows of the pool stays true
+            return
         if node.keeper is not None:
             await node.keeper.close()
         node.keeper = node.endpoint = node.endpoint_status = None
-        self._keeper_basis = basis
+        self._keeper_config = config
         if plan.meta is None or meta is None:
             return
         socket = node.runtime / "endpoint.sock"
@@ -416,9 +415,9 @@ class SettingsApplier:
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
-    """The purge program in the MetaService's interpreter and namespace; beside a run package, in the one named, or ours.
+    """The command that purges the pool, with the MetaService's interpreter and in its namespace or container.
 
-    A MetaService in a container has the wheel beside it: there the program runs in the same container.
+    A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
     """
     container = container_of(meta.argv)
     if container is not None:

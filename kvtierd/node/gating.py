@@ -1,4 +1,4 @@
-"""What may start now, and why not: the daemon's answers to the supervisor. What runs is left alone."""
+"""Start conditions: gives the supervisor the reason why a unit may not start yet. Running units are not affected."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from kvtierd.units.views import UnitView
 
 
 class Gates:
-    """Over a running node.
+    """Evaluates the start conditions against the node's current state.
 
     Attributes:
-        start_checks: What doctor says before each start.
+        start_checks: The checks of doctor that block a start.
     """
 
     def __init__(self, node: Node, start_checks: StartChecks | None = None) -> None:
@@ -42,11 +42,11 @@ class Gates:
     def _why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         node = self._node
         if not node.planned:
-            return "waits until this start's settings are planned"
+            return "waits until the settings are planned"
         if spec.blocked:
             return spec.blocked
         if spec.kind == "meta" and not node.mastership.may_run_meta:
-            return "waits until this node is the master"  # its unit may be newer than what said that it rests
+            return "waits until this node is the master"  # a newly planned unit is not suspended yet
         if spec.kind in {"pool", "engine"} and node.hugepages.problem:
             return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
         for other in spec.after:
@@ -57,17 +57,17 @@ class Gates:
         if spec.kind in {"pool", "engine"} and (why := node.mastership.client_gate()):
             return why
         if node.keeper is not None and node.endpoint is None and tier.phase == "recovering":
-            return "waits until those that knew the MetaService are back"  # no endpoint holds newcomers here
+            return "waits until the existing clients of the MetaService are back"  # no endpoint holds new clients back
         standalone = node.plan is not None and node.plan.pool.placement == "standalone"
         if spec.kind == "engine" and standalone and node.keeper is not None and tier.state != "joinable":
-            return f"waits for the pool: it is {tier.state.replace('_', ' ')}: {'; '.join(tier.reasons)}"
+            return f"waits for the pool: {'; '.join(tier.reasons)}"
         return None
 
     async def check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        """The MetaService's readiness: what it says, and where it listens."""
+        """Readiness check of the MetaService: its health answer and its listening addresses."""
         plan = self._node.plan
         if plan is None or plan.meta is None or process.instance == self._meta_verified:
-            return None  # verified once: its sockets do not move; that it answers, the probe sees
+            return None  # its sockets do not change, and the probe checks that it answers
         if (planned := plan.unit(spec.id)) is not None and planned.ports != spec.ports:
             return None  # it runs with older settings; its probe asks the port that it has
         expected = {(p.address, p.port) for p in plan.ports if p.unit == spec.id}
@@ -87,7 +87,7 @@ def make_start_checks(node: Node) -> StartChecks:
             raise CannotTellError("there is no plan yet")
         return node.plan
 
-    def admit() -> CheckContext:
+    def context() -> CheckContext:
         return CheckContext(
             HostView(),
             inventory=lambda: inventory_of_this_host(
@@ -99,6 +99,6 @@ def make_start_checks(node: Node) -> StartChecks:
             now_unix=time.time(),
         )
 
-    checks = StartChecks(all_checks(node.plugins), admit, node.events.add)
+    checks = StartChecks(all_checks(node.plugins), context, node.events.add)
     node.start_problems = checks.problems
     return checks

@@ -1,4 +1,4 @@
-"""The exporter and the status page of a running node. A fault of theirs costs the page and nothing else."""
+"""Serves the node's metrics and status page. A failure here affects nothing else."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from kvtierd.observe.export.tls import ServerFiles
 log = structlog.get_logger(__name__)
 
 SHOWN_EVENTS = 50
-AGAIN_SECONDS = 30.0
-NOTE_SECONDS = 5.0  # the history has a point every 15 s
+RETRY_SECONDS = 30.0
+HISTORY_SECONDS = 5.0  # the history has a point every 15 s
 
 
 class MetricsServer:
-    """Listens where [observe] says, and moves when that changes."""
+    """Listens at the address in ``[observe]``, and rebinds when that changes."""
 
     def __init__(self, node: Node, controller: PolicyController) -> None:
         self._node = node
@@ -34,22 +34,22 @@ class MetricsServer:
         self._wanted: Any = None
         self._changing: asyncio.Task[None] | None = None
         self._next_try_seconds = 0.0
-        self._next_note_seconds = 0.0
+        self._next_history_seconds = 0.0
 
     def round(self) -> None:
-        """Follows the settings, and takes a point of the history. Returns at once."""
-        if self._exporter is not None and time.monotonic() >= self._next_note_seconds:
-            self._next_note_seconds = time.monotonic() + NOTE_SECONDS
+        """Applies changed settings in the background and records a history point when one is due."""
+        if self._exporter is not None and time.monotonic() >= self._next_history_seconds:
+            self._next_history_seconds = time.monotonic() + HISTORY_SECONDS
             self._exporter.note()
         observe = self._node.settings.observe
         wanted = (observe.exporter, observe.tls)
-        late = self._exporter is None and time.monotonic() >= self._next_try_seconds
-        if (wanted != self._wanted or late) and (self._changing is None or self._changing.done()):
+        retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds
+        if (wanted != self._wanted or retry_due) and (self._changing is None or self._changing.done()):
             again, self._wanted = wanted == self._wanted, wanted
-            self._next_try_seconds = time.monotonic() + AGAIN_SECONDS
-            self._changing = asyncio.create_task(self._change(again=again))
+            self._next_try_seconds = time.monotonic() + RETRY_SECONDS
+            self._changing = asyncio.create_task(self._rebind(again=again))
 
-    async def _change(self, *, again: bool) -> None:
+    async def _rebind(self, *, again: bool) -> None:
         node, observe = self._node, self._node.settings.observe
         before, self._exporter = self._exporter, None
         if before is not None:
@@ -62,13 +62,13 @@ class MetricsServer:
                 node.exporter_problem = ""
                 self._next_try_seconds = float("inf")
                 return
-            exporter = Exporter(self.look, tls=files)
+            exporter = Exporter(self.collect, tls=files)
             await exporter.start(address)
         except Exception as error:
-            ours = isinstance(error, KvtierError)
-            if not ours:
+            expected = isinstance(error, KvtierError)
+            if not expected:
                 log.exception("exporter.failed")
-            text = str(error) if ours else f"internal error: {type(error).__name__}: {error}"
+            text = str(error) if expected else f"internal error: {type(error).__name__}: {error}"
             node.exporter_problem = text.splitlines()[0]
             if not again:
                 node.events.add("error", "exporter.failed", text)
@@ -79,8 +79,8 @@ class MetricsServer:
             "info", "exporter.listens", f"metrics and status page at {scheme}://{observe.exporter}/"
         )
 
-    def look(self) -> Exported:
-        """All that is shown now."""
+    def collect(self) -> Exported:
+        """Collects the values for the metrics and the status page."""
         node = self._node
         state = node.snapshot()
         return Exported(
@@ -103,7 +103,6 @@ class MetricsServer:
         )
 
     async def close(self) -> None:
-        """Stops listening."""
         if self._changing is not None:
             self._changing.cancel()
             await asyncio.gather(self._changing, return_exceptions=True)

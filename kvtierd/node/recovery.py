@@ -1,4 +1,4 @@
-"""Samples this node's pool clients beside the daemon's loop, and asks for the restart of those that are overdue."""
+"""Samples this node's pool clients in the background, and requests a restart of those that do not reconnect in time."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ FIND_SECONDS = 5.0
 
 
 def meta_service_state(node: Node) -> MetaServiceState:
-    """What the master says of its MetaService, and where there is an endpoint, whether that reaches it."""
+    """The state of the master's MetaService; it counts as down while the local endpoint does not reach it."""
     meta, status = node.mastership.meta_service(), node.endpoint_status
     if node.endpoint is None:
         return meta
     if status is None or status["epoch"] != meta.epoch or not status["backend"]["reachable"]:
         return MetaServiceState(meta.epoch)
     is_open = lets_everybody_in(status)
-    # Until it is open, the ranks may be those of the MetaService before: nobody counts as back by them.
+    # Until it is open the ranks may be the previous MetaService's, so they prove no reconnect.
     return MetaServiceState(
         meta.epoch, True, is_open, meta.ranks if is_open else {}, status["backend"]["life"] or ""
     )
@@ -41,10 +41,12 @@ class ClientWatcher:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._file = StateFile(node.state / RETURNED.name, RETURNED, node.events.damaged)
-        self._saved_epoch = node.recovery.settled_epoch = self._file.load(lambda kept: int(kept["epoch"]), 0)
+        self._saved_epoch = node.recovery.settled_epoch = self._file.load(
+            lambda saved: int(saved["epoch"]), 0
+        )
         self._sampled_seconds = -IDLE_SAMPLE_SECONDS
         self._sampling: asyncio.Task[None] | None = None
-        self._asked: dict[str, Restart] = {}
+        self._requests: dict[str, Restart] = {}
         self._error = ""
 
     def round(self, plan: NodePlan) -> None:
@@ -59,12 +61,12 @@ class ClientWatcher:
             self._sampling = asyncio.create_task(self.sample(plan, meta, now))
 
     async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:
-        """One sample, and what follows from it."""
+        """Takes one sample, then updates restart requests and unit problems."""
         node, recovery = self._node, self._node.recovery
         try:
             async with asyncio.timeout(FIND_SECONDS):
                 clients, self._error = await find_clients(node, plan), ""
-        except Exception as error:  # noqa: BLE001 - who is connected is unknown then, and nothing else
+        except Exception as error:  # noqa: BLE001 - any failure only makes the clients' state unknown
             if (text := f"the pool's clients cannot be listed: {error!r}") != self._error:
                 node.events.add("warning", "cluster.clients-unseen", text)
             recovery.clients, self._error = {}, text
@@ -78,7 +80,7 @@ class ClientWatcher:
             why = recovery.overdue.get(view.id)
             if client is not None and client.instance != view.instance:
                 client = why = None  # it was restarted while it was sampled
-            self._ask(view.id, client, why)
+            self._request_restart(view.id, client, why)
             if why is None and client is not None and client.fenced:
                 why = f"{FENCED}; kvtierctl restart {view.id}"
             node.supervisor.set_problem(view.id, "recovery", why)
@@ -87,18 +89,18 @@ class ClientWatcher:
                 self._file.write({"epoch": recovery.settled_epoch})
                 self._saved_epoch = recovery.settled_epoch
 
-    def _ask(self, unit: str, client: PoolClient | None, why: str | None) -> None:
-        node, asked = self._node, self._asked.get(unit)
+    def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
+        node, asked = self._node, self._requests.get(unit)
         if client is None or why is None or not (node.recovery.meta.open or client.holder):
             node.restarts.withdraw(unit, "recovery", "it is not overdue any more")
         elif asked is None or not asked.pending:
             # No budget holds back a holder without memory, which serves nobody, nor a client that follows by restart.
             budgeted = client.follows and not client.holder
             cause = "" if client.fenced and client.holder else DISCONNECTED
-            self._asked[unit] = node.ask_restart(Restart(unit, "recovery", why, cause, budgeted=budgeted))
+            self._requests[unit] = node.ask_restart(Restart(unit, "recovery", why, cause, budgeted=budgeted))
         if asked is not None and asked.state == "done" and client is not None and why is None:
             if client.linked is False and not client.holder:
                 text = "it was restarted and is not connected either: no other engine is restarted for this"
                 node.events.add("error", "cluster.roll-no-help", text, unit=unit)
             if client.linked is not None:
-                del self._asked[unit]
+                del self._requests[unit]

@@ -1,4 +1,4 @@
-"""The first plan of a start, and planning again while it is refused or the inventory is incomplete."""
+"""Makes the daemon's first plan, and retries while it is refused or the inventory is incomplete."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Replanner:
     """Decides when to plan without an operator, and whether starts wait for cards.
 
     Args:
-        on_plan: Called when a plan has been taken over.
+        on_plan: Called when a plan has been applied.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Replanner:
         await self._attempt(first=True)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Polls for new cards and due retries until cancelled."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             await self.step()
@@ -117,7 +117,7 @@ class Replanner:
         )
 
     def _report(self, code: str, message: str) -> None:
-        """One event a code, since messages hold figures that change; status has the newest."""
+        """Adds one event per error code, since messages hold figures that change; the status has the newest."""
         if code not in self._reported:
             self._reported.add(code)
             self._node.events.add("error", NO_PLAN_EVENT, message)

@@ -1,4 +1,4 @@
-"""Carries out the restarts whose turn has come in the queue (``engines.restart_queue``)."""
+"""Executes the restarts that ``engines.restart_queue`` releases: drain, quiesce, restart."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Restarter:
         self._in_order = asyncio.Lock()
 
     def cancel(self) -> None:
-        """Engines that are being drained go on running."""
+        """Cancels the restarts in progress; engines that are being drained keep running."""
         for task in self._tasks:
             task.cancel()
 

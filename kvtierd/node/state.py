@@ -1,4 +1,4 @@
-"""What the daemon knows of its node while it runs: one value that the loop writes and the verbs read."""
+"""The state of the running node, which the daemon's loop writes and the verbs read."""
 
 from __future__ import annotations
 
@@ -40,18 +40,19 @@ class Node:
         witness: It only votes for a master; it has no plan and runs nothing.
         backend_note: Why the backend is not the one that was asked for.
         plan: The plan in force, ``None`` until there is one.
-        adjusted: What actions have changed beside the settings, in the plan in force.
-        planned: The settings of this start have been looked at; until then nothing new is started.
-        problems: What is wrong with the settings or the plan; units and tier bring their own.
-        detached: The engines that an operator or the policy took L3 off.
-        keeper, endpoint, endpoint_status: The tier's, on the node that runs the MetaService.
-        exporter_problem: Why metrics and status page are not there.
-        restarts: Every restart that was asked for.
+        adjusted: The policy's adjustments to the settings, as in the plan in force.
+        planned: This daemon has made its first attempt to plan; no unit starts before.
+        problems: Problems with the settings or the plan; those of units and tier are not included.
+        detached: The engines whose L3 an operator or the policy has detached.
+        keeper, endpoint, endpoint_status: The tier keeper, the endpoint's control client and its last status.
+        exporter_problem: Why the metrics server is not listening.
+        mastership: Its role in its cluster, which may be a cluster of one.
+        restarts: The queue of restart requests.
         recovery: Which of the pool's clients here are connected.
-        clean_stop_instance: The MetaService's run that was quiesced before its stop.
+        clean_stop_instance: The MetaService instance that was quiesced before its stop.
         master, role, master_why, epoch, view_age_seconds: Of the cluster, as this node sees it; "" and 0 without one.
-        master_tier: What the master says of the tier, on a node that is not the master.
-        paused: Why an operator holds this node back; ``None``: nobody does.
+        master_tier: The tier state published by the master; ``None`` on the master itself.
+        paused: The operator's reason for pausing the node; ``None`` when it is not paused.
         start_problems: What doctor's checks before a start have found.
     """
 
@@ -99,7 +100,7 @@ class Node:
         return {view.id: view for view in self.supervisor.views()}
 
     def ask_restart(self, restart: Restart) -> Restart:
-        """Queues it and wakes the loop."""
+        """Queues a restart request and wakes the loop."""
         self.supervisor.wake()
         return self.restarts.ask(restart)
 
@@ -118,7 +119,7 @@ class Node:
         return self.supervisor.view(unit_id)
 
     def remark(self, view: UnitView) -> str:
-        """What somebody did to a unit that still holds; empty for nothing."""
+        """A status note for an engine whose L3 is detached, else ""."""
         if view.pid is None or not self.detached.is_off(view.id, view.instance):
             return ""
         return f"without L3: detached by {self.detached.by(view.id)}; kvtierctl l3 attach {view.name}"
@@ -128,7 +129,7 @@ class Node:
         return resolve_unit(name, [v.id for v in self.supervisor.views()])
 
     def _problems(self, views: tuple[UnitView, ...]) -> list[str]:
-        """Everything that keeps this node from being as it should be, worst first."""
+        """All problems of the node, worst first."""
         found = list(self.problems)
         if self.plan is None and not found and not self.witness:
             found.append("no plan is in force yet: the first one is being made")
@@ -148,7 +149,7 @@ class Node:
         if self.paused is not None:
             found.append(f"paused by an operator{': ' if self.paused else ''}{self.paused}; kvtierctl resume")
         if (self.keeper is not None or self.master_tier is not None) and self.tier.state != "joinable":
-            found.append(f"the tier is {self.tier.state.replace('_', ' ')}: {'; '.join(self.tier.reasons)}")
+            found.append(self.tier.describe())
             found += self._pool_remedies(views)
         found += [f"{unit}: {text}" for unit, text in sorted(self.observer.problems.items())]
         found += [f"{unit}: {text}" for unit, text in sorted(self.lines.problems.items())]
@@ -169,19 +170,19 @@ class Node:
         if self.endpoint_status is not None and not (backend := self.endpoint_status["backend"])["reachable"]:
             found.append(
                 f"the endpoint does not reach the MetaService ({backend['last_error'] or 'no answer'});"
-                " if that lasts, kvtierctl doctor checks the way there"
+                " if that lasts, kvtierctl doctor checks the connection"
             )
         return found
 
     @property
     def tier(self) -> TierView:
-        """The tier as last judged; on a node without the MetaService, who judges it."""
+        """The last known state of the tier, from the master or the local keeper."""
         if self.master_tier is not None:
             return self.master_tier
         if self.keeper is not None:
             return self.keeper.view
         if self.plan is not None and self.plan.master not in {"", self.plan.node}:
-            return TierView(reasons=(f"looked after by {self.plan.master}",))
+            return TierView(reasons=(f"managed by {self.plan.master}",))
         return TierView()
 
     def _samples(self) -> list[TimedObservation]:

@@ -1,4 +1,4 @@
-"""One look at the tier: what its keeper gets to see, and what the cluster makes of it."""
+"""Samples the MetaService, the endpoint and the peers' facts, and passes them to the tier keeper."""
 
 from __future__ import annotations
 
@@ -15,14 +15,11 @@ from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.tier.machine import SURVIVORS_SECONDS, TierInputs
 
-REST_SECONDS = 2.0  # between two looks when all is well
+STEADY_SECONDS = 2.0  # between two samples in steady state
 
 
 class TierMonitor:
-    """Looks at MetaService, pool and endpoint, and has the keeper act.
-
-    Attributes:
-    """
+    """Drives the tier keeper on the master; on other nodes it only refreshes the endpoint's status."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -30,40 +27,40 @@ class TierMonitor:
         self._next_seconds = 0.0
 
     @property
-    def is_well(self) -> bool:
-        """The tier is as it should be, for everybody."""
+    def healthy(self) -> bool:
+        """The pool accepts clients, and so does the local endpoint."""
         node = self._node
-        nothing_to_see = node.keeper is None and node.master_tier is None
-        return (nothing_to_see or node.tier.state == "joinable") and self.endpoint_is_open
+        no_tier = node.keeper is None and node.master_tier is None
+        return (no_tier or node.tier.state == "joinable") and self.endpoint_is_open
 
     @property
     def endpoint_is_open(self) -> bool:
-        """In a cluster: this node's endpoint lets everything and everybody pass; one that says nothing counts as open."""
+        """In a cluster: the local endpoint admits all clients and requests. No answer counts as open."""
         endpoint = self._node.endpoint_status
         return not self._node.mastership.clustered or endpoint is None or lets_everybody_in(endpoint)
 
-    async def round(self, *, at_rest: bool) -> None:
-        """Looks, seldom when all is well."""
-        if at_rest and time.monotonic() < self._next_seconds:
+    async def round(self, *, steady: bool) -> None:
+        """Takes a sample: in every round, or less often in steady state."""
+        if steady and time.monotonic() < self._next_seconds:
             return
-        self._next_seconds = time.monotonic() + REST_SECONDS
-        await self._look()
+        self._next_seconds = time.monotonic() + STEADY_SECONDS
+        await self._sample()
 
-    async def _look(self) -> None:
+    async def _sample(self) -> None:
         node, keeper = self._node, self._node.keeper
         if keeper is None:
             return
         mastership = node.mastership
         if mastership.clustered and not mastership.is_master:
-            node.endpoint_status = await self._ask_endpoint()
-            return  # the master looks after the tier
+            node.endpoint_status = await self._endpoint_status()
+            return  # only the master manages the tier
         meta = node.view(META_ID)
         instance = meta.instance if meta is not None and meta.pid is not None else None
         pool, node.endpoint_status = await asyncio.gather(
-            keeper.look() if instance is not None else asyncio.sleep(0), self._ask_endpoint()
+            keeper.fetch_pool() if instance is not None else asyncio.sleep(0), self._endpoint_status()
         )
         if keeper is not node.keeper:
-            return  # a reload has put another in its place
+            return  # a reload replaced it
         clean = node.clean_stop_instance is not None and node.clean_stop_instance == self._meta_instance
         status = node.endpoint_status
         remote = mastership.remote_clients
@@ -81,7 +78,7 @@ class TierMonitor:
                 endpoint_admission=str(status["admission"]) if status else None,
                 clean_stop=clean,
                 handed_over=remote.handed_over,
-                founding=remote.founding,
+                first_start=remote.first_start,
                 many_nodes=direct or (mastership.clustered and node.endpoint is not None),
                 survivors_missing=missing_survivors(status)
                 + remote.survivors_missing()
@@ -96,15 +93,15 @@ class TierMonitor:
         )
         if direct or not self.endpoint_is_open:
             if keeper.view.phase == "recovering":
-                remote.hear_from_all()
-            elif not direct:  # it may just have been opened: the others wait to hear of it
-                node.endpoint_status = await self._ask_endpoint()
+                remote.send_heartbeats()
+            elif not direct:  # it may just have opened, which the peers are waiting for
+                node.endpoint_status = await self._endpoint_status()
                 if self.endpoint_is_open:
                     node.supervisor.wake()
         if instance is not None:
             self._meta_instance = instance
 
-    async def _ask_endpoint(self) -> Mapping[str, Any] | None:
+    async def _endpoint_status(self) -> Mapping[str, Any] | None:
         if self._node.endpoint is None:
             return None
         try:

@@ -1,1 +1,1 @@
-"""The pool as a whole: is it usable, what must happen after the MetaService died, who may join when."""
+"""The state of the pool as a whole: readiness, recovery after a MetaService restart, and admission of clients."""

@@ -1,4 +1,4 @@
-"""The shell around ``TierMachine``: looks at MetaService and endpoint, carries out what the machine asks for."""
+"""The I/O around ``TierMachine``: queries the MetaService, executes the machine's actions and saves its state."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ class Endpoint(Protocol):
     """What the keeper needs of the endpoint's control client."""
 
     async def serve(self) -> object:
-        """Everything passes."""
+        """Relays all requests."""
         ...
 
     async def recover(self) -> object:
-        """Only registrations pass."""
+        """Relays only registrations."""
         ...
 
     async def admit(self, who: str) -> object:
-        """``survivors`` or ``all``."""
+        """Sets which clients may connect: ``survivors`` or ``all``."""
         ...
 
     async def cut(self) -> object:
@@ -50,7 +50,7 @@ class Endpoint(Protocol):
 
 
 class TierKeeper:
-    """Keeps the tier honest. One instance per MetaService configuration; ``close`` it before making the next."""
+    """Runs the tier's state machine. One instance per MetaService configuration; ``close`` it before replacing it."""
 
     def __init__(
         self,
@@ -81,12 +81,12 @@ class TierKeeper:
         self._events = events
         self._purge_ended = purge_ended
         self._purge_task: asyncio.Task[None] | None = None
-        self._kept: dict[str, object] | None = None
+        self._saved: dict[str, object] | None = None
         self._view = machine.view
 
     @property
     def view(self) -> TierView:
-        """What the tier was at the last step."""
+        """The tier's state after the last step."""
         return self._machine.view
 
     def expect(self, expected: ExpectedPool) -> None:
@@ -94,13 +94,13 @@ class TierKeeper:
         self._machine.expected = expected
 
     def restore(self) -> None:
-        """Takes up what an earlier daemon knew. A file that cannot be read counts as an unclean end."""
+        """Restores the state that the previous daemon saved. An unreadable file counts as an unclean stop."""
         unclean: dict[str, Any] = {}
-        kept = self._state_file.load(as_stored, None, if_damaged=unclean)
-        if kept is not None:
-            self._machine.restore(kept)
+        state = self._state_file.load(as_stored, None, if_damaged=unclean)
+        if state is not None:
+            self._machine.restore(state)
 
-    async def look(self) -> PoolState | None:
+    async def fetch_pool(self) -> PoolState | None:
         """The pool as the MetaService describes it now; ``None`` when it does not answer in time."""
         try:
             self.pool = await self._client.pool_state()
@@ -109,12 +109,12 @@ class TierKeeper:
             self.pool = None
         return self.pool
 
-    async def step(self, seen: TierInputs) -> None:
-        """One look, and what follows from it."""
-        for action in self._machine.step(seen):
-            await self._carry_out(action)
+    async def step(self, sample: TierInputs) -> None:
+        """Passes one sample to the machine, executes its actions and saves its state."""
+        for action in self._machine.step(sample):
+            await self._execute(action)
         self._report_change()
-        self._remember()
+        self._save()
 
     async def quiesce(self) -> bool:
         """Holds new requests at the endpoint until nothing is in flight: before a planned stop. False: not quiet."""
@@ -156,16 +156,16 @@ class TierKeeper:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._purge_task
 
-    async def _carry_out(self, action: Action) -> None:
+    async def _execute(self, action: Action) -> None:
         try:
             if action == "purge":
                 self._purge_task = asyncio.create_task(self._purge_and_report())
             elif self._endpoint is not None:
-                await self._tell_endpoint(self._endpoint, action)
+                await self._command_endpoint(self._endpoint, action)
         except KvtierError as error:
             self._events.add("warning", "tier.action-failed", f"{action}: {error.message}")
 
-    async def _tell_endpoint(self, endpoint: Endpoint, action: Action) -> None:
+    async def _command_endpoint(self, endpoint: Endpoint, action: Action) -> None:
         if action == "serve":
             await endpoint.serve()
         elif action == "recover":
@@ -197,16 +197,14 @@ class TierKeeper:
         before, now = self._view, self._machine.view
         if (before.state, before.purge_due) != (now.state, now.purge_due):
             severity: Severity = "info" if now.state == "joinable" else "warning"
-            reasons = f": {'; '.join(now.reasons)}" if now.reasons else ""
-            self._events.add(
-                severity, f"tier.{now.state}", f"the tier is {now.state.replace('_', ' ')}{reasons}"
-            )
+
+            self._events.add(severity, f"tier.{now.state}", now.describe())
         self._view = now
 
-    def _remember(self) -> None:
-        kept = self._machine.save()
-        if kept == self._kept:
+    def _save(self) -> None:
+        state = self._machine.save()
+        if state == self._saved:
             return
         with contextlib.suppress(KvtierError):  # a full disk: tried again at the next change
-            self._state_file.write(kept)
-            self._kept = kept
+            self._state_file.write(state)
+            self._saved = state

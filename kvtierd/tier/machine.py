@@ -1,4 +1,6 @@
-"""PURE: the life of the tier over restarts of its MetaService. Values in, actions out; no I/O, no clock.
+"""The state machine that recovers the tier after a MetaService restart. Pure: samples in, actions out.
+
+A survivor is a client process that was connected to the previous MetaService instance.
 
 Why it is needed (measured on MemCache 1.3.0):
 
@@ -6,7 +8,7 @@ Why it is needed (measured on MemCache 1.3.0):
   that was not a quiesced stop nothing may be read until the pool was purged.
 - A purge before every survivor has replayed its blobs leaves what is replayed later. So survivors first.
 - A client that joins before the survivors are back takes a survivor's rank and destroys the pool when it
-  leaves. So nobody new before everybody old.
+  leaves. So new clients are admitted last.
 - A survivor's role report can get lost; joiners then hang. Cutting the connections once brings it back.
 """
 
@@ -30,30 +32,36 @@ LOST_ROLE_REMEDY = (
 Action = Literal["recover", "serve", "admit-all", "cut", "purge"]
 State = Literal["down", "meta_up", "pool_ready", "joinable"]
 Phase = Literal["fresh", "recovering", "serving"]
+_DESCRIPTIONS: dict[State, str] = {
+    "down": "the pool is down",
+    "meta_up": "the MetaService is up, but the pool is not ready",
+    "pool_ready": "the pool is ready, but accepts no new clients",
+    "joinable": "the pool accepts clients",
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TierInputs:
-    """One look at the tier.
+    """One sample of the tier.
 
     Attributes:
         now_seconds: A monotonic clock.
-        instance: The MetaService's current run, ``None`` when it is not alive.
+        instance: The MetaService's instance id; ``None`` when it is not running.
         meta_up: It is up, hold-off included.
-        meta_problem: Why not.
-        pool: What it says of its pool; ``None`` when it does not answer.
+        meta_problem: Why it is not up.
+        pool: The pool as it reports it; ``None`` when it does not answer.
         endpoint_mode: "serve", "quiesce", "recover"; ``None`` without an endpoint or when it does not answer.
         endpoint_admission: "all" or "survivors"; ``None`` likewise.
-        clean_stop: The run before this one was stopped after a quiesce.
-        handed_over: The master before this one gave mastership to this node with nothing in flight: then the endpoint
-            recovers because of the change, not because of a death.
-        founding: Nothing has been there before: the endpoint recovers since it was pointed somewhere for the first time.
-        survivors_missing: Client processes that the endpoint knew and that have not come back; also those without a
-            rank count there.
-        many_nodes: Ranks of other nodes are in the pool, and the endpoints of all of them count their survivors. One rank
-            that is missing says nothing then: it may be a lost host's, and nobody waits for that one.
-        inherited: Another node's MetaService was there before this one, and no endpoint tells of it: what clients bring back
-            comes from there.
+        clean_stop: The previous instance was quiesced before it stopped.
+        handed_over: The previous master handed over with nothing in flight, so the endpoint is recovering from a
+            switchover and not from a crash.
+        first_start: The cluster's first MetaService: the endpoint is recovering only because it got its first
+            target.
+        survivors_missing: Survivors that have not reconnected, including those without a rank.
+        many_nodes: The pool spans nodes, each of which counts its own survivors. A missing rank is not waited for
+            then: its host may be lost.
+        inherited: The previous MetaService ran on another node and no endpoint reports that; clients replay its
+            data.
         survivors_seconds: How long survivors are waited for.
         clients_alive: Some process that may have a rank is running: without any there are no survivors to wait for.
     """
@@ -67,7 +75,7 @@ class TierInputs:
     endpoint_admission: str | None
     clean_stop: bool = False
     handed_over: bool = False
-    founding: bool = False
+    first_start: bool = False
     survivors_missing: int = 0
     many_nodes: bool = False
     inherited: bool = False
@@ -77,16 +85,21 @@ class TierInputs:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TierView:
-    """What the tier is, and why it is not more."""
+    """The tier's state, with the reasons why it has not reached the next one."""
 
     state: State = "down"
-    reasons: tuple[str, ...] = ("not looked at yet",)
+    reasons: tuple[str, ...] = ("not sampled yet",)
     phase: Phase = "fresh"
     purge_due: bool = False
 
+    def describe(self) -> str:
+        """The state and its reasons, for events and status."""
+        text = _DESCRIPTIONS.get(self.state, f"the pool is {self.state}")  # a newer master may publish others
+        return text + (f": {'; '.join(self.reasons)}" if self.reasons else "")
+
 
 class TierMachine:
-    """Feed it looks with ``step``; carry out what it returns; tell it when a purge ended."""
+    """Call ``step`` with each sample, execute the actions it returns, and call ``purge_ended`` after a purge."""
 
     def __init__(self, expected: ExpectedPool, *, purge_on_unclean: bool) -> None:
         self.expected = expected
@@ -97,17 +110,17 @@ class TierMachine:
         self._phase: Phase = "fresh"
         self._since_seconds: float | None = None
         self._purge_due = False
-        self._purging: str | None = None  # the run that is being purged
+        self._purging: str | None = None  # the instance that is being purged
         self._next_purge_seconds = 0.0
         self._unknown_since_seconds: float | None = None
         self._next_cut_seconds = 0.0
         self._cuts = 0
         self._given_up: tuple[int, ...] = ()
 
-    # -- what a restarted daemon must still know
+    # -- saved state
 
     def save(self) -> dict[str, Any]:
-        """The state as JSON values, to be kept over a restart of the daemon."""
+        """The state as JSON values, for the next daemon."""
         return {
             "instance": self._instance,
             "purge_due": self._purge_due,
@@ -115,13 +128,13 @@ class TierMachine:
             "recovering": self._phase == "recovering",
         }
 
-    def restore(self, kept: dict[str, Any]) -> Self:
-        """Takes up ``save``'s values; anything odd in them counts as an unclean end."""
+    def restore(self, saved: dict[str, Any]) -> Self:
+        """Restores what ``save`` returned; invalid values count as an unclean stop."""
         try:
-            self._instance = kept["instance"]
-            self._purge_due = bool(kept["purge_due"])
-            self._members = {int(rank): str(role) for rank, role in kept["members"].items()}
-            if kept["recovering"]:
+            self._instance = saved["instance"]
+            self._purge_due = bool(saved["purge_due"])
+            self._members = {int(rank): str(role) for rank, role in saved["members"].items()}
+            if saved["recovering"]:
                 self._phase = "recovering"
         except (KeyError, TypeError, ValueError, AttributeError):
             self._instance, self._members = None, {}
@@ -129,27 +142,31 @@ class TierMachine:
             self._phase = "recovering"
         return self
 
-    # -- one look
+    # -- transitions
 
-    def step(self, seen: TierInputs) -> tuple[Action, ...]:
-        """Takes a look into account; what must be done now, in order."""
-        if seen.instance is None:
-            self.view = self._make_view("down", (seen.meta_problem or "the MetaService is not running",))
+    def step(self, sample: TierInputs) -> tuple[Action, ...]:
+        """Processes one sample and returns the actions to execute, in order."""
+        if sample.instance is None:
+            self.view = self._make_view("down", (sample.meta_problem or "the MetaService is not running",))
             return ()
-        if seen.instance != self._instance:
-            self._new_run(seen)
+        if sample.instance != self._instance:
+            self._new_instance(sample)
         elif self._phase == "serving" and (
-            seen.endpoint_mode == "recover"
-            or (seen.endpoint_admission == "survivors" and seen.survivors_missing)
+            sample.endpoint_mode == "recover"
+            or (sample.endpoint_admission == "survivors" and sample.survivors_missing)
         ):
-            # The run is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
-            self._begin_recovery(seen, unclean=False)
-        if seen.pool is None:
-            reason = seen.meta_problem or "the MetaService does not answer"
+            # The instance is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
+            self._begin_recovery(sample, unclean=False)
+        if sample.pool is None:
+            reason = sample.meta_problem or "the MetaService does not answer"
             self.view = self._make_view("down", (reason,))
             return ()
-        actions = self._recover(seen, seen.pool) if self._phase != "serving" else self._serve(seen, seen.pool)
-        self._judge(seen, seen.pool)
+        actions = (
+            self._recover(sample, sample.pool)
+            if self._phase != "serving"
+            else self._serve(sample, sample.pool)
+        )
+        self._update_view(sample, sample.pool)
         return actions
 
     def purge_ended(self, *, ok: bool, now_seconds: float) -> None:
@@ -157,98 +174,100 @@ class TierMachine:
         purged, self._purging = self._purging, None
         if ok and purged == self._instance:
             self._purge_due = False
-        elif not ok:  # one that ended well on an earlier run says nothing of this one
+        elif not ok:  # a successful purge of an earlier instance does not count for this one
             self._next_purge_seconds = now_seconds + PURGE_PAUSE_SECONDS
 
-    def _new_run(self, seen: TierInputs) -> None:
+    def _new_instance(self, sample: TierInputs) -> None:
         first = self._instance is None and self._phase == "fresh"
-        self._instance = seen.instance
-        if first and seen.endpoint_mode != "recover" and not seen.inherited:
+        self._instance = sample.instance
+        if first and sample.endpoint_mode != "recover" and not sample.inherited:
             return
-        # An endpoint that recovers has seen the death: then the quiesce was over before the stop came.
-        died = not seen.clean_stop or seen.endpoint_mode == "recover" or seen.inherited
-        self._begin_recovery(seen, unclean=died and not seen.handed_over and not (first and seen.founding))
+        # A recovering endpoint saw a crash: the quiesce had expired before the stop.
+        died = not sample.clean_stop or sample.endpoint_mode == "recover" or sample.inherited
+        self._begin_recovery(
+            sample, unclean=died and not sample.handed_over and not (first and sample.first_start)
+        )
 
-    def _begin_recovery(self, seen: TierInputs, *, unclean: bool) -> None:
+    def _begin_recovery(self, sample: TierInputs, *, unclean: bool) -> None:
         self._phase = "recovering"
-        self._since_seconds = seen.now_seconds
+        self._since_seconds = sample.now_seconds
         self._given_up = ()
         self._cuts = 0
         self._unknown_since_seconds = None
-        if not seen.clients_alive or seen.many_nodes:
+        if not sample.clients_alive or sample.many_nodes:
             self._members = {}
         if unclean and self._purge_on_unclean:
             self._purge_due = True
 
-    def _recover(self, seen: TierInputs, pool: PoolState) -> tuple[Action, ...]:
+    def _recover(self, sample: TierInputs, pool: PoolState) -> tuple[Action, ...]:
         actions: list[Action] = []
-        if self._purge_due and seen.endpoint_mode == "serve":
+        if self._purge_due and sample.endpoint_mode == "serve":
             actions.append("recover")
-        actions += self._cure_unknown(seen, pool)
+        actions += self._recover_roles(sample, pool)
         if self._since_seconds is None:
-            self._since_seconds = seen.now_seconds
-        waited = seen.now_seconds - self._since_seconds
+            self._since_seconds = sample.now_seconds
+        waited = sample.now_seconds - self._since_seconds
         back, _ = joinable(pool, self._members)
-        missing = seen.survivors_missing if seen.clients_alive else 0
-        if ((not back and self._members) or missing) and waited < seen.survivors_seconds:
+        missing = sample.survivors_missing if sample.clients_alive else 0
+        if ((not back and self._members) or missing) and waited < sample.survivors_seconds:
             return tuple(actions)
         if not back:
             self._given_up = tuple(sorted(set(self._members) - {r.rank for r in pool.cluster.ranks}))
             self._members = {r: role for r, role in self._members.items() if r not in self._given_up}
         if self._purge_due:
-            if self._purging is None and seen.now_seconds >= self._next_purge_seconds:
+            if self._purging is None and sample.now_seconds >= self._next_purge_seconds:
                 self._purging = self._instance
                 actions.append("purge")
             return tuple(actions)
         self._phase = "serving"
         self._learn_members(pool)
-        return (*actions, *self._open(seen, restarted=True))
+        return (*actions, *self._open(sample, restarted=True))
 
-    def _serve(self, seen: TierInputs, pool: PoolState) -> tuple[Action, ...]:
-        cure = self._cure_unknown(seen, pool)
+    def _serve(self, sample: TierInputs, pool: PoolState) -> tuple[Action, ...]:
+        cuts = self._recover_roles(sample, pool)
         self._learn_members(pool)
-        return (*cure, *self._open(seen))
+        return (*cuts, *self._open(sample))
 
     def _learn_members(self, pool: PoolState) -> None:
         if not unknown_roles(pool.cluster):
             self._members = pool.cluster.roles()
 
-    def _open(self, seen: TierInputs, *, restarted: bool = False) -> tuple[Action, ...]:
-        """What is still missing for everybody to be served and admitted.
+    def _open(self, sample: TierInputs, *, restarted: bool = False) -> tuple[Action, ...]:
+        """The actions that open the endpoint to all clients and requests.
 
-        A quiesce is somebody's intent: it ends when the restart it was for is over, not before.
+        A quiesce is deliberate, so it is ended only after the restart that it prepared.
         """
         actions: list[Action] = []
-        if seen.endpoint_mode == "recover" or (restarted and seen.endpoint_mode == "quiesce"):
+        if sample.endpoint_mode == "recover" or (restarted and sample.endpoint_mode == "quiesce"):
             actions.append("serve")
-        if seen.endpoint_admission == "survivors":
+        if sample.endpoint_admission == "survivors":
             actions.append("admit-all")
         return tuple(actions)
 
-    def _cure_unknown(self, seen: TierInputs, pool: PoolState) -> list[Action]:
+    def _recover_roles(self, sample: TierInputs, pool: PoolState) -> list[Action]:
         if not unknown_roles(pool.cluster):
             self._unknown_since_seconds = None
             self._cuts = 0
             return []
         if self._unknown_since_seconds is None:
-            self._unknown_since_seconds = seen.now_seconds
-        if seen.endpoint_mode is None or not self._role_is_lost(seen):
+            self._unknown_since_seconds = sample.now_seconds
+        if sample.endpoint_mode is None or not self._role_is_lost(sample):
             return []
-        if seen.now_seconds < self._next_cut_seconds or self._cuts >= MAX_CUTS:
+        if sample.now_seconds < self._next_cut_seconds or self._cuts >= MAX_CUTS:
             return []
         self._cuts += 1
-        self._next_cut_seconds = seen.now_seconds + CUT_PAUSE_SECONDS
+        self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS
         return ["cut"]
 
-    def _role_is_lost(self, seen: TierInputs) -> bool:
+    def _role_is_lost(self, sample: TierInputs) -> bool:
         since = self._unknown_since_seconds
-        return since is not None and seen.now_seconds - since >= UNKNOWN_ROLE_SECONDS
+        return since is not None and sample.now_seconds - since >= UNKNOWN_ROLE_SECONDS
 
-    # -- the verdict
+    # -- the reported state
 
-    def _judge(self, seen: TierInputs, pool: PoolState) -> None:
-        if not seen.meta_up:
-            self.view = self._make_view("down", (seen.meta_problem,))
+    def _update_view(self, sample: TierInputs, pool: PoolState) -> None:
+        if not sample.meta_up:
+            self.view = self._make_view("down", (sample.meta_problem,))
             return
         ready, why_not_ready = pool_ready(pool, self.expected, purge_due=self._purge_due)
         if not ready:
@@ -260,8 +279,8 @@ class TierMachine:
             reasons.append("survivors of the MetaService's restart are still coming back")
         if self._cuts >= MAX_CUTS:
             reasons.append(f"cutting the connections {MAX_CUTS} times did not bring the roles back")
-        no_cure = seen.endpoint_mode is None or self._cuts >= MAX_CUTS
-        if no_cure and self._phase == "serving" and self._role_is_lost(seen):
+        cannot_cut = sample.endpoint_mode is None or self._cuts >= MAX_CUTS
+        if cannot_cut and self._phase == "serving" and self._role_is_lost(sample):
             reasons.append(LOST_ROLE_REMEDY)
         if can_join and not reasons:
             gone = ", ".join(map(str, self._given_up))

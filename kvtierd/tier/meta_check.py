@@ -1,4 +1,4 @@
-"""Is the MetaService up? It must say so itself, and listen where its configuration says.
+"""The MetaService's readiness check: it must report itself healthy and listen at the configured addresses.
 
 MemCache ignores misspelt keys and binds defaults, and an answer on the metrics port may come from somebody else.
 """
@@ -27,13 +27,13 @@ async def check_meta(
     container: tuple[str, str] | None = None,
     tls: MemcacheTls | None = None,
 ) -> str | None:
-    """``None`` when the process is a MetaService that is up, else what stands against it.
+    """``None`` when the process is a ready MetaService, else the reason why not.
 
     Args:
         metrics_url: Where its HTTP service should be.
         expected: Every address that it must listen on.
         pid: Its process.
-        tls: How it is asked, where MemCache's TLS is on.
+        tls: MemCache's TLS configuration, if TLS is on.
         container: Name and docker program when it runs in a container: then ``pid`` is docker's client.
     """
     if container is not None:
@@ -54,5 +54,5 @@ async def check_meta(
 
 
 def tls_files(tls: MemcacheTls | None) -> TlsFiles | None:
-    """How the MetaService's HTTP service is asked; ``None``: without TLS."""
+    """The client certificate files for the MetaService's HTTP service; ``None`` without TLS."""
     return TlsFiles(**tls.http.model_dump()) if tls is not None and tls.http is not None else None

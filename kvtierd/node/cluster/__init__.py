@@ -1,1 +1,1 @@
-"""This node's part in its cluster."""
+"""Connects the running node to its cluster: coordinator, peer network, and the clients that follow the master."""

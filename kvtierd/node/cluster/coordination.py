@@ -1,7 +1,7 @@
-"""From settings to a coordinator and its network: which way of naming a master, and the files that each keeps.
+"""Builds and runs the coordinator and the peer network that ``[cluster] mode`` asks for.
 
-``STATE/cluster/`` holds what must outlive a reboot: a voter's epoch, the master of mode static, the highest epoch
-followed. ``RUNTIME/lease-epoch`` says under which epoch the guard was armed last, for the daemon after this one.
+``STATE/cluster/`` holds what must survive a reboot: a voter's epoch, the master of mode static, the highest epoch
+seen. ``RUNTIME/lease-epoch`` holds the epoch in which the guard was last armed, for the next daemon.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ LEASE_EPOCH_FILE = "lease-epoch"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Coordination:
-    """A node's part in its cluster, ready to run: ``network.run()`` and ``coordinator.run()``, both until cancelled."""
+    """A coordinator with its peer network and their background tasks."""
 
     network: PeerNetwork
     coordinator: Coordinator
@@ -105,14 +105,14 @@ def make_coordination(
     witness: bool = False,
     meta_runs: bool = False,
 ) -> Coordination:
-    """Connects to nothing yet.
+    """Builds the coordination of a cluster member; nothing connects before ``start``.
 
     Args:
         settings: With a ``[cluster]`` that is not standalone.
         node: This node's name among the peers.
-        facts: What it says of itself to the others.
+        facts: Gives the node's facts for the heartbeat.
         witness: It only votes.
-        meta_runs: The MetaService of an earlier daemon runs on here, under the lease that its guard knows.
+        meta_runs: A MetaService was adopted, and runs under the lease in its guard file.
 
     Raises:
         ClusterError: the settings are not safe.
@@ -169,7 +169,7 @@ def held_lease(runtime: Path) -> HeldLease | None:
 
 
 def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
-    """What this node tells the others of its settings and its plan, as far as it must fit together with theirs."""
+    """The values of settings and plan that peers compare with their own."""
     if plan is None:
         return NodeFacts("", version=__version__, settings_digest=settings_digest(settings))
     seeds = {u.env[HASH_SEED] for u in plan.units if u.kind == "engine" and HASH_SEED in u.env}
@@ -185,10 +185,10 @@ def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
 
 
 def settings_digest(settings: Settings) -> str:
-    """Of what must be the same on all nodes; sizes, ports and engines of one node are its own affair."""
+    """A digest of the settings that must match on all nodes; per-node sizes, ports and engines are left out."""
     cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd"})
     if settings.cluster.mode == "etcd":
-        # Two nodes that ask two etcds, or look at other keys, elect two masters.
+        # Two nodes that ask two etcds, or use different prefixes, elect two masters.
         etcd = settings.cluster.etcd
         cluster["etcd"] = {"endpoints": sorted(etcd.endpoints), "prefix": etcd.prefix}
     # Without endpoints every node dials every other one's MetaService.

@@ -1,7 +1,7 @@
-"""Clients without endpoints in a cluster: leading this node's to the master.
+"""Points this node's direct clients (those without an endpoint) at the master.
 
-The decisions are in ``plan.direct`` (how each client follows) and ``cluster.reconcile`` (when). Here files are rewritten
-and the host name is pointed at the master.
+``plan.direct`` decides how each client follows the master and ``cluster.reconcile`` when. This module rewrites
+the configuration files and the master's alias in the hosts file.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 
 class DirectClients:
-    """This node's clients. One instance a daemon; it does nothing while the plan has endpoints.
+    """This node's direct clients. Does nothing while the plan has an endpoint.
 
     Args:
         node: The running node.
-        hosts_file: Where the host name of the master stands.
+        hosts_file: The file that holds the master's alias.
     """
 
     def __init__(self, node: Node, *, hosts_file: Path = HOSTS_FILE) -> None:
@@ -40,7 +40,7 @@ class DirectClients:
         self._hosts_file = hosts_file
         self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
         self._epoch, self._master = self._file.load(
-            lambda kept: (int(kept["epoch"]), str(kept["master"])), (0, "")
+            lambda saved: (int(saved["epoch"]), str(saved["master"])), (0, "")
         )
 
     @property
@@ -49,15 +49,15 @@ class DirectClients:
         return self._node.plan.direct if self._node.plan is not None else None
 
     @property
-    def seen(self) -> ClientsTarget | None:
-        """Where clients were led. Files of a plan that point elsewhere (after a reload) have to be led again."""
+    def target(self) -> ClientsTarget | None:
+        """The master that clients point at; its name is empty if a reload wrote files that point elsewhere."""
         if self.plan is None:
             return None
         return ClientsTarget(self._epoch, self._master if self.plan.master == self._master else "")
 
     @property
-    def life(self) -> str:
-        """Under which master the clients here are, for the master that asks."""
+    def instance_id(self) -> str:
+        """Identifies the MetaService that clients point at: by the epoch, since no endpoint reports an id."""
         return f"epoch {self._epoch}"
 
     @property
@@ -67,20 +67,20 @@ class DirectClients:
 
     def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
         """Why no client may start now: it would dial another MetaService, or take a survivor's rank."""
-        seen = self.seen
-        if seen is None:
+        target = self.target
+        if target is None:
             return None
-        if not seen.master or seen.epoch != epoch:
-            return "waits for a master to be led to"
+        if not target.master or target.epoch != epoch:
+            return "waits until clients are pointed at a master"
         if not up:
-            return f"waits for the MetaService of {seen.master}"
-        return None if is_open else "waits until those that knew the MetaService are back"
+            return f"waits for the MetaService of {target.master}"
+        return None if is_open else "waits until the existing clients of the MetaService are back"
 
     async def point(self, epoch: int, master: str) -> None:
-        """Leads this node's clients to a master: files first, then the host name.
+        """Points this node's clients at a master: files first, then the alias.
 
         Raises:
-            KvtierError: it could not be done, and is to be tried again; what was done stays.
+            KvtierError: it failed and must be retried; completed steps are not undone.
         """
         node, plan = self._node, self._node.plan
         if plan is None or plan.direct is None:
@@ -91,16 +91,16 @@ class DirectClients:
         written = await asyncio.to_thread(sync_files, pointed.files)
         await self._point_alias(plan.direct, plan.direct.addresses[master])
         if node.plan is not plan:
-            return  # a reload came between: the next round leads anew
+            return  # a reload replaced the plan: the next round retries
         node.plan = pointed
         await asyncio.to_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
         self._epoch, self._master = epoch, master
-        by_name = f", {plan.direct.alias} leads there" if plan.direct.alias else ""
+        by_name = f", {plan.direct.alias} resolves to it" if plan.direct.alias else ""
         node.events.add(
             "info",
             "cluster.clients-led",
-            f"clients here are led to {master}, epoch {epoch}: {len(written)} files rewritten{by_name}",
+            f"local clients now point at {master}, epoch {epoch}: {len(written)} files rewritten{by_name}",
         )
 
     async def _point_alias(self, direct: DirectPlan, address: str) -> None:
@@ -124,13 +124,16 @@ def pool_ranks(pool: PoolState | None) -> tuple[PoolRank, ...]:
     """The pool's members for the other nodes, by rank."""
     if pool is None:
         return ()
-    brought: dict[int, int] = {}
+    memory_bytes: dict[int, int] = {}
     for segment in pool.segments:
         if segment.rank is not None:
-            brought[segment.rank] = brought.get(segment.rank, 0) + segment.total_bytes
+            memory_bytes[segment.rank] = memory_bytes.get(segment.rank, 0) + segment.total_bytes
     return tuple(
         PoolRank(
-            r.rank, r.role, r.state == "RANK_ACTIVE" and r.rank in pool.cluster.alive, brought.get(r.rank, 0)
+            r.rank,
+            r.role,
+            r.state == "RANK_ACTIVE" and r.rank in pool.cluster.alive,
+            memory_bytes.get(r.rank, 0),
         )
         for r in pool.cluster.ranks
     )

@@ -1,4 +1,4 @@
-"""What happened on all nodes, in one list: each node is asked for its own, the times are by each node's own clock."""
+"""Merges the event logs of all nodes by time. Each timestamp is from its own node's clock."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event, EventLog
 
-ASK_SECONDS = 3.0
-ASK_AGAIN_SECONDS = 1.0
-AT_ONCE = 32  # nodes asked
+TIMEOUT_SECONDS = 3.0
+POLL_SECONDS = 1.0
+MAX_CONCURRENT = 32  # nodes asked
 MISSING = "cluster.events-missing"
 
 NodeEvent = tuple[str, Event]
 
 
 class ClusterEvents:
-    """One reader's way through the events of all nodes."""
+    """One reader's cursor over the events of all nodes."""
 
     def __init__(self, network: PeerNetwork, own: EventLog) -> None:
         self._network = network
@@ -29,38 +29,38 @@ class ClusterEvents:
         self._missing: set[str] = set()
 
     async def next(self, last: int) -> list[NodeEvent]:
-        """What is new since the call before, oldest first; ``last`` at most (0: no limit but each node's own).
+        """The events since the previous call, oldest first; at most ``last`` (0: only each node's own limit).
 
-        A node that does not answer has an event that says so, once until it answers again.
+        A node that does not answer is reported by one warning event per outage.
         """
-        gate = asyncio.Semaphore(AT_ONCE)
+        gate = asyncio.Semaphore(MAX_CONCURRENT)
 
         async def ask(name: str) -> list[NodeEvent]:
             async with gate:
-                return await self._ask(name, last)
+                return await self._fetch(name, last)
 
         found = await asyncio.gather(*(ask(name) for name in self._network.links))
-        events = [*self._here(last), *(event for events in found for event in events)]
+        events = [*self._local(last), *(event for events in found for event in events)]
         events.sort(key=lambda e: e[1].at_unix_seconds)
         return events[-last:] if last else events
 
     async def follow(self, last: int) -> AsyncIterator[NodeEvent]:
-        """The last ones, then new ones as they come; does not end."""
+        """Yields the last events, then new ones, until cancelled."""
         while True:
             for event in await self.next(last):
                 yield event
             last = 0
-            await asyncio.sleep(ASK_AGAIN_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
-    def _here(self, last: int) -> list[NodeEvent]:
+    def _local(self, last: int) -> list[NodeEvent]:
         name = self._network.node
         after = self._after.get(name, 0)
         events = [e for e in self._own.last() if e.id > after][-(last or MAX_EVENTS) :]
-        return self._noted(name, events)
+        return self._advance(name, events)
 
-    async def _ask(self, name: str, last: int) -> list[NodeEvent]:
+    async def _fetch(self, name: str, last: int) -> list[NodeEvent]:
         try:
-            events = await self._network.links[name].events(last, self._after.get(name, 0), ASK_SECONDS)
+            events = await self._network.links[name].events(last, self._after.get(name, 0), TIMEOUT_SECONDS)
         except ClusterError as error:
             if name in self._missing:
                 return []
@@ -68,9 +68,9 @@ class ClusterEvents:
             text = f"what happened on {name} is not known: {error.message}"
             return [(name, Event(0, time.time(), "warning", MISSING, "", text))]
         self._missing.discard(name)
-        return self._noted(name, events)
+        return self._advance(name, events)
 
-    def _noted(self, name: str, events: list[Event]) -> list[NodeEvent]:
+    def _advance(self, name: str, events: list[Event]) -> list[NodeEvent]:
         if events:
             self._after[name] = events[-1].id
         return [(name, event) for event in events]

@@ -1,6 +1,7 @@
-"""The cluster's part of the daemon's loop: what this node is, and what follows from it for units, endpoint and peers.
+"""Applies the node's leadership state to its MetaService, endpoint and clients, and publishes it to the peers.
 
-The decisions are in ``cluster.reconcile``; here they are carried out. A node without a cluster has none of this.
+``cluster.reconcile`` decides; this module executes. Every node starts as a cluster of one, and a standalone node
+stays one.
 """
 
 from __future__ import annotations
@@ -57,22 +58,25 @@ PREPARE_POLL_SECONDS = 0.1
 EXTEND_POLL_SECONDS = 0.05
 EXTEND_TIMEOUT_SECONDS = 5.0
 FRESH_VIEW_SECONDS = 10.0  # an older view may not know of ranks that have joined since
-PERMIT_REST_SECONDS = 10.0  # of a permit: left for the switchover itself when the MetaService answers
+PERMIT_MARGIN_SECONDS = 10.0  # reserved for the switchover itself, after the MetaService is ready
 
 
 class Mastership:
-    """One node's part in its cluster.
+    """One node's role in its cluster.
+
+    ``join_cluster`` replaces ``coordinator``, ``network``, ``leader_cache`` and ``remote_clients``: do not keep
+    references to them.
 
     Args:
         node: The running node.
-        part: Its coordinator and its network.
+        coordination: Coordinator and peer network; by default those of a cluster of one.
 
     Attributes:
         clients: This node's clients, where they have no endpoint.
-        elsewhere: What the other nodes have to do with a recovery.
-        handing_over: Mastership is being given away: nothing starts here.
+        remote_clients: The recovery state of the other nodes' clients.
+        handing_over: A switchover away from this node is in progress, so its MetaService must not start.
         clean_epoch: The last epoch that this node ended as the master with nothing in flight.
-        tell_more: Adds what others know of the node to what the other nodes are told.
+        extend_facts: Hook by which the policy controller adds to the facts sent to peers.
     """
 
     def __init__(self, node: Node, coordination: Coordination | None = None) -> None:
@@ -84,11 +88,11 @@ class Mastership:
         self._lease_file = str(node.runtime / LEASE_FILE)
         self._armed_until_seconds = 0.0
         self._epoch_written = 0
-        self._told: LeadershipState | None = None
+        self._reported: LeadershipState | None = None
         self._since_unix_seconds = 0.0
         self._problem = ""
         self._permit_until_seconds = 0.0
-        self.tell_more: Callable[[NodeFacts], NodeFacts] = lambda facts: facts
+        self.extend_facts: Callable[[NodeFacts], NodeFacts] = lambda facts: facts
 
     def _use(self, coordination: Coordination) -> None:
         self._coordination = coordination
@@ -110,7 +114,7 @@ class Mastership:
             return
         name = node.plan.node if node.plan is not None else peer_name(node.settings)
         coordination = make_coordination(
-            node.settings, name, self.facts, witness=node.witness, meta_runs=self._meta_seen().running
+            node.settings, name, self.facts, witness=node.witness, meta_runs=self._meta_sample().running
         )
         handlers = coordination.network.handlers
         handlers.prepare, handlers.events = self.prepare, node.events.last
@@ -140,10 +144,10 @@ class Mastership:
 
     @property
     def outdated(self) -> str:
-        """What a reload of the settings could not change; "" when it is all in force."""
+        """A note if ``[cluster]`` has changed since the node joined, else ""."""
         if not self.clustered or self._node.settings.cluster == self._joined_with:
             return ""
-        return "[cluster] has changed; this node takes part as before until kvtierd is restarted, which no unit notices"
+        return "[cluster] has changed; the old values apply until kvtierd is restarted, which does not affect running units"
 
     @property
     def master(self) -> str:
@@ -159,19 +163,19 @@ class Mastership:
         return self.network.node or (plan.node if plan is not None else "")
 
     async def round(self) -> None:
-        """Does what is due. Never raises for something that the next round may mend."""
+        """Executes the reconcile actions that are due. A failure becomes an event and is retried in the next round."""
         if not self.clustered:
             return  # no lease to enforce, and the plan gives the endpoint its target
-        self._tell_of_changes()
+        self._report_changes()
         self.judge_fitness()
-        self.show()
-        for action in reconcile(self._look()):
+        self.update_status()
+        for action in reconcile(self._reconcile_input()):
             try:
-                await self._carry_out(action)
+                await self._execute(action)
             except (KvtierError, OSError) as error:
-                self._trouble(f"{type(action).__name__}: {error}")
+                self._report_problem(f"{type(action).__name__}: {error}")
                 return
-        self._trouble("")
+        self._report_problem("")
 
     def judge_fitness(self) -> None:
         """Tells the coordinator whether this node may become the master."""
@@ -192,15 +196,15 @@ class Mastership:
         return ""
 
     async def prepare(self, sender: str, epoch: int, seconds: float) -> None:
-        """A switchover to this node is about to come: starts a MetaService, and returns when it answers.
+        """Starts the MetaService ahead of a switchover to this node, and returns when it answers.
 
         Args:
-            sender: The master, as it says.
-            epoch: Under which it is the master.
-            seconds: For so long the MetaService may run before this node is the master.
+            sender: The node that claims to be the master.
+            epoch: The epoch of its claim.
+            seconds: How long the MetaService may run before this node is the master.
 
         Raises:
-            ClusterError: ``cluster.not-master``: it is not, as far as is known here; ``cluster.not-fit``.
+            ClusterError: ``cluster.not-master``: the claim does not match the cached view; ``cluster.not-fit``.
         """
         view = self.leader_cache.newest
         if self.is_master or view is None or (view.master, view.epoch) != (sender, epoch):
@@ -213,8 +217,8 @@ class Mastership:
         self._permit_until_seconds = until = now_seconds() + seconds
         self._node.events.add("info", "cluster.prepares", f"{sender} will hand over to this node")
         try:
-            while not self._meta_seen().ready:
-                if now_seconds() > until - PERMIT_REST_SECONDS:
+            while not self._meta_sample().ready:
+                if now_seconds() > until - PERMIT_MARGIN_SECONDS:
                     meta = self._node.view(META_ID)
                     why = f"it is {meta.state}: {meta.reason}" if meta is not None else "it is not planned"
                     raise ClusterError(
@@ -246,7 +250,7 @@ class Mastership:
         why = "no majority of the voters granted it in time"
         while (leadership := coordinator.leadership).role == "master":
             try:
-                await self._carry_out(ArmGuard(leadership.until_seconds))  # as granted, not as asked for
+                await self._execute(ArmGuard(leadership.until_seconds))  # as granted, not as asked for
             except (KvtierError, OSError) as error:
                 why = str(error)
                 break
@@ -267,26 +271,26 @@ class Mastership:
         )
 
     def facts(self) -> NodeFacts:
-        """What this node says of itself to the others."""
+        """This node's facts for the heartbeat."""
         endpoint = self._node.endpoint_status
-        life = endpoint["backend"]["life"] if endpoint is not None else None
+        instance = endpoint["backend"]["life"] if endpoint is not None else None
         if self.clients.plan is not None:
-            life = self.clients.life
+            instance = self.clients.instance_id
         facts = dataclasses.replace(
             facts_of(self._node.plan, self._node.settings),
-            endpoint_life=life or "",
+            endpoint_life=instance or "",
             survivors_missing=missing_survivors(endpoint) + self.clients.missing,
             clean_epoch=self.clean_epoch,
         )
-        return self.tell_more(facts)
+        return self.extend_facts(facts)
 
     # -- this node's clients
 
     def meta_service(self) -> MetaServiceState:
-        """The master's MetaService, as the master says."""
-        epoch, up, is_open = self._reached()
-        view, keeper, led = self.leader_cache.newest, self._node.keeper, self.clients.seen
-        if not up or (led is not None and not (led.master and led.epoch == epoch)):
+        """The state of the master's MetaService: observed on the master, from its view on other nodes."""
+        epoch, up, is_open = self._master_state()
+        view, keeper, target = self.leader_cache.newest, self._node.keeper, self.clients.target
+        if not up or (target is not None and not (target.master and target.epoch == epoch)):
             return MetaServiceState(epoch)
         ranks = None
         if self.is_master:
@@ -297,7 +301,7 @@ class Mastership:
         return MetaServiceState(epoch, up, is_open, None if ranks is None else {r.rank: r for r in ranks})
 
     def client_gate(self) -> str | None:
-        """Why a client without an endpoint may not start now."""
+        """Why a pool holder or engine may not connect to the master yet; ``None`` if it may."""
         node = self._node
         if not self.clustered:
             return None  # the units are ordered after the local MetaService
@@ -305,17 +309,17 @@ class Mastership:
         reached = node.endpoint_status is not None and node.endpoint_status["backend"]["reachable"]
         if node.endpoint is not None and not reached:
             return f"waits for the MetaService of {self.master or 'a master'}"
-        epoch, up, is_open = self._reached()
+        epoch, up, is_open = self._master_state()
         return self.clients.gate(epoch, up=up, is_open=is_open)
 
-    def _reached(self) -> tuple[int, bool, bool]:
-        """The master's epoch, whether its MetaService answers, whether newcomers may join."""
+    def _master_state(self) -> tuple[int, bool, bool]:
+        """The master's epoch, whether its MetaService answers, and whether new clients may join."""
         if not self.clustered:
             keeper = self._node.keeper
             up = keeper is not None and keeper.pool is not None and keeper.view.state != "down"
             return 0, up, up and self._tier_serving
         if self.is_master:
-            ready = self._meta_seen().ready
+            ready = self._meta_sample().ready
             return (
                 self.coordinator.leadership.epoch,
                 ready and not self.handing_over,
@@ -328,13 +332,13 @@ class Mastership:
         return view.epoch, up, up and bool(view.served_life)
 
     def due_in_seconds(self) -> float:
-        """When a round has something to do that nothing else will tell of."""
+        """The time until a new master may start its MetaService; no event wakes the loop for that."""
         leadership = self.coordinator.leadership
         wait_seconds = leadership.serve_after_seconds - now_seconds()
         return wait_seconds if leadership.role == "master" and wait_seconds > 0 else FOREVER
 
-    def show(self) -> None:
-        """What status says of the cluster."""
+    def update_status(self) -> None:
+        """Copies role, master, epoch and cluster problems to the node's status."""
         node, leadership, view = self._node, self.coordinator.leadership, self.leader_cache.newest
         node.role, node.master, node.master_why = leadership.role, self.master, leadership.why
         node.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
@@ -344,7 +348,7 @@ class Mastership:
         elif view is None or not node.master:
             node.master_tier = TierView(reasons=(leadership.why or "no master is known",))
         else:
-            reasons = () if view.tier_state == "joinable" else (f"as {view.master}, the master, says",)
+            reasons = () if view.tier_state == "joinable" else (f"reported by the master {view.master}",)
             node.master_tier = TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
         found = [self.network.problem, self._coordination.security.problem]
         if leadership.role == "unknown":
@@ -353,9 +357,9 @@ class Mastership:
         found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
         node.cluster_problems = [text for text in found if text]
 
-    # -- looking
+    # -- reconcile inputs
 
-    def _meta_seen(self) -> MetaSample:
+    def _meta_sample(self) -> MetaSample:
         meta = self._node.view(META_ID)
         return MetaSample(
             running=meta is not None and meta.pid is not None,
@@ -367,7 +371,7 @@ class Mastership:
         keeper = self._node.keeper
         return keeper is not None and keeper.view.phase == "serving"
 
-    def _look(self) -> ReconcileInput:
+    def _reconcile_input(self) -> ReconcileInput:
         node = self._node
         keeper = node.keeper
         return ReconcileInput(
@@ -375,24 +379,24 @@ class Mastership:
             node=self._name,
             leadership=self.coordinator.leadership,
             view=self.leader_cache.newest,
-            meta=self._meta_seen(),
-            endpoint=_endpoint_seen(node.endpoint_status, self._name),
-            clients=self.clients.seen,
+            meta=self._meta_sample(),
+            endpoint=_endpoint_sample(node.endpoint_status, self._name),
+            clients=self.clients.target,
             tier_state=keeper.view.state if keeper is not None else "down",
-            # From this moment the endpoint here serves too; that the MetaService has to prove itself for some seconds
-            # more is no reason to keep the other nodes waiting longer than this one.
+            # The local endpoint serves from this moment on, so the other nodes need not wait for the
+            # MetaService's readiness hold time either.
             tier_serving=self._tier_serving,
             armed_until_seconds=self._armed_until_seconds,
             handing_over=self.handing_over,
             permit_until_seconds=self._permit_until_seconds,
         )
 
-    def _tell_of_changes(self) -> None:
+    def _report_changes(self) -> None:
         leadership, view = self.coordinator.leadership, self.leader_cache.newest
         if view is not None and view.master != self._name:
-            self.remote_clients.epoch_before = view.epoch
-        self.network.leadership = leadership  # what it tells the others
-        before, self._told = self._told, leadership
+            self.remote_clients.previous_epoch = view.epoch
+        self.network.leadership = leadership  # sent with the heartbeat
+        before, self._reported = self._reported, leadership
         if before is not None and (before.role, before.epoch, before.master) == (
             leadership.role,
             leadership.epoch,
@@ -424,9 +428,9 @@ class Mastership:
                 "info", "cluster.follows", f"{leadership.master} is the master, epoch {leadership.epoch}"
             )
 
-    # -- doing
+    # -- reconcile actions
 
-    async def _carry_out(self, action: ReconcileAction) -> None:
+    async def _execute(self, action: ReconcileAction) -> None:
         node = self._node
         match action:
             case ArmGuard(until_seconds):
@@ -437,7 +441,7 @@ class Mastership:
                 ):
                     write_deadline(self._lease_file, until_seconds)
                     if self.is_master:
-                        self._remember_epoch()
+                        self._save_epoch()
                 self._armed_until_seconds = until_seconds
             case KillMeta(why):
                 node.events.add(
@@ -449,7 +453,7 @@ class Mastership:
             case SuspendMeta(why):
                 node.supervisor.set_suspended(META_ID, why)
             case PointEndpoint(epoch, target):
-                await self._point(epoch, target)
+                await self._point_endpoint(epoch, target)
             case PointClients(epoch, master):
                 await self.clients.point(epoch, master)
             case OpenEndpoint():
@@ -459,15 +463,15 @@ class Mastership:
             case Publish():
                 self._publish(action)
 
-    def _remember_epoch(self) -> None:
-        """For the daemon after this one, which goes on with the lease that the guard enforces."""
+    def _save_epoch(self) -> None:
+        """Saves the epoch, so that the next daemon can renew the lease that the guard enforces."""
         epoch = self.coordinator.leadership.epoch
         if epoch != self._epoch_written:
             write_atomic(self._node.runtime / LEASE_EPOCH_FILE, str(epoch).encode())
             self._epoch_written = epoch
 
     async def end_meta(self, why: str) -> None:
-        """SIGKILL to the MetaService: its part is over, in order or not. Raises ``UnitError``."""
+        """Suspends the MetaService and kills it with SIGKILL. Raises ``UnitError``."""
         self._disarm()
         self._node.supervisor.set_suspended(META_ID, why)
         await self._node.supervisor.kill_now(META_ID)
@@ -477,7 +481,7 @@ class Mastership:
         if Path(self._lease_file).exists():
             write_deadline(self._lease_file, 0.0)
 
-    async def _point(self, epoch: int, target: str) -> None:
+    async def _point_endpoint(self, epoch: int, target: str) -> None:
         node = self._node
         if node.endpoint is None or node.plan is None or node.plan.meta is None:
             return
@@ -491,7 +495,7 @@ class Mastership:
             where = {"peer": target}
         await node.endpoint.set_target(where, epoch=epoch)
         node.endpoint_status = await node.endpoint.status()
-        node.supervisor.wake()  # what follows from it is due at once
+        node.supervisor.wake()  # the next actions are due at once
         node.events.add("info", "cluster.endpoint", f"the endpoint relays to {target}, epoch {epoch}")
 
     def _publish(self, action: Publish) -> None:
@@ -506,7 +510,7 @@ class Mastership:
                 epoch=action.epoch,
                 master=plan.node,
                 address=address,
-                # Without endpoints clients may be told a name; where it leads to, this says.
+                # Direct clients may be configured with an alias, so publish the real address.
                 meta_service_url=plan.meta.server_meta_url if direct else plan.meta.client_meta_url,
                 config_store_url=plan.meta.server_config_store_url
                 if direct
@@ -519,21 +523,21 @@ class Mastership:
             )
         )
 
-    def _trouble(self, text: str) -> None:
+    def _report_problem(self, text: str) -> None:
         if text and text != self._problem:
             self._node.events.add("error", "cluster.trouble", text)
         self._problem = text
 
 
-def _endpoint_seen(status: Mapping[str, Any] | None, node: str) -> EndpointSample | None:
-    """The endpoint's status as the duties need it; an endpoint of before epochs is none."""
+def _endpoint_sample(status: Mapping[str, Any] | None, node: str) -> EndpointSample | None:
+    """Converts the endpoint's status to the input of ``reconcile``."""
     if status is None:
         return None
-    target, told, seen = status["target"], int(status["epoch"]), int(status["epoch_seen"])
+    target, assigned, seen = status["target"], int(status["epoch"]), int(status["epoch_seen"])
     # Once a peer has named a later epoch, the endpoint relays nothing until it gets a target again, even the same one.
-    relays = target is not None and told > 0 and told >= seen
+    relays = target is not None and assigned > 0 and assigned >= seen
     return EndpointSample(
-        epoch=max(told, seen),
+        epoch=max(assigned, seen),
         target=str(target.get("peer", node)) if relays else "",
         mode=str(status["mode"]),
         admission=str(status["admission"]),

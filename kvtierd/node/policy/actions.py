@@ -1,4 +1,4 @@
-"""What actions may do to this node, by the same ways that operators use."""
+"""Implements the policy's action interface with the same operations that the operator's verbs use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvtierd.plan.adjustments import Adjustments
 
 STOP_SECONDS = 60.0
 L3_WAIT_SECONDS = 120.0  # for a moment without requests
-ELSEWHERE_SECONDS = 420.0  # a holder of hundreds of GiB has to be registered there
+REMOTE_SECONDS = 420.0  # a holder of hundreds of GiB has to be registered there
 POLL_SECONDS = 0.1
 
 
@@ -42,41 +42,38 @@ class NodeActions:
         self._applier = applier
         self._verbs = verbs
         self.newest: Snapshot | None = None
-        # A daemon that has lost count of its proposals must not be given the answer to an earlier one.
-        self._run = secrets.token_hex(4)
+        # Makes request tokens unique even if proposal numbers start again after a restart.
+        self._nonce = secrets.token_hex(4)
 
     @property
     def node(self) -> str:
-        """Its name."""
         return self._node.plan.node if self._node.plan is not None else ""
 
     def snapshot(self) -> Snapshot | None:
-        """The newest."""
         return self.newest
 
     def adjustments(self) -> Adjustments:
-        """As in the plan in force, and on disk."""
+        """The adjustments of the plan in force, which are also the saved ones."""
         return self._node.adjusted
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
-        """Makes it part of the plan in force; the loop's next round does the rest. Whoever gives up does not leave half."""
+        """Applies the change to the plan and wakes the loop. Cancelling the caller does not interrupt it."""
         await asyncio.shield(asyncio.ensure_future(self._applier.adjust(change)))
         self._node.supervisor.wake()
 
     def shortage(self) -> str:
-        """Of hugepages."""
+        """Why hugepages are short, or ""."""
         return self._node.hugepages.problem.splitlines()[0] if self._node.hugepages.problem else ""
 
     def planned_bytes(self, unit: str) -> int | None:
-        """By the plan in force."""
+        """The planned memory of a pool holder that the policy added; ``None`` for any other unit."""
         plan = self._node.plan
         if plan is None or plan.unit(unit) is None:
             return None
-        kept = next((h for h in self.adjustments().holders if unit.endswith(f"-{h.name}")), None)
-        return min(kept.dram_bytes, plan.pool.dram_bytes_per_provider) if kept is not None else None
+        holder = next((h for h in self.adjustments().holders if unit.endswith(f"-{h.name}")), None)
+        return min(holder.dram_bytes, plan.pool.dram_bytes_per_provider) if holder is not None else None
 
     def unit(self, unit: str) -> UnitCondition | None:
-        """As the supervisor sees it."""
         view = self._node.view(unit)
         if view is None:
             return None
@@ -110,7 +107,7 @@ class NodeActions:
         return restart.detail
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
-        """As kvtierctl l3 does."""
+        """Attaches or detaches an engine's L3, as kvtierctl l3 does."""
         reply = await self._verbs.switch_l3(unit, on=on, wait_seconds=L3_WAIT_SECONDS, by=POLICY)
         return reply.note
 
@@ -121,7 +118,7 @@ class NodeActions:
     async def holder_elsewhere(
         self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
     ) -> tuple[str, int]:
-        """By that node's kvtierd.
+        """Asks another node's daemon to add or remove a pool holder.
 
         Raises:
             ClusterError: this is not the master, or the other one refuses or cannot be reached.
@@ -134,6 +131,6 @@ class NodeActions:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
         epoch = mastership.coordinator.leadership.epoch
         return await network.change_holders(
-            node, epoch, f"{epoch}-{self._run}-{token}", reason, ELSEWHERE_SECONDS,
+            node, epoch, f"{epoch}-{self._nonce}-{token}", reason, REMOTE_SECONDS,
             add_bytes=add_bytes, remove_unit=remove_unit,
         )  # fmt: skip

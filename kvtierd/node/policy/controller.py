@@ -1,7 +1,7 @@
-"""Observe, decide, act: a snapshot of the node, what the policy makes of it, and the actions that follow.
+"""The policy controller: takes a snapshot, lets the decider propose actions, and executes them.
 
-One step a look. The decider is pure and keeps its memory in a file, so that a restarted daemon forgets no budget; actions
-run beside the loop, are written into the journal, and their outcome goes back to the decider.
+The decider is pure; its state is saved to a file, so that budgets survive a restart of the daemon. Actions run in
+the background and are recorded in the journal, and their outcome goes back to the decider.
 """
 
 from __future__ import annotations
@@ -41,22 +41,22 @@ from kvtierd.units.procfs import boot_id
 
 log = structlog.get_logger(__name__)
 
-STEP_SECONDS = 2.0  # rules go by minutes; a snapshot of 8 engines and 256 segments costs some 15 ms
-KEEP_SECONDS = 10.0  # at most so often the decider's memory is written when nothing was decided
+STEP_SECONDS = 2.0  # rules work in minutes; a snapshot of 8 engines and 256 segments takes about 15 ms
+SAVE_SECONDS = 10.0  # between saves of the decider's state when nothing was decided
 SNAPSHOT_SECONDS = 15.0
-HEARD_SECONDS = 30.0  # what a node said longer ago of what it does says nothing any more
-KEPT_SNAPSHOTS = 240  # an hour
+FRESH_SECONDS = 30.0  # a peer's busy groups expire after this
+MAX_SNAPSHOTS = 240  # an hour
 
 
 class PolicyController:
-    """One node's. ``step`` is called again and again; it never raises for a source, a rule or an action.
+    """Runs the policy of one node. A failing source, rule or action never makes ``step`` raise.
 
     Attributes:
-        journal: Of actions.
-        decider: With what it sees and why.
-        observer: With the newest snapshot.
-        snapshots: Of the last hour, one in a while: to try a policy on.
-        counts: Rule and outcome -> how often, since this began.
+        journal: The record of actions.
+        decider: Evaluates the rules and holds their findings.
+        observer: Takes the snapshots and holds the newest.
+        snapshots: Samples of the last hour, for simulating a policy.
+        counts: Proposals by rule and outcome since the daemon started.
     """
 
     def __init__(self, node: Node, sources: NodeSources, actions: NodeActions) -> None:
@@ -64,13 +64,13 @@ class PolicyController:
         self._sources = sources
         self._actions = actions
         self._file = StateFile(
-            node.state / DECIDER.name, DECIDER, lambda text: self._say("warning", "policy.memory", text)
+            node.state / DECIDER.name, DECIDER, lambda text: self._event("warning", "policy.memory", text)
         )
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
         self.observer = Observer(sources.sources(), state_dir=node.state)
         self.decider = Decider(policy_from(node.settings.policy))
-        self.journal = ActionJournal(node.state, actions.node, told=self._journal_says)
+        self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
         self._holders = Holders(actions)
         self._requests = Requests(self._holders)
         self._executor = Executor(
@@ -78,29 +78,29 @@ class PolicyController:
         )
         self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
         self.counts: collections.Counter[tuple[str, str]] = collections.Counter()
-        self._keeping = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         self._fault = ""
         self._stepping: asyncio.Task[None] | None = None
         self._next_seconds = 0.0
-        self._next_keeping = 0.0
-        self.snapshots: collections.deque[Snapshot] = collections.deque(maxlen=KEPT_SNAPSHOTS)
+        self._next_save_seconds = 0.0
+        self.snapshots: collections.deque[Snapshot] = collections.deque(maxlen=MAX_SNAPSHOTS)
         self._restore()
         for entry in self.journal.cut_off:
             node.events.add(
                 "warning", "policy.half-done",
-                f"kvtierd ended while it was to {entry.what}: {entry.step or 'how far it came is not known'}",
+                f"kvtierd ended while trying to {entry.what}: {entry.step or 'its progress is unknown'}",
             )  # fmt: skip
-        node.mastership.tell_more = self._tell
+        node.mastership.extend_facts = self._extend_facts
         node.mastership.network.handlers.change_holders = self._change_holders
 
     @property
     def acting(self) -> bool:
-        """Something is being carried out."""
+        """Whether an action is in progress."""
         return bool(self._acting)
 
-    # -- what nodes know of each other's disturbances
+    # -- disruptive actions, shared between nodes
 
-    def _tell(self, facts: NodeFacts) -> NodeFacts:
+    def _extend_facts(self, facts: NodeFacts) -> NodeFacts:
         pending = self.decider.limits.pending.values()
         # A restart of an engine counts once it has begun: two nodes whose requests wait would wait for each other.
         busy = self._node.restarts.busy_groups() | {
@@ -109,15 +109,15 @@ class PolicyController:
             if f.proposal.disruptive
             and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
         }
-        told = self._sources.tell(facts, self.observer.snapshot)
-        return dataclasses.replace(told, busy_groups=tuple(sorted(busy)))
+        facts = self._sources.tell(facts, self.observer.snapshot)
+        return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
 
-    def _busy_elsewhere(self) -> frozenset[str]:
+    def _busy_peer_groups(self) -> frozenset[str]:
         now = boottime_seconds()
         return frozenset(
             group
             for link in self._node.mastership.network.links.values()
-            if link.facts is not None and now - (link.facts_at_seconds or 0.0) < HEARD_SECONDS
+            if link.facts is not None and now - (link.facts_at_seconds or 0.0) < FRESH_SECONDS
             for group in link.facts.busy_groups
         )
 
@@ -134,17 +134,17 @@ class PolicyController:
                 else ""
             )
 
-        return Constraints(self._node.paused is not None, self._busy_elsewhere(), over_budget)
+        return Constraints(self._node.paused is not None, self._busy_peer_groups(), over_budget)
 
     def restart_began(self, restart: Restart) -> None:
-        """Charges it to the budgets, and tells the other nodes."""
+        """Charges a restart to the budgets and announces it to the peers."""
         if restart.budgeted:
             self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
-            self._next_keeping = 0.0
+            self._next_save_seconds = 0.0
         if self._node.restarts.busy_groups():
-            self._node.mastership.remote_clients.hear_from_all()
+            self._node.mastership.remote_clients.send_heartbeats()
 
-    # -- the loop's part
+    # -- steps
 
     def round(self) -> None:
         """Begins a step when it is time and none is under way. Returns at once."""
@@ -158,56 +158,58 @@ class PolicyController:
         try:
             await self.step()
         except Exception as error:
-            log.exception("pilot.failed")
+            log.exception("policy.step-failed")
             fault = f"internal error: {type(error).__name__}: {error}"
-            if fault != self._fault:  # once, not with every look
+            if fault != self._fault:  # once, not in every step
                 self._node.events.add("error", "policy.internal", fault)
             self._fault = fault
-            await asyncio.sleep(KEEP_SECONDS)
+            await asyncio.sleep(SAVE_SECONDS)
         else:
             self._fault = ""
 
     async def step(self) -> None:
-        """One look, and what follows from it."""
+        """Takes one snapshot and handles the decider's proposals."""
         node = self._node
         policy = policy_from(node.settings.policy)
         if policy != self.decider.policy:
-            self._take_policy()
+            self._apply_policy()
         snapshot = await self.observer.step()
         self._actions.newest = snapshot
         if not self.snapshots or snapshot.now_seconds - self.snapshots[-1].now_seconds >= SNAPSHOT_SECONDS:
             self.snapshots.append(snapshot)
-        around = Circumstances(
+        circumstances = Circumstances(
             paused=node.paused is not None,
             no_master=not node.mastership.master,
-            busy_groups=self._busy_elsewhere(),
+            busy_groups=self._busy_peer_groups(),
             under_way=frozenset(self._acting),
             restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
         )
-        proposals = self.decider.step(snapshot, around)
+        proposals = self.decider.step(snapshot, circumstances)
         for proposal in proposals:
-            await self._take_up(proposal)
-        if proposals or time.monotonic() >= self._next_keeping:
-            await self._keep()
+            await self._handle(proposal)
+        if proposals or time.monotonic() >= self._next_save_seconds:
+            await self._save()
 
-    async def _take_up(self, proposal: Proposal) -> None:
+    async def _handle(self, proposal: Proposal) -> None:
         node, unit = self._node, proposal.target if self._node.view(proposal.target) is not None else ""
-        told = f"{proposal.rule}: {proposal.reason}"
+        reason = f"{proposal.rule}: {proposal.reason}"
         if proposal.is_advice:
-            node.events.add(proposal.severity, "policy.advice", f"{told}; {proposal.action.text}", unit=unit)
+            node.events.add(
+                proposal.severity, "policy.advice", f"{reason}; {proposal.action.text}", unit=unit
+            )
             self.counts[proposal.rule, "said"] += 1
             await asyncio.to_thread(self.journal.note, proposal, "said", proposal.action.text)
             return
         if proposal.dry_run:
             node.events.add(
-                proposal.severity, "policy.dry-run", f"{told}; would {proposal.action.text}", unit=unit
+                proposal.severity, "policy.dry-run", f"{reason}; would {proposal.action.text}", unit=unit
             )
             self.counts[proposal.rule, "dry run"] += 1
             await asyncio.to_thread(self.journal.note, proposal, "dry run")
             return
-        node.events.add(proposal.severity, "policy.acts", f"{told}; {proposal.action.text}", unit=unit)
+        node.events.add(proposal.severity, "policy.acts", f"{reason}; {proposal.action.text}", unit=unit)
         if proposal.disruptive:
-            self._node.mastership.remote_clients.hear_from_all()  # they hear of it with the same words
+            self._node.mastership.remote_clients.send_heartbeats()  # announces the busy group
         self._acting[proposal.id] = task = asyncio.create_task(self._act(proposal, unit))
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
@@ -227,30 +229,30 @@ class PolicyController:
         )
         now = boottime_seconds()
         self.decider.outcome(proposal.id, ok=outcome.ok, text=outcome.text, now_seconds=now)
-        await self._keep()
+        await self._save()
         self._node.supervisor.wake()
 
     async def undo_all(self) -> list[str]:
-        """Takes everything back that was changed beside the settings; what that was. Raises ``KvtierError``."""
-        kept = self._actions.adjustments()
+        """Reverts all adjustments and returns a line for each. Raises ``KvtierError``."""
+        saved = self._actions.adjustments()
         undone: list[str] = []
 
-        def did(text: str) -> None:  # at once: what follows may not work
+        def did(text: str) -> None:  # reported at once, since a later step may fail
             undone.append(text)
             self._node.events.add("warning", "policy.reset", f"by an operator: {text}")
 
-        for holder in kept.holders:
+        for holder in saved.holders:
             unit, memory_bytes = await self._holders.remove(pool_id(holder.name))
             did(f"{unit} ({format_size(memory_bytes)}) was removed")
-        if kept.evict_high is not None or kept.evict_low is not None:
+        if saved.evict_high is not None or saved.evict_low is not None:
             await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
-            did(f"thresholds {kept.evict_high}/{kept.evict_low} are as the settings say again")
+            did(f"thresholds {saved.evict_high}/{saved.evict_low} are as the settings say again")
         return undone
 
-    # -- what a master asks for
+    # -- requests from the master
 
     async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
-        """Raises ``KvtierError``: not by this sender, not now, or it did not work and was undone."""
+        """Handles the master's request to add or remove a pool holder. Raises ``KvtierError`` if refused or failed."""
         node = self._node
         view = node.mastership.leader_cache.newest
         if view is None or (view.master, view.epoch) != (change.sender, change.epoch):
@@ -263,69 +265,69 @@ class PolicyController:
         if node.settings.policy.dry_run:
             raise ActionError(f"{self._actions.node} has [policy] dry_run on", code="act.dry-run")
         if not change.remove_unit and change.add_bytes <= 0:
-            raise ActionError("a pool holder of no size", code="act.no-size")
+            raise ActionError("the size of a pool holder must be positive", code="act.no-size")
         what = f"remove {change.remove_unit}" if change.remove_unit else "add a pool holder"
         node.events.add("info", "policy.asked", f"{change.sender} asks to {what}: {change.reason}")
         return await self._requests.take(
             change.token,
             add_bytes=change.add_bytes,
             remove_unit=change.remove_unit,
-            say=lambda text: self._say("info", "policy.asked", f"{change.sender} asked: {text}"),
+            say=lambda text: self._event("info", "policy.asked", f"{change.sender} asked: {text}"),
         )
 
-    def _journal_says(self, text: str) -> None:
-        """From whichever thread writes."""
+    def _journal_problem(self, text: str) -> None:
+        """Reports a problem of the journal; may be called from any thread."""
         with contextlib.suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(self._say, "error", "policy.journal", text)
+            self._loop.call_soon_threadsafe(self._event, "error", "policy.journal", text)
 
-    def _say(self, severity: Severity, kind: str, text: str) -> None:
+    def _event(self, severity: Severity, kind: str, text: str) -> None:
         self._node.events.add(severity, kind, text)
 
-    # -- memory
+    # -- saved state
 
-    def _take_policy(self) -> None:
-        """New settings: what was counted stays."""
-        kept = self.decider.save(self._boot)
+    def _apply_policy(self) -> None:
+        """Switches to changed policy settings, keeping the decider's budgets and timers."""
+        saved = self.decider.save(self._boot)
         self.decider = Decider(policy_from(self._node.settings.policy))
-        self.decider.restore(kept, self._boot, boottime_seconds())
+        self.decider.restore(saved, self._boot, boottime_seconds())
         self._executor.deadline_seconds = self.decider.policy.deadline_seconds
 
     def _restore(self) -> None:
         now = boottime_seconds()
 
-        def understood(kept: dict[str, Any]) -> bool:
-            if problem := self.decider.restore(kept, self._boot, now):
+        def restore(saved: dict[str, Any]) -> bool:
+            if problem := self.decider.restore(saved, self._boot, now):
                 raise ValueError(problem)
             return True
 
-        if not self._file.load(understood, True, if_damaged=False):
+        if not self._file.load(restore, True, if_damaged=False):
             self.decider.restore({}, self._boot, now)  # nothing is done for one cool-down
         for number in list(self.decider.limits.pending):
             text = "kvtierd ended while it was under way"
             self.decider.outcome(number, ok=False, text=text, now_seconds=now)
 
-    async def _keep(self) -> None:
-        async with self._keeping:  # the later one last
-            kept = self._remembered()
-            await asyncio.to_thread(self._write, kept)
+    async def _save(self) -> None:
+        async with self._save_lock:  # keeps the writes in order
+            saved = self._state_to_save()
+            await asyncio.to_thread(self._write, saved)
 
-    def _remembered(self) -> dict[str, Any]:
-        self._next_keeping = time.monotonic() + KEEP_SECONDS
+    def _state_to_save(self) -> dict[str, Any]:
+        self._next_save_seconds = time.monotonic() + SAVE_SECONDS
         return self.decider.save(self._boot)
 
-    def _write(self, kept: dict[str, Any]) -> None:
+    def _write(self, saved: dict[str, Any]) -> None:
         with contextlib.suppress(KvtierError):  # a full disk: tried again
-            self._file.write(kept)
+            self._file.write(saved)
 
     async def close(self) -> None:
-        """What is under way is cut off, and said so in the journal."""
+        """Cancels the actions in progress, which the journal records, and saves the decider's state."""
         self._holders.closing = True
         tasks = [*self._acting.values(), *([self._stepping] if self._stepping is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.observer.close()
-        self._write(self._remembered())
+        self._write(self._state_to_save())
         self.journal.close()
 
 

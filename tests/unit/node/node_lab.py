@@ -1,4 +1,4 @@
-"""A real ``Node`` over a supervisor that shows what a test tells it to, and writes down what it is asked."""
+"""A real ``Node`` with a fake supervisor: tests set its unit states and read the requests it recorded."""
 
 from types import SimpleNamespace
 

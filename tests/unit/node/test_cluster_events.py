@@ -78,7 +78,7 @@ async def test_a_node_that_does_not_answer_is_named_once(tmp_path: Path) -> None
 
 
 async def test_following_goes_on(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("kvtierd.node.cluster.events.ASK_AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr("kvtierd.node.cluster.events.POLL_SECONDS", 0.01)
     reader, own, link = world(tmp_path)
     own.add("info", "k", "a first")
     own.add("info", "k", "a second")

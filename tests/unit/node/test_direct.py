@@ -91,7 +91,7 @@ class World:
 
 async def test_files_and_name_are_led_and_a_new_daemon_knows_it(tmp_path: Path) -> None:
     world = World(tmp_path)
-    assert world.clients.seen == ClientsTarget(0, "")
+    assert world.clients.target == ClientsTarget(0, "")
     await world.clients.point(4, "c")
     assert world.conf.read_text() == "url = tcp://127.0.21.3:5000\n"
     assert world.hosts.read_bytes().startswith(b"127.0.0.1 localhost\n")
@@ -99,8 +99,8 @@ async def test_files_and_name_are_led_and_a_new_daemon_knows_it(tmp_path: Path) 
     kept = last_plan(world.node.settings, print)
     assert kept is not None
     assert kept.master == "c"
-    assert world.clients.seen == world.again().seen == ClientsTarget(4, "c")
-    assert world.again().life == "epoch 4"
+    assert world.clients.target == world.again().target == ClientsTarget(4, "c")
+    assert world.again().instance_id == "epoch 4"
 
 
 async def test_a_plan_that_points_elsewhere_is_led_anew(tmp_path: Path) -> None:
@@ -108,9 +108,9 @@ async def test_a_plan_that_points_elsewhere_is_led_anew(tmp_path: Path) -> None:
     before = world.node.plan
     await world.clients.point(4, "c")
     world.node.plan = before  # as a reload with old knowledge leaves it
-    assert world.clients.seen == ClientsTarget(4, "")
+    assert world.clients.target == ClientsTarget(4, "")
     await world.clients.point(4, "c")
-    assert world.clients.seen == ClientsTarget(4, "c")
+    assert world.clients.target == ClientsTarget(4, "c")
 
 
 async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_pa
     with pytest.raises(HostError) as caught:
         await world.clients.point(4, "c")
     assert caught.value.stable_code == "hosts.foreign-line"
-    assert world.clients.seen == ClientsTarget(0, "")
+    assert world.clients.target == ClientsTarget(0, "")
     with pytest.raises(HostError):
         await world.clients.point(4, "stranger")
 
@@ -153,9 +153,9 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
 
 def test_nobody_starts_towards_another_master_or_before_the_survivors(tmp_path: Path) -> None:
     clients = World(tmp_path).clients
-    assert clients.gate(4, up=True, is_open=True) == "waits for a master to be led to"
+    assert clients.gate(4, up=True, is_open=True) == "waits until clients are pointed at a master"
     asyncio.run(clients.point(4, "c"))
-    assert clients.gate(5, up=True, is_open=True) == "waits for a master to be led to"
+    assert clients.gate(5, up=True, is_open=True) == "waits until clients are pointed at a master"
     assert clients.gate(4, up=False, is_open=False) == "waits for the MetaService of c"
     assert "knew the MetaService" in (clients.gate(4, up=True, is_open=False) or "")
     assert clients.gate(4, up=True, is_open=True) is None

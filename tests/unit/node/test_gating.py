@@ -51,7 +51,7 @@ def test_when_all_is_well_everything_may_start(kind: str) -> None:
         (unit("pool"), {"hugepages": SimpleNamespace(problem="too few\nmore")}, "too few (kvtierctl reload"),
         (unit("engine", after=("kvtier-pool-0",)), {}, "waits for kvtier-pool-0 (not there)"),
         (unit("engine"), {"keeper": object(), "tier": SimpleNamespace(state="pool_ready", phase="serving", reasons=("x",))},
-         "waits for the pool: it is pool ready: x"),
+         "waits for the pool: x"),
         (unit("pool"), {"keeper": object(), "tier": SimpleNamespace(state="joinable", phase="recovering", reasons=())},
          "are back"),
     ],

@@ -273,15 +273,15 @@ def test_nodes_that_ask_another_etcd_or_look_at_other_keys_differ() -> None:
 
 def test_only_the_first_epoch_with_nobody_to_come_back_is_a_founding(tmp_path: Path) -> None:
     world = World(tmp_path, dataclasses.replace(MASTER, epoch=1))
-    assert world.mastership.remote_clients.founding
+    assert world.mastership.remote_clients.first_start
     world.peer("b", survivors_missing=1)
-    assert not world.mastership.remote_clients.founding
+    assert not world.mastership.remote_clients.first_start
     world.peer("b")
     world.node.endpoint_status = endpoint_status(survivors={"expected": 1, "back": 0})
-    assert not world.mastership.remote_clients.founding
+    assert not world.mastership.remote_clients.first_start
     world.node.endpoint_status = endpoint_status()
     world.stand(dataclasses.replace(MASTER, epoch=2))
-    assert not world.mastership.remote_clients.founding
+    assert not world.mastership.remote_clients.first_start
 
 
 def test_the_end_of_the_wait_for_the_master_before_begins_a_round(tmp_path: Path) -> None:
@@ -318,7 +318,7 @@ async def test_the_target_of_a_switchover_has_its_meta_service_up_first(tmp_path
 async def test_a_permit_ends_when_the_meta_service_does_not_come_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtierd.node.cluster.mastership.PERMIT_REST_SECONDS", 29.9)
+    monkeypatch.setattr("kvtierd.node.cluster.mastership.PERMIT_MARGIN_SECONDS", 29.9)
     world = World(tmp_path, LeadershipState("follower", 3, "b"))
     world.told.newest = ClusterView(3, "b")
     world.meta = SimpleNamespace(pid=9, instance="i", state="starting", reason="port 5001 is taken")
@@ -342,11 +342,11 @@ async def test_only_the_master_may_ask_for_a_meta_service(tmp_path: Path, master
 
 def test_other_cluster_settings_wait_for_a_restart_and_say_so(tmp_path: Path) -> None:
     world = World(tmp_path)
-    world.mastership.show()
+    world.mastership.update_status()
     assert world.node.cluster_problems == []
     peers = (*PEERS[:2], {"name": "d", "address": "10.0.0.9"})
     world.node.settings = Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": peers})
-    world.mastership.show()
+    world.mastership.update_status()
     assert "until kvtierd is restarted" in world.node.cluster_problems[0]
 
 
@@ -355,13 +355,13 @@ class LedClients:
 
     def __init__(self) -> None:
         self.plan: Any = object()
-        self.seen: Any = ClientsTarget(3, "c")
-        self.life, self.missing = "epoch 3", 2
+        self.target: Any = ClientsTarget(3, "c")
+        self.instance_id, self.missing = "epoch 3", 2
         self.led: list[tuple[int, str]] = []
 
     async def point(self, epoch: int, master: str) -> None:
         self.led.append((epoch, master))
-        self.seen, self.life = ClientsTarget(epoch, master), f"epoch {epoch}"
+        self.target, self.instance_id = ClientsTarget(epoch, master), f"epoch {epoch}"
 
 
 def without_endpoint(tmp_path: Path, leadership: LeadershipState = MASTER) -> tuple[World, LedClients]:

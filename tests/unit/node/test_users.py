@@ -31,7 +31,7 @@ from kvtierd.settings import Settings
 from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import TierMachine
 
-from .test_takeover import World
+from .test_apply import World
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs units as other users")
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvtierd.events import EventLog
-from kvtierd.node import metrics_server as showing_module
+from kvtierd.node import metrics_server as server_module
 from kvtierd.node.metrics_server import MetricsServer
 from kvtierd.settings import Settings
 
@@ -38,7 +38,7 @@ class World:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.clock = 100.0
         monkeypatch.setattr(
-            showing_module, "time", SimpleNamespace(monotonic=lambda: self.clock, time=lambda: 1e9)
+            server_module, "time", SimpleNamespace(monotonic=lambda: self.clock, time=lambda: 1e9)
         )
         self.events = EventLog(directory)
         state = SimpleNamespace(views=(), tier=None, problems=["a problem"])
@@ -136,7 +136,7 @@ async def test_a_fault_of_ours_is_said_too(world: World, monkeypatch: pytest.Mon
         raise ZeroDivisionError("by zero")
 
     with monkeypatch.context() as patch:
-        patch.setattr(showing_module, "Exporter", broken)
+        patch.setattr(server_module, "Exporter", broken)
         await world.listen(f"127.0.0.1:{(port := free_port())}")
         await world.round(later=31.0)
     assert world.told("exporter.failed") == ["internal error: ZeroDivisionError: by zero"]
@@ -149,7 +149,7 @@ async def test_what_is_shown_is_the_node_now(world: World) -> None:
     world.node.master, world.node.epoch, world.node.paused = "b", 4, ""
     for number in range(60):
         world.events.add("info", "x", f"{number}")
-    shown = world.metrics_server.look()
+    shown = world.metrics_server.collect()
     assert (shown.cluster.master, shown.cluster.epoch, shown.cluster.paused) == ("b", 4, True)
     assert (len(shown.events), shown.problems) == (50, ["a problem"])
     assert shown.actions == {("pool-small", "done"): 2}

@@ -56,7 +56,7 @@ class Sight:
 
 
 class World:
-    """A node whose pilot sees what the test shows and acts on hands that remember."""
+    """A node whose controller gets the snapshots of the test and whose actions are recorded."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **policy: Any) -> None:
         hurry(monkeypatch)
@@ -73,7 +73,7 @@ class World:
             master="a",
             leader_cache=SimpleNamespace(newest=SimpleNamespace(master="m", epoch=3)),
             network=SimpleNamespace(handlers=SimpleNamespace(), links={}),
-            remote_clients=SimpleNamespace(hear_from_all=lambda: None),
+            remote_clients=SimpleNamespace(send_heartbeats=lambda: None),
         )
         self.sources: Any = SimpleNamespace(
             sources=lambda: Sources(node=lambda: "a", cluster=lambda: ("a", True)),
@@ -292,7 +292,7 @@ async def test_what_was_cut_off_is_told_once_and_has_failed(world: World) -> Non
         world.begin()
         await world.controller.close()
     assert world.told("policy.half-done") == [
-        f"kvtierd ended while it was to detach L3 from {ONE}: how far it came is not known"
+        f"kvtierd ended while trying to detach L3 from {ONE}: its progress is unknown"
     ]
     world.begin()
 
@@ -334,7 +334,7 @@ async def test_closing_does_not_wait_for_what_hangs(world: World) -> None:
 async def test_a_fault_is_said_once_and_does_not_end_the_loop(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(controller_module, "KEEP_SECONDS", 0.0)
+    monkeypatch.setattr(controller_module, "SAVE_SECONDS", 0.0)
     world.node.settings = Settings(pool={"dram": GIB}, observe={"interval": "100ms"})
     world.sight.fault = ZeroDivisionError("by zero")
 
@@ -433,7 +433,7 @@ def asked(world: World) -> Any:
 
 async def test_the_facts_for_peers_include_the_memory(world: World, asked: Any) -> None:
     await world.see(WELL)
-    told = asked.mastership.tell_more(NodeFacts("a"))
+    told = asked.mastership.extend_facts(NodeFacts("a"))
     assert told == NodeFacts("a", memory=HostMemory(1))
 
 
@@ -443,13 +443,13 @@ async def test_nodes_hear_what_others_disturb_and_keep_out_of_it(world: World, a
         "engine-unregistered", "kvtier-engine-e", RestartUnit("kvtier-engine-e"), "x", group="g", id=7
     )
     decider.limits.pending[7] = PendingAction(0.0, disturbing)
-    assert asked.mastership.tell_more(NodeFacts("a")).busy_groups == ("g",)
+    assert asked.mastership.extend_facts(NodeFacts("a")).busy_groups == ("g",)
     links = asked.mastership.network.links
     now = controller_module.boottime_seconds()
     links["b"] = SimpleNamespace(facts=NodeFacts("b", busy_groups=("h",)), facts_at_seconds=now - 1)
     links["c"] = SimpleNamespace(facts=NodeFacts("c", busy_groups=("long ago",)), facts_at_seconds=now - 100)
     links["d"] = SimpleNamespace(facts=None, facts_at_seconds=None)
-    assert world.controller._busy_elsewhere() == {"h"}
+    assert world.controller._busy_peer_groups() == {"h"}
 
 
 async def test_the_master_is_obeyed_once(world: World, asked: Any) -> None:
@@ -484,7 +484,7 @@ async def test_a_node_that_is_held_back_refuses(world: World, asked: Any) -> Non
     with pytest.raises(ActionError, match="dry_run on"):
         await asked.take(ASKED)
     world.node.settings = world.settings()
-    with pytest.raises(ActionError, match="of no size"):
+    with pytest.raises(ActionError, match="must be positive"):
         await asked.take(dataclasses.replace(ASKED, add_bytes=0))
     assert world.actions.calls == []
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvtierd.act.interface import UnitCondition
 from kvtierd.errors import ActionError, ClusterError, UnitError
-from kvtierd.node.policy import actions as node_hands
+from kvtierd.node.policy import actions as actions_module
 from kvtierd.node.policy.actions import NodeActions
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 
@@ -22,7 +22,7 @@ KEPT = Adjustments(
 
 
 class World:
-    """A node, a takeover, the verbs and a network that write down what they are asked for."""
+    """A node, an applier, the verbs and a network that write down what they are asked for."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
@@ -77,7 +77,7 @@ class World:
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr(node_hands, "POLL_SECONDS", 0.005)
+    monkeypatch.setattr(actions_module, "POLL_SECONDS", 0.005)
     return World()
 
 
@@ -135,7 +135,7 @@ async def test_a_stop_waits_until_it_has_ended_and_is_not_the_operator_s(world: 
 
 
 async def test_a_stop_that_does_not_end_is_given_up(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_hands, "STOP_SECONDS", 0.02)
+    monkeypatch.setattr(actions_module, "STOP_SECONDS", 0.02)
     world.view("stopping", pid=7)
     with pytest.raises(UnitError, match="did not stop within") as raised:
         await world.actions.stop_unit(UNIT)
@@ -144,7 +144,7 @@ async def test_a_stop_that_does_not_end_is_given_up(world: World, monkeypatch: p
 
 async def test_l3_and_purge(world: World) -> None:
     assert await world.actions.switch_l3("kvtier-engine-e", on=False) == "as it is"
-    assert world.calls == [("l3", "kvtier-engine-e", False, node_hands.L3_WAIT_SECONDS, "the policy")]
+    assert world.calls == [("l3", "kvtier-engine-e", False, actions_module.L3_WAIT_SECONDS, "the policy")]
     assert await world.actions.purge() == 2.5
     assert world.calls[-1] == ("purge", "the policy")
 
@@ -159,7 +159,7 @@ async def test_only_the_master_has_holders_changed_elsewhere(world: World) -> No
     assert world.calls == []
     assert await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
     (name, epoch, token, reason, seconds, more) = world.calls[-1]
-    assert (name, epoch, reason, seconds) == ("b", 4, "why", node_hands.ELSEWHERE_SECONDS)
+    assert (name, epoch, reason, seconds) == ("b", 4, "why", actions_module.REMOTE_SECONDS)
     assert more == {"add_bytes": GIB, "remove_unit": ""}
     assert token.startswith("4-")
     assert token.endswith("-add-1")

@@ -11,7 +11,7 @@ import pytest
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.events import EventLog
-from kvtierd.node import apply as takeover_module
+from kvtierd.node import apply as apply_module
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
@@ -29,7 +29,7 @@ class World:
         self.directory = directory
         self.file = directory / "s.toml"
         self.say(high=90)
-        monkeypatch.setattr(takeover_module, "prepare_emulation", lambda _: None)
+        monkeypatch.setattr(apply_module, "prepare_emulation", lambda _: None)
         backend: Any = SimpleNamespace(name="shim")
         self.views: list[Any] = []
         self.running: dict[str, str] = {}
@@ -115,7 +115,7 @@ async def test_a_reload_keeps_what_was_changed(world: World) -> None:
 
 async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     before, conf = world.node.plan, world.conf()
-    plan_this_host = takeover_module.plan_this_host
+    plan_this_host = apply_module.plan_this_host
 
     async def refused(*args: Any, **kwargs: Any) -> Any:
         plan = await plan_this_host(*args, **kwargs)
@@ -123,7 +123,7 @@ async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: py
             update={"refusals": (SimpleNamespace(message="no room for --api-key hush", hint="less"),)}
         )
 
-    monkeypatch.setattr(takeover_module, "plan_this_host", refused)
+    monkeypatch.setattr(apply_module, "plan_this_host", refused)
     with pytest.raises(PlanError, match=r"the plan is refused: no room for --api-key \*\*\*\n"):
         await world.applier.adjust(more)
     assert (world.on_disk(), world.node.adjusted, world.node.plan) == (NOTHING, NOTHING, before)
@@ -133,9 +133,9 @@ async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: py
 
 async def test_it_is_on_disk_before_anything_is_done(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     seen = []
-    sync_files = takeover_module.sync_files
+    sync_files = apply_module.sync_files
     monkeypatch.setattr(
-        takeover_module, "sync_files", lambda files: (seen.append(world.on_disk()), sync_files(files))[1]
+        apply_module, "sync_files", lambda files: (seen.append(world.on_disk()), sync_files(files))[1]
     )
     await world.applier.adjust(lower)
     assert seen == [lower(NOTHING)]
@@ -145,7 +145,7 @@ async def test_what_cannot_be_kept_is_not_done(world: World, monkeypatch: pytest
     def full(*_: Any) -> None:
         raise StateError("no space", code="state.full")
 
-    monkeypatch.setattr(takeover_module, "write_adjustments", full)
+    monkeypatch.setattr(apply_module, "write_adjustments", full)
     conf = world.conf()
     with pytest.raises(StateError, match="no space"):
         await world.applier.adjust(lower)
@@ -160,7 +160,7 @@ async def test_what_cannot_be_taken_over_is_taken_back(world: World, monkeypatch
         raise StateError("no space", code="state.full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(takeover_module, "save_plan", full)  # after the files were written
+        patch.setattr(apply_module, "save_plan", full)  # after the files were written
         with pytest.raises(StateError, match="no space"):
             await world.applier.adjust(lower)
     assert world.on_disk() == world.node.adjusted == more(NOTHING)
@@ -172,7 +172,7 @@ async def test_what_cannot_even_be_taken_back_is_said(world: World, monkeypatch:
     def full(*_: Any) -> None:
         raise StateError("no space", code="state.full")
 
-    monkeypatch.setattr(takeover_module, "sync_files", full)
+    monkeypatch.setattr(apply_module, "sync_files", full)
     with pytest.raises(StateError, match="no space"):
         await world.applier.adjust(lower)
     (said,) = world.told("policy.half-done")
