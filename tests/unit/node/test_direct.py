@@ -157,7 +157,7 @@ def test_nobody_starts_towards_another_master_or_before_the_survivors(tmp_path: 
     asyncio.run(clients.point(4, "c"))
     assert clients.gate(5, up=True, is_open=True) == "waits until clients are pointed at a master"
     assert clients.gate(4, up=False, is_open=False) == "waits for the MetaService of c"
-    assert "knew the MetaService" in (clients.gate(4, up=True, is_open=False) or "")
+    assert "existing clients" in (clients.gate(4, up=True, is_open=False) or "")
     assert clients.gate(4, up=True, is_open=True) is None
 
 
