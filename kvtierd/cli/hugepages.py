@@ -85,10 +85,11 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     from kvtierd.provision.carry_out import hugepage_keeper
     from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
     from kvtierd.provision.host_plan import plan_this_host
+    from kvtierd.provision.witness import is_witness
 
     found: list[Inventory] = []
     plan = asyncio.run(plan_this_host(settings, load_plugins(), on_inventory=found.append))
-    witness = any(peer.witness and peer.name == plan.node for peer in settings.cluster.peers)
+    witness = is_witness(settings)
     if not witness and (stopping := page_refusals(plan)):
         last = asyncio.run(fitting_last_plan(settings, found[0]))
         if last is None:

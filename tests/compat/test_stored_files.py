@@ -81,6 +81,7 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     there: Any = SimpleNamespace(
         state=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
     )
+    there.mastership = SimpleNamespace(network=SimpleNamespace(handlers=SimpleNamespace()))
     sources: Any = SimpleNamespace(sources=lambda: None)
     flown = controller.PolicyController(there, sources, FakeActions())  # type: ignore[arg-type]
     assert flown.decider.limits.done == [
@@ -197,7 +198,7 @@ def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
 
 
 def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
-    assert DirectClients(node_of(cluster)).seen == ClientsTarget(epoch=3, master="b")
+    assert DirectClients(node_of(cluster)).target == ClientsTarget(epoch=3, master="b")
 
 
 def test_the_endpoint_s_epochs_and_clients(cluster: Path) -> None:

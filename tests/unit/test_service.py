@@ -5,8 +5,9 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.daemon import NodeDaemon, is_witness
+from kvtierd.daemon import NodeDaemon
 from kvtierd.errors import SettingsError
+from kvtierd.provision.witness import is_witness
 from kvtierd.service import ServiceManager
 from kvtierd.settings import load_settings
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import time
 from collections.abc import Callable, Iterable
 
@@ -100,7 +101,8 @@ class PeerNetwork:
             settings.name, self.links, self.leader_cache, self.facts,
             round_seconds=round_seconds(len(settings.peers)) if greet_seconds is None else greet_seconds,
         )  # fmt: skip
-        self.server = PeerServer(
+        self._make_server = functools.partial(
+            PeerServer,
             settings.name,
             host or next(peer.address for peer in settings.peers if peer.name == node),
             settings.port,
@@ -111,6 +113,11 @@ class PeerNetwork:
             refusals=self.refusals,
             now=now,
         )
+
+    @functools.cached_property
+    def server(self) -> PeerServer:
+        """Made on first use: a standalone node never listens."""
+        return self._make_server()
 
     async def run(self) -> None:
         """Listens, follows the view and greets until it is cancelled."""

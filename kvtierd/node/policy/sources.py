@@ -9,7 +9,6 @@ from pathlib import Path
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node.cluster.coordination import HASH_SEED
-from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineSample
@@ -25,13 +24,11 @@ class NodeSources:
     """Over a running node.
 
     Attributes:
-        mastership: This node's part in its cluster, once it has one.
         hangs: Which engines hang; the daemon calls its ``round``.
     """
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.mastership: Mastership | None = None
         self.hangs = HangWatch(node, lambda: node.tier.state == "down" or not node.recovery.meta.open)
 
     def sources(self) -> Sources:
@@ -67,11 +64,7 @@ class NodeSources:
     # -- parts
 
     def _cluster(self) -> tuple[str, bool]:
-        if self._node.settings.cluster.mode == "standalone":
-            name = self._node.plan.node if self._node.plan is not None else ""
-            return name, True
-        mastership = self.mastership
-        return (mastership.master, mastership.is_master) if mastership is not None else ("", False)
+        return self._node.mastership.master, self._node.mastership.is_master
 
     def _engines(self) -> list[EngineSample]:
         node = self._node
@@ -129,9 +122,8 @@ class NodeSources:
 
     def _owners(self, name: str) -> Mapping[int, tuple[str, str]]:
         owners: dict[int, tuple[str, str]] = {}
-        if self.mastership is not None:
-            for peer, facts in self._fresh_facts():
-                owners |= {r.rank: (peer, r.unit) for r in facts.ranks}
+        for peer, facts in self._fresh_facts():
+            owners |= {r.rank: (peer, r.unit) for r in facts.ranks}
         return owners | self._own_ranks()
 
     def _holders(self) -> tuple[str, ...]:
@@ -157,9 +149,9 @@ class NodeSources:
         )
 
     def _peers(self) -> list[HostSnapshot]:
-        if self.mastership is None or not self.mastership.is_master:
+        if not self._node.mastership.is_master:
             return []
-        network = self.mastership.part.network
+        network = self._node.mastership.network
         found = []
         for name, link in network.links.items():
             if link.facts is None or link.facts.memory is None or link.facts_at_seconds is None:
@@ -187,9 +179,7 @@ class NodeSources:
 
     def _fresh_facts(self) -> Iterator[tuple[str, NodeFacts]]:
         """What the other nodes say of themselves; of one that is long silent neither ranks nor engines are known."""
-        if self.mastership is None:
-            return
         oldest = boottime_seconds() - self._node.settings.policy.stale
-        for name, link in self.mastership.part.network.links.items():
+        for name, link in self._node.mastership.network.links.items():
             if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest:
                 yield name, link.facts

@@ -10,7 +10,6 @@ from kvtierd.cluster.peers.facts import differences
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.files import write_atomic
-from kvtierd.node.cluster.coordination import Coordination
 from kvtierd.node.cluster.events import ClusterEvents
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.state import Node
@@ -26,17 +25,11 @@ PAUSE_FILE = "paused"
 
 
 class ClusterVerbs:
-    """The cluster's verbs over a running node. ``join`` is called when the node takes part in its cluster."""
+    """The cluster's verbs over a running node."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._part: Coordination | None = None
-        self._mastership: Mastership | None = None
         node.paused = self._read_pause()
-
-    def join(self, part: Coordination, mastership: Mastership) -> None:
-        """The node has begun to take part."""
-        self._part, self._mastership = part, mastership
 
     # -- peers
 
@@ -44,13 +37,13 @@ class ClusterVerbs:
         """The nodes of the cluster as this one sees them."""
         node, cluster = self._node, self._node.settings.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
-        if self._part is None or self._mastership is None:
+        if not self._node.mastership.clustered:
             if cluster.mode != "standalone":
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
-        network, leadership = self._part.network, self._part.coordinator.leadership
+        network, leadership = self._node.mastership.network, self._node.mastership.coordinator.leadership
         leader_cache, view = network.leader_cache, network.leader_cache.newest
-        reply.role, reply.master = leadership.role, self._mastership.master
+        reply.role, reply.master = leadership.role, self._node.mastership.master
         reply.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
         reply.why = leadership.why
         if view is not None and view.master == reply.master and view.since_unix_seconds:
@@ -79,8 +72,7 @@ class ClusterVerbs:
         return reply
 
     def _peer(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
-        assert self._part is not None
-        network = self._part.network
+        network = self._node.mastership.network
         shown = pb.Peer(
             name=name, address=address, voter=voter, witness=witness, this_node=name == network.node
         )
@@ -103,8 +95,8 @@ class ClusterVerbs:
 
     def events(self) -> ClusterEvents:
         """What happens on all nodes. Raises ``ClusterError``: this node has no cluster."""
-        part, _ = self._taking_part()
-        return ClusterEvents(part.network, self._node.events)
+        mastership = self._taking_part()
+        return ClusterEvents(mastership.network, self._node.events)
 
     # -- switchover, promote
 
@@ -114,12 +106,14 @@ class ClusterVerbs:
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
         """
-        part, mastership = self._taking_part()
+        mastership = self._taking_part()
         await self._check_target(to)
         began = time.monotonic()
         node = self._node
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
-        await part.network.prepare(to, part.coordinator.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS)
+        await mastership.network.prepare(
+            to, mastership.coordinator.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS
+        )
         meta = node.view(META_ID)
         quiet = node.keeper is not None and await node.keeper.quiesce()
         mastership.handing_over = True
@@ -128,19 +122,21 @@ class ClusterVerbs:
                 # Nothing is in flight any more; a stop by SIGTERM would take more than 4 s.
                 await mastership.end_meta("switchover")
                 await self._until(lambda: (v := node.view(META_ID)) is None or v.pid is None, 10.0)
-            mastership.clean_epoch = part.coordinator.leadership.epoch if quiet else 0
-            await part.network.greet([to])  # it learns whether anything was in flight
-            await part.coordinator.hand_over(to)
+            mastership.clean_epoch = mastership.coordinator.leadership.epoch if quiet else 0
+            await mastership.network.greet([to])  # it learns whether anything was in flight
+            await mastership.coordinator.hand_over(to)
             node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
         finally:
             mastership.handing_over = False
         served = await self._until(
             lambda: (
-                (v := part.network.leader_cache.newest) is not None and v.master == to and bool(v.served_life)
+                (v := mastership.network.leader_cache.newest) is not None
+                and v.master == to
+                and bool(v.served_life)
             ),
             max(1.0, wait_seconds - (time.monotonic() - began)),
         )
-        view = part.network.leader_cache.newest
+        view = mastership.network.leader_cache.newest
         return pb.SwitchoverReply(
             epoch=view.epoch if view is not None else 0,
             seconds=time.monotonic() - began,
@@ -148,7 +144,7 @@ class ClusterVerbs:
         )
 
     async def _check_target(self, to: str) -> None:
-        part, mastership = self._taking_part()
+        mastership = self._taking_part()
         peers = {p.name: p for p in self._node.settings.cluster.peers}
         if not mastership.is_master:
             raise ClusterError(
@@ -156,25 +152,27 @@ class ClusterVerbs:
                 hint="run kvtierctl switchover there; if that node is lost: kvtierctl promote --force (mode static)",
                 code="cluster.not-master",
             )
-        if to not in peers or peers[to].witness or to == part.network.node:
-            fit = [n for n, p in peers.items() if not p.witness and n != part.network.node]
+        if to not in peers or peers[to].witness or to == mastership.network.node:
+            fit = [n for n, p in peers.items() if not p.witness and n != mastership.network.node]
             raise ClusterError(
                 f"{to!r} cannot become the master",
                 hint=f"choose one of: {', '.join(fit)}",
                 code="cluster.no-such-node",
             )
-        if part.coordinator.mode == "lease" and not peers[to].voter:
+        if mastership.coordinator.mode == "lease" and not peers[to].voter:
             raise ClusterError(
                 f"{to} is no voter, so it cannot become the master", code="cluster.not-fit",
                 hint="the voters are: " + ", ".join(self._node.settings.cluster.voters),
             )  # fmt: skip
-        if to not in await part.network.greet([to]):
+        if to not in await mastership.network.greet([to]):
             raise ClusterError(
-                f"{to} does not answer: {part.network.contact(to).problem}", code="cluster.unreachable"
+                f"{to} does not answer: {mastership.network.contact(to).problem}", code="cluster.unreachable"
             )
-        facts = part.network.links[to].facts
+        facts = mastership.network.links[to].facts
         wrong = (
-            differences(part.network.facts(), facts) if facts is not None else ("it says nothing of itself",)
+            differences(mastership.network.facts(), facts)
+            if facts is not None
+            else ("it says nothing of itself",)
         )
         wrong = tuple(text for text in wrong if not text.startswith("version "))
         if wrong:
@@ -184,10 +182,10 @@ class ClusterVerbs:
 
     async def promote(self, *, force: bool) -> pb.PeersReply:
         """Makes this node the master by an operator's word."""
-        part, _ = self._taking_part()
+        mastership = self._taking_part()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")
-        await part.coordinator.promote()
+        await mastership.coordinator.promote()
         self._node.events.add("warning", "cluster.promoted", "an operator made this node the master")
         return self.peers()
 
@@ -216,8 +214,7 @@ class ClusterVerbs:
         except OSError as error:
             raise StateError(f"{file} cannot be written: {error.strerror}") from None
         self._node.paused = reason if on else None
-        if self._mastership is not None:
-            self._mastership.judge_fitness()
+        self._node.mastership.judge_fitness()
         told = f"paused by an operator{f': {reason}' if reason else ''}" if on else "resumed by an operator"
         self._node.events.add("info", "node.paused" if on else "node.resumed", told)
         return self.peers()
@@ -228,8 +225,8 @@ class ClusterVerbs:
         except OSError:
             return None
 
-    def _taking_part(self) -> tuple[Coordination, Mastership]:
-        if self._part is None or self._mastership is None:
+    def _taking_part(self) -> Mastership:
+        if not self._node.mastership.clustered:
             standalone = self._node.settings.cluster.mode == "standalone"
             raise ClusterError(
                 "there is no cluster: mode is standalone"
@@ -238,4 +235,4 @@ class ClusterVerbs:
                 hint="[cluster] in the settings" if standalone else "kvtierctl status says why",
                 code="cluster.none",
             )
-        return self._part, self._mastership
+        return self._node.mastership

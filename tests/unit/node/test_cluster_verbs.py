@@ -59,10 +59,9 @@ class World:
             is_master=master, master="a" if master else "b", end_meta=self.end_meta, handing_over=False, clean_epoch=0,
             judge_fitness=lambda: self.calls.append("judged"),
         )  # fmt: skip
-        self.mastership = mastership
-        part: Any = SimpleNamespace(network=network, coordinator=coordinator)
-        if cluster["mode"] != "standalone":
-            self.verbs.join(part, mastership)
+        self.mastership = self.node.mastership = mastership
+        mastership.network, mastership.coordinator = network, coordinator
+        mastership.clustered = cluster["mode"] != "standalone"
 
     def age_seconds(self) -> float:
         return 0.5
@@ -145,7 +144,7 @@ async def test_a_target_that_cannot_be_the_master_changes_nothing(
 
 async def test_a_target_that_does_not_fit_is_refused_with_what_differs(tmp_path: Path) -> None:
     world = World(tmp_path)
-    world.verbs._part.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
+    world.mastership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
     with pytest.raises(ClusterError, match=r"world_size is 32 there and 16 here.*memcache_version"):
         await world.verbs.switchover("b", 5.0)
 
@@ -174,7 +173,7 @@ async def test_without_a_cluster_there_is_nothing_to_switch(tmp_path: Path) -> N
 def test_peers_tell_who_is_who_and_what_is_wrong(tmp_path: Path) -> None:
     world = World(tmp_path)
     world.answers.discard("c")
-    world.verbs._part.network.links["b"].facts = NodeFacts("b", world_size=32)  # type: ignore[union-attr]
+    world.mastership.network.links["b"].facts = NodeFacts("b", world_size=32)  # type: ignore[union-attr]
     reply = world.verbs.peers()
     assert (reply.role, reply.master, reply.epoch, reply.since) == ("master", "a", 4, 1000.0)
     assert [(p.name, p.this_node, p.voter) for p in reply.peers] == [

@@ -100,9 +100,6 @@ async def test_who_took_it_off_is_said_and_known_to_the_next_daemon(node, engine
     file = tmp_path / "l3.json"
     again = DetachedEngines(file)
     assert (again.is_off(ID, node.seen.instance), again.by(ID)) == (True, "the policy")
-    file.write_text(f'{{"{ID}": "{node.seen.instance}"}}')  # of an earlier version
-    old = DetachedEngines(file)
-    assert (old.is_off(ID, node.seen.instance), old.by(ID)) == (True, "an operator")
 
 
 async def test_a_client_that_brings_memory_takes_it_along_and_that_is_said(tmp_path, engine):

@@ -72,6 +72,7 @@ class World:
             state=Path("/nowhere"), recovery=ClientRecovery(),
         )  # fmt: skip
         self.links: dict[str, Any] = {}
+        self.node.mastership = SimpleNamespace(master="a", is_master=True, network=SimpleNamespace(links={}))
         self.own = NodeSources(self.node)
         self.asked = self.own.sources()
 
@@ -85,9 +86,9 @@ class World:
         )  # fmt: skip
         mastership: Any = SimpleNamespace(
             master="a" if is_master else "b", is_master=is_master,
-            part=SimpleNamespace(network=SimpleNamespace(links=self.links)),
+            network=SimpleNamespace(links=self.links),
         )  # fmt: skip
-        self.own.mastership = mastership
+        self.node.mastership = mastership
 
     def peer(self, name: str, *, age: float = 1.0, **facts: Any) -> None:
         self.links[name] = SimpleNamespace(facts=NodeFacts(name, **facts), facts_at_seconds=NOW - age)
@@ -105,8 +106,6 @@ async def test_alone_this_node_is_the_master(world: World) -> None:
     assert (world.asked.peers(), world.asked.engines_elsewhere()) == ([], [])
     world.join(is_master=False)
     assert world.asked.cluster() == ("b", False)
-    world.own.mastership = None
-    assert world.asked.cluster() == ("", False), "who is the master is not known yet"
 
 
 # -- ranks
