@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.checks import CannotTellError, CheckContext
-from kvtierd.doctor.processes import Process, read_processes
+from kvtierd.doctor.processes import host_processes
 from kvtierd.host.interpreters import probe_interpreter
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
@@ -153,20 +153,10 @@ async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
     found = [
         (read_line(p.argv, p.shown, "running", p.env or {}), p.box)
-        for p in (await processes(context)).values()
+        for p in (await host_processes(context)).values()
         if p.is_server
     ]
     return tuple(dataclasses.replace(line, box=box) for line, box in found if line is not None)
-
-
-async def processes(context: CheckContext) -> dict[int, Process]:
-    """All processes of the host. Raises ``CannotTellError``."""
-
-    async def asking() -> dict[int, Process]:
-        return await context.look("/proc", lambda: read_processes(context.view))
-
-    found: dict[int, Process] = await context.once("processes", asking)
-    return found
 
 
 async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:

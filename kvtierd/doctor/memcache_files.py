@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtierd.checks import CannotTellError, CheckContext, Outcome, fail, note, unknown, warn
-from kvtierd.doctor.looking import Process, here, present, shown
+from kvtierd.doctor.host_files import here, present, shown
+from kvtierd.doctor.processes import CONF_VARIABLES, Process
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
 from kvtierd.memcache.conf_files import MAX_FILE_BYTES, check_conf_file, kind_of
@@ -19,7 +20,6 @@ from kvtierd.mmc_conf.values import LOG_PATH
 from kvtierd.openat import opener
 from kvtierd.plan.series import detect_series
 
-VARIABLES = {"MMC_META_CONFIG_PATH": "meta", "MMC_LOCAL_CONFIG_PATH": "local"}
 ASSUMED_VERSION = "1.3.0"
 _SHOWN = 50
 _SHOWN_OF_FILE = 12
@@ -51,8 +51,8 @@ def confs_of(view: HostView, found: Iterable[Process]) -> list[tuple[Process, st
     """Process, variable and file for each MemCache file that a running process's environment names."""
     confs = []
     for process in found:
-        for variable, kind in VARIABLES.items():
-            path = (process.environ or {}).get(variable, "")
+        for variable, kind in CONF_VARIABLES.items():
+            path = (process.env or {}).get(variable, "")
             if path.startswith("/"):
                 # In a container the path is one of its own root.
                 own = f"/proc/{process.pid}/root{path}"

@@ -11,13 +11,14 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvtierd.checks import CannotTellError
+from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
 from kvtierd.units.procfs import parse_stat
 
 MAX_PROCESSES: Final = 50_000
 SEED: Final = "PYTHONHASHSEED"
-WANTED: Final = (SEED, "ASCEND_HOME_PATH")
+CONF_VARIABLES: Final = {"MMC_META_CONFIG_PATH": "meta", "MMC_LOCAL_CONFIG_PATH": "local"}
+WANTED: Final = (SEED, "ASCEND_HOME_PATH", *CONF_VARIABLES)
 
 # What engines call their processes: setproctitle's names (with and without "VLLM::"), cut to 15 characters in comm.
 WORKER: Final = re.compile(
@@ -50,6 +51,11 @@ class Process:
     box: str = ""
 
     @property
+    def program(self) -> str:
+        """The base name of ``argv[0]``; unlike ``name``, the kernel does not cut it to 15 characters."""
+        return self.argv[0].rpartition("/")[2] if self.argv else self.name
+
+    @property
     def command(self) -> str:
         """The command line, for looking only: never show it."""
         return " ".join(self.argv)
@@ -62,9 +68,8 @@ class Process:
     @property
     def is_server(self) -> bool:
         """An engine's API server: the process that an operator starts."""
-        program = self.argv[0].rsplit("/", 1)[-1]
         # Not the shell, the sudo or the docker client that started it.
-        ran = re.fullmatch(r"python[\d.]*|vllm|sglang", program) is not None
+        ran = re.fullmatch(r"python[\d.]*|vllm|sglang", self.program) is not None
         return ran and not self.is_worker and SERVER.search(self.command) is not None
 
     @property
@@ -75,21 +80,32 @@ class Process:
 
 
 def read_processes(view: HostView) -> dict[int, Process]:
-    """All processes by id; those that end meanwhile, and zombies, are left out.
+    """All live processes, ordered by pid. Can block on a process in uninterruptible sleep: call it in a thread.
 
     Raises:
-        CannotTellError: there is no /proc, or too many processes in it.
+        CannotTellError: There are too many.
     """
-    ours = (
-        os.getpid() if view.live else None
-    )  # the engine's command line that doctor was given is part of its own
-    pids = [int(name) for name in view.names("/proc") if name.isascii() and name.isdigit()]
-    if not pids:
-        raise CannotTellError("/proc shows no processes")
+    pids = sorted(int(name) for name in view.names("/proc") if name.isascii() and name.isdigit())
     if len(pids) > MAX_PROCESSES:
         raise CannotTellError(f"/proc shows {len(pids)} processes: too many to look at")
-    found = (_read(view, pid) for pid in pids if pid != ours)
-    return {process.pid: process for process in found if process is not None}
+    return {pid: process for pid in pids if (process := _read(view, pid)) is not None}
+
+
+async def host_processes(context: CheckContext, *, required: bool = True) -> dict[int, Process]:
+    """``read_processes``, cached for all checks. Raises ``CannotTellError``, with ``required`` also when there are none."""
+
+    async def read() -> dict[int, Process]:
+        return await context.look("/proc", lambda: read_processes(context.view))
+
+    found: dict[int, Process] = await context.once("processes", read)
+    if required and not found:
+        raise CannotTellError("/proc shows no processes")
+    return found
+
+
+def user_processes(processes: Mapping[int, Process]) -> list[Process]:
+    """The processes that have a command line, which excludes kernel threads."""
+    return [process for process in processes.values() if process.argv]
 
 
 def engine_processes(processes: Mapping[int, Process]) -> tuple[Process, ...]:
@@ -134,18 +150,24 @@ def _ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[P
 
 
 def _read(view: HostView, pid: int) -> Process | None:
+    command = (view.text(f"/proc/{pid}/cmdline") or "").strip("\0")
+    argv = tuple(command.split("\0")) if command else ()
+    if view.live and pid == os.getpid():
+        argv = argv[:1]  # the engine command that doctor was asked to check is not a running engine
     try:
         stat = parse_stat(view.read(f"/proc/{pid}/stat").encode())
     except (OSError, ValueError, IndexError):
-        return None
-    if stat.ended:
-        return None
-    argv = tuple((view.text(f"/proc/{pid}/cmdline") or "").strip("\0").split("\0"))
-    # Only of engines: they are what it is asked of, and a host has thousands of others.
-    shell = Process(pid, stat.ppid, stat.comm, argv, None)
-    if shell.is_worker or shell.is_server:
-        return dataclasses.replace(shell, env=_environment(view, pid), box=_box(view, pid))
-    return shell
+        if view.live or not argv:
+            return None
+        ppid, name = 0, argv[0].rpartition("/")[2]  # a host recorded without stat files
+    else:
+        if stat.ended:
+            return None
+        ppid, name = stat.ppid, stat.comm
+    process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
+    if process.is_worker or process.is_server:
+        return dataclasses.replace(process, box=_box(view, pid))
+    return process
 
 
 def _box(view: HostView, pid: int) -> str:

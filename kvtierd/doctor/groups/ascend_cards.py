@@ -20,7 +20,7 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.doctor.groups.ascend import GROUP, no_npus
-from kvtierd.doctor.looking import container_mark
+from kvtierd.doctor.host_files import container_mark
 from kvtierd.plan.device_files import UB_DEVICES, die_devices, shared_devices
 from kvtierd.plan.inventory import Inventory, Npu
 from kvtierd.plan.model import UnitSpec

@@ -10,7 +10,7 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok,
 from kvtierd.cluster.certificates.identity import check_identity
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.peers.facts import WRONG_CLOCK_SECONDS
-from kvtierd.doctor.looking import here, own_name, shown
+from kvtierd.doctor.host_files import here, own_name, shown
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings

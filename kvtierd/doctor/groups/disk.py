@@ -6,7 +6,7 @@ import re
 from typing import Final, NamedTuple
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.doctor.looking import file_facts, mount_of, mounts, nearest, present, resolved
+from kvtierd.doctor.host_files import file_facts, mount_of, mounts, nearest, present, resolved
 from kvtierd.quantities import format_size
 from kvtierd.settings.model import PathsSettings
 

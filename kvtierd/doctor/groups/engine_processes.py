@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.doctor.engine_lines import EngineLine, engine_lines, planned_engines, processes
+from kvtierd.doctor.engine_lines import EngineLine, engine_lines, planned_engines
 from kvtierd.doctor.groups.engine import GROUP
-from kvtierd.doctor.processes import SEED, Process, engine_processes, families, orphans
+from kvtierd.doctor.processes import SEED, Process, engine_processes, families, host_processes, orphans
 from kvtierd.plan.environment import is_hash_seed
 
 __all__ = ["GROUP"]
@@ -61,7 +61,7 @@ def _seed_of(line: EngineLine) -> Outcome | None:
 )
 async def running_seed(context: CheckContext) -> Outcome:
     """/proc/PID/environ of API servers and workers."""
-    found = [p for p in engine_processes(await processes(context)) if "sglang" not in p.command]
+    found = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
     if not found:
         return absent("no vLLM runs here")
     hidden = [p for p in found if p.env is None]
@@ -90,7 +90,7 @@ async def running_seed(context: CheckContext) -> Outcome:
 )
 async def stale_workers(context: CheckContext) -> Outcome:
     """Workers whose parents lead to process 1 with no API server between, and npu-smi's cards that they hold."""
-    table = await processes(context)
+    table = await host_processes(context)
     inventory = await context.inventory()
     devices = {(npu.card, npu.chip): npu.device for npu in inventory.npus}
     found: list[Outcome] = []

@@ -7,9 +7,7 @@ from urllib.parse import urlsplit
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
-from kvtierd.doctor.looking import (
-    Process,
-    all_processes,
+from kvtierd.doctor.host_files import (
     file_facts,
     here,
     mount_of,
@@ -29,6 +27,7 @@ from kvtierd.doctor.memcache_files import (
     summed,
     values,
 )
+from kvtierd.doctor.processes import Process, host_processes, user_processes
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.mmc_conf.rules import DRAM, METRICS_URL
@@ -170,11 +169,11 @@ async def env_confs(context: CheckContext) -> Outcome:
     """/proc/PID/environ of every process we may read, and the files it names."""
     version, a3 = await reader_of(context)
     view = context.view
-    listed = await all_processes(context)
+    listed = user_processes(await host_processes(context, required=False))
 
     def look() -> Outcome:
         named = confs_of(view, listed)
-        hidden = sum(p.environ is None for p in listed)
+        hidden = sum(p.env is None for p in listed)
         found = []
         for file in dict.fromkeys(conf for _, _, conf in named):
             pids = ", ".join(str(p.pid) for p, _, conf in named if conf == file)
@@ -204,10 +203,10 @@ async def env_confs(context: CheckContext) -> Outcome:
 )
 async def one_meta(context: CheckContext) -> Outcome:
     """Processes that run a MetaService which is not kvtierd's, and the owner of the lock file."""
-    found = await all_processes(context)
+    found = user_processes(await host_processes(context, required=False))
     foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
     if foreign:
-        told = ", ".join(f"{p.name} (pid {p.pid})" for p in foreign)
+        told = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
         make = fail if any(_in_the_way(context, p) for p in foreign) else note
         return make(f"a MetaService that is not kvtierd's runs: {told}")
     if any(_is_meta(p) for p in found):
@@ -238,7 +237,7 @@ def _in_the_way(context: CheckContext, process: Process) -> bool:
 
 def _is_meta(process: Process) -> bool:
     return any(_META_WORDS.search(word) for word in process.argv[1:4]) or bool(
-        _META_WORDS.search(process.name)
+        _META_WORDS.search(process.program)
     )
 
 
@@ -246,7 +245,7 @@ def _is_ours(context: CheckContext, process: Process) -> bool:
     """By its control group (systemd), by our wrapper, or by the files it was given."""
     if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
-    given = (process.environ or {}).get("MMC_META_CONFIG_PATH", "")
+    given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
     settings = context.settings
     own = (settings.paths.state, settings.paths.runtime) if settings else ("/var/lib/kvtierd", "/run/kvtierd")
     return any("kvtierd" in word and "run_meta" in word for word in process.argv) or any(
@@ -361,7 +360,7 @@ async def _tls_problems(
 )
 async def exposed(context: CheckContext) -> Outcome:
     """metrics_url in the files of --conf and in those that running processes name."""
-    listed = await all_processes(context)
+    listed = user_processes(await host_processes(context, required=False))
 
     def look() -> list[ConfFile]:
         named = [conf for _, _, conf in confs_of(context.view, listed)]

@@ -23,7 +23,7 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network import GROUP
-from kvtierd.doctor.looking import container_mark
+from kvtierd.doctor.host_files import container_mark
 from kvtierd.host import hccn
 from kvtierd.host.view import CommandResult
 from kvtierd.plan.device_files import driver_number

@@ -16,7 +16,7 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.looking import container_mark
+from kvtierd.doctor.host_files import container_mark
 from kvtierd.host.memory import parse_meminfo
 from kvtierd.quantities import format_size
 

@@ -19,7 +19,8 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.looking import file_facts, processes
+from kvtierd.doctor.host_files import file_facts
+from kvtierd.doctor.processes import read_processes, user_processes
 from kvtierd.redact import secrets_in
 from kvtierd.secret_rules import means_secret
 from kvtierd.settings import Settings
@@ -262,10 +263,10 @@ def secrets(context: CheckContext) -> Outcome:
             if secrets_in({name: value})
         ]
     found += [warn(f"the given command has {flag}") for flag in secret_flags(context.engine_argv)]
-    listed = processes(context.view)
+    listed = user_processes(read_processes(context.view))
     for process in listed:
         found += [
-            warn(f"{process.name} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
+            warn(f"{process.program} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
         ]
     if not listed and not found and not context.view.names("/proc"):
         return unknown("/proc cannot be read")

@@ -6,8 +6,7 @@ import re
 from typing import Final
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.doctor.looking import processes
-from kvtierd.doctor.memcache_files import VARIABLES
+from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_processes
 from kvtierd.doctor.unit_files import Assignment, Unit, is_on, read_unit
 from kvtierd.host.view import HostView
 from kvtierd.units.choice import OLDEST_SYSTEMD
@@ -250,12 +249,12 @@ def memlock(context: CheckContext) -> Outcome:
     if own.file is not None and own.last("LimitMEMLOCK") is None:
         found.append(note(f"{own.file} sets no LimitMEMLOCK=infinity"))
     seen, limited = 0, dict[str, list[str]]()
-    for process in processes(view):
-        if VARIABLES.keys() & (process.environ or {}).keys():
+    for process in user_processes(read_processes(view)):
+        if CONF_VARIABLES.keys() & (process.env or {}).keys():
             seen += 1
             limit_bytes = _memlock_of(view, process.pid)
             if limit_bytes is not None and limit_bytes != "unlimited":
-                limited.setdefault(limit_bytes, []).append(f"{process.name} {process.pid}")
+                limited.setdefault(limit_bytes, []).append(f"{process.program} {process.pid}")
     # The emulated driver locks nothing.
     emulated = context.settings is not None and context.settings.node.series == "emulated"
     make = note if emulated else warn

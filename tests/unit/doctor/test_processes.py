@@ -1,14 +1,14 @@
 """Engines and their workers in a made-up /proc."""
 
 import os
+import sys
 
 import pytest
 
-from kvtierd.checks import CannotTellError
 from kvtierd.doctor.processes import engine_processes, families, orphans, read_processes
 from kvtierd.host.view import HostView
 
-from .bedside import written
+from .fake_host import examined, written
 
 
 def process(root, pid, ppid, comm, *argv, env=None, state="S", cgroup=None):
@@ -102,12 +102,14 @@ def test_zombies_and_nonsense_are_left_out(tmp_path):
     assert read_processes(HostView(tmp_path)) == {}
 
 
-def test_only_the_wanted_variables_are_kept_and_only_of_engines(tmp_path):
+def test_only_the_wanted_variables_are_kept(tmp_path):
     process(tmp_path, 20, 1, "vllm", *SERVE, env=["PYTHONHASHSEED=0", "HF_TOKEN=secret"])
-    process(tmp_path, 30, 1, "sshd", env=["PYTHONHASHSEED=1"])
+    process(tmp_path, 30, 1, "sshd", env=["MMC_META_CONFIG_PATH=/m.conf", "PASSWORD=secret"])
+    process(tmp_path, 40, 1, "sshd")
     table = read_processes(HostView(tmp_path))
     assert table[20].env == {"PYTHONHASHSEED": "0"}
-    assert table[30].env is None
+    assert table[30].env == {"MMC_META_CONFIG_PATH": "/m.conf"}
+    assert table[40].env is None
     assert [p.pid for p in engine_processes(table)] == [20]
 
 
@@ -125,11 +127,10 @@ def test_a_command_line_is_never_shown(tmp_path):
 
 
 def test_a_root_without_proc(tmp_path):
-    with pytest.raises(CannotTellError):
-        read_processes(HostView(tmp_path))
+    assert examined("engine.stale-workers", tmp_path).severity == "unknown"
 
 
 def test_the_command_line_that_doctor_was_given_is_no_engine_that_runs():
     others = read_processes(HostView())
-    assert os.getpid() not in others
+    assert others[os.getpid()].argv == tuple(sys.orig_argv[:1])
     assert os.getppid() in others

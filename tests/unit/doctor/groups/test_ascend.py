@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.plan.inventory import NpuProcess
 
-from ..bedside import DRIVER, GIB, engine, examined, host, npus, planned, said, written
+from ..fake_host import DRIVER, GIB, engine, examined, host, npus, planned, said, written
 
 INFO = "/etc/ascend_install.info"
 GOOD_INFO = "Driver_Install_Path_Param=/usr/local/Ascend\nDriver_Install_Mode=normal\nDriver_Install_Status=complete\n"

@@ -9,7 +9,7 @@ from kvtierd.host import interpreters
 from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import PortUse
 
-from ..bedside import GIB, engine, examined, host, npus, planned, said, written
+from ..fake_host import GIB, engine, examined, host, npus, planned, said, written
 from ..test_processes import SERVE, process
 
 PY = "/opt/v/bin/python3"

@@ -6,7 +6,7 @@ from kvtierd.host.memory import read_pools
 from kvtierd.host.view import HostView, RecordedRunner
 
 from ...plan import plan_lab
-from ..bedside import GIB, examined, written
+from ..fake_host import GIB, examined, written
 
 
 @pytest.mark.parametrize(

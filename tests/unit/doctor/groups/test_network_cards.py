@@ -9,7 +9,7 @@ from kvtierd.doctor.groups import network_cards
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Npu
 
-from ..bedside import DRIVER, examined, host, said, written
+from ..fake_host import DRIVER, examined, host, said, written
 
 WITH_GAP = host(npus=(Npu(device=0, card=0, name="910B3"), Npu(device=1, card=2, name="910B3")))
 

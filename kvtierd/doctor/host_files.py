@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
 
-MAX_PROCESSES: Final = 20_000
 CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
 
 
@@ -68,53 +67,9 @@ def nearest(view: HostView, path: str) -> str:
     return path or "/"
 
 
-class Process(NamedTuple):
-    """A running process. ``environ`` is ``None`` where it may not be read (another user's)."""
-
-    pid: int
-    argv: tuple[str, ...]
-    environ: dict[str, str] | None
-
-    @property
-    def name(self) -> str:
-        """The program's name, without its directory."""
-        return self.argv[0].rpartition("/")[2] if self.argv else "?"
-
-
-def processes(view: HostView) -> list[Process]:
-    """Those with a command line, by pid. May wait for a process that the kernel holds: call it in a thread."""
-    found = []
-    pids = sorted(int(name) for name in view.names("/proc") if name.isdecimal())
-    for pid in pids[:MAX_PROCESSES]:
-        argv = _words(view, f"/proc/{pid}/cmdline")
-        if argv:
-            pairs = _words(view, f"/proc/{pid}/environ")
-            environ = None if pairs is None else dict(p.split("=", 1) for p in pairs if "=" in p)
-            found.append(Process(pid, argv, environ))
-    return found
-
-
-async def all_processes(context: CheckContext) -> list[Process]:
-    """``processes`` of the host, read once for all checks. Raises ``CannotTellError``."""
-
-    async def asking() -> list[Process]:
-        return await context.look("/proc", lambda: processes(context.view))
-
-    found: list[Process] = await context.once("command lines", asking)
-    return found
-
-
 def container_mark(view: HostView) -> str | None:
     """The file by which docker or podman marks a container, when the host that is looked at is one."""
     return next((mark for mark in CONTAINER_MARKS if view.exists(mark)), None)
-
-
-def _words(view: HostView, name: str) -> tuple[str, ...] | None:
-    try:
-        text = view.read(name)
-    except OSError:
-        return None
-    return tuple(text.removesuffix("\n").removesuffix("\0").split("\0")) if text.strip("\0\n ") else ()
 
 
 class Mount(NamedTuple):
