@@ -9,12 +9,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvtierd.cluster.client_recovery import PoolClient
-from kvtierd.host.containers import container_pid
 from kvtierd.host.links import links_to
 from kvtierd.node.state import Node
-from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan, NodePlan
-from kvtierd.units.procfs import descendants, process_table
+from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.procfs import process_table
 
 TAIL_LINES = 500
 _RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
@@ -34,11 +33,11 @@ async def find_clients(node: Node, plan: NodePlan) -> dict[str, PoolClient]:
         spec = plan.unit(view.id)
         if spec is None or node.detached.is_off(view.id, view.instance):
             continue
-        container = container_of(spec.argv)
-        pid = view.pid if container is None else await asyncio.to_thread(container_pid, *container)
+        pid = await asyncio.to_thread(root_pid, spec.argv, view.pid)
         client = PoolClient(view.id, view.instance, holder=view.kind == "pool")
         if pid is not None and rows is not None:
-            client = _by_endpoint(client, {pid, *(child.pid for child in descendants((pid,), table))}, rows)
+            processes = await asyncio.to_thread(unit_processes, view.id, pid, table)
+            client = _by_endpoint(client, {pid, *processes}, rows)
         elif pid is not None and plan.direct is not None:
             client = await _by_sockets(client, pid, plan.direct)
         if client.holder and not client.ranks:

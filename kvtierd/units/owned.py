@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from kvtierd.host.containers import container_pid
-from kvtierd.plan.docker import container_of
 from kvtierd.units import procfs
+from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.shim.record import read_record
 from kvtierd.units.systemd.files import is_in_service, pids_under_systemd
 
 
 def owned_pids(runtime: Path) -> frozenset[int]:
     """Process ids of all running units of the daemon with this runtime directory, whichever backend keeps them."""
-    services = set().union(*pids_under_systemd(runtime).values())
-    for pid in services.copy():
-        services |= _in_container(pid)
-    return pids_under_shims(runtime / "units") | services
+    services = [(unit_id, pid) for unit_id, pids in pids_under_systemd(runtime).items() for pid in pids]
+    return pids_under_shims(runtime / "units") | _unit_pids(services)
 
 
 def is_owned(line: Sequence[procfs.Stat], runtime: Path) -> bool:
@@ -56,28 +54,17 @@ def pids_under_shims(units_directory: Path) -> frozenset[int]:
     Processes in a unit's container count: they are no children of docker's client, but its ports are the unit's.
     A recorded number that another process has by now is not ours: start time and boot are compared.
     """
-    pids: set[int] = set()
-    for record in running_records(units_directory):
-        if procfs.find_process(record["pid"], record["start_ticks"]) is None:
-            continue
-        try:
-            process = psutil.Process(record["pid"])
-            pids |= _family(process)
-            pids |= _in_container(record["pid"])
-        except psutil.Error:
-            continue
-    return frozenset(pids)
+    records = running_records(units_directory)
+    return _unit_pids(
+        [(r["unit_id"], r["pid"]) for r in records if procfs.find_process(r["pid"], r["start_ticks"])]
+    )
 
 
-def _in_container(pid: int) -> set[int]:
-    """The processes of the container whose client this is, if it is one."""
-    try:
-        container = container_of(psutil.Process(pid).cmdline())
-        inside = container_pid(*container) if container else None
-        return _family(psutil.Process(inside)) if inside is not None else set()
-    except psutil.Error:
-        return set()
-
-
-def _family(process: psutil.Process) -> set[int]:
-    return {process.pid, *(child.pid for child in process.children(recursive=True))}
+def _unit_pids(members: Sequence[tuple[str, int]]) -> frozenset[int]:
+    """Expands (unit id, pid) pairs to all processes of those units, including their containers."""
+    roots = set(members)
+    for unit_id, pid in members:
+        with contextlib.suppress(psutil.Error):
+            roots.add((unit_id, root_pid(psutil.Process(pid).cmdline(), pid) or pid))
+    table = procfs.process_table() if roots else {}
+    return frozenset(pid for unit_id, root in roots for pid in (root, *unit_processes(unit_id, root, table)))

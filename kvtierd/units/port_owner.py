@@ -1,21 +1,30 @@
 """Whether a process outside a unit listens on one of its ports. Blocking: call it in a thread.
 
 Sockets are compared by inode, so a second listener beside the unit's own (SO_REUSEPORT) is found too.
+
+An engine's command may be the user's own script around ``docker run``. Its listener then belongs to the container runtime
+and cannot be traced to the unit, so it is accepted on the evidence that ``_is_wrapped_container`` describes.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
+import os
+from collections.abc import Sequence
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvtierd.errors import UnitError
-from kvtierd.host.containers import container_pid
 from kvtierd.host.ports import Listener, listeners_on, socket_inodes
-from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import HttpProbe, TcpProbe, UnitSpec
 from kvtierd.readable import readable
 from kvtierd.units import procfs
-from kvtierd.units.systemd.files import is_in_service
+from kvtierd.units.processes import root_pid, unit_processes
+
+CONTAINER_CLIENTS = frozenset({b"docker", b"docker-compose", b"podman", b"nerdctl", b"ctr", b"isula"})
+
+RunningUnits = Sequence[tuple[UnitSpec, int]]  # each with its main process
 
 
 class PortOwnerCheck:
@@ -24,13 +33,16 @@ class PortOwnerCheck:
     def __init__(self) -> None:
         self._last: tuple[object, str | None] = (None, None)
 
-    def conflict(self, spec: UnitSpec, pid: int | None, *, any_address: bool = False) -> str | None:
+    def conflict(
+        self, spec: UnitSpec, pid: int | None, *, any_address: bool = False, running: RunningUnits = ()
+    ) -> str | None:
         """Which port is held by whom, and what to do; ``None`` when all are free or the unit's own.
 
         Args:
             spec: The unit.
             pid: Its main process; ``None`` when it does not run.
-            any_address: Also count listeners on other addresses than the one at which the unit is asked.
+            any_address: Also count listeners on other addresses than the one at which the unit is probed.
+            running: The running units; a listener of another one is always a conflict.
 
         Raises:
             UnitError: ``unit.port-owner``: docker does not name the processes of a running unit.
@@ -39,7 +51,7 @@ class PortOwnerCheck:
         if not found:
             return None
         if self._last[0] != (pid, found):
-            self._last = ((pid, found), _find_conflict(spec, pid, found))
+            self._last = ((pid, found), _find_conflict(spec, pid, found, running))
         return self._last[1]
 
 
@@ -58,18 +70,34 @@ def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
     return ours == theirs or ours.is_unspecified or theirs.is_unspecified
 
 
-def _find_conflict(spec: UnitSpec, pid: int | None, listeners: list[Listener]) -> str | None:
+def _find_conflict(
+    spec: UnitSpec, pid: int | None, listeners: list[Listener], running: RunningUnits
+) -> str | None:
     main_sockets = (socket_inodes(pid) if pid is not None else None) or frozenset()
     if all(one.inode in main_sockets for one in listeners):
         return None
+    # Also when the unit is not running: a container that outlived its client is removed by the next start.
+    root = root_pid(spec.argv, pid)
+    if root is None and pid is not None:
+        raise UnitError(
+            f"docker does not report a process for the container of {spec.id}", code="unit.port-owner"
+        )
     table = procfs.process_table()
-    own = _own_pids(spec, pid, table)
+    own = unit_processes(spec.id, pid, table) | unit_processes(spec.id, root, table)
     own_sockets = [socket_inodes(member) for member in own]
-    for listener in listeners:
-        if any(listener.inode in (sockets or ()) for sockets in own_sockets):
-            continue
-        others = (table[other] for other in sorted(table.keys() - own))
+    outside = [one for one in listeners if not any(one.inode in (sockets or ()) for sockets in own_sockets)]
+    own_ports = {one.port for one in listeners if one not in outside}
+    script = own.get(pid) if pid is not None and root == pid and spec.kind == "engine" else None
+    for listener in outside:
+        others = (table[other] for other in sorted(table.keys() - own.keys()))
         holder = next((stat for stat in others if listener.inode in (socket_inodes(stat.pid) or ())), None)
+        if (
+            script is not None
+            and listener.port not in own_ports
+            and _is_wrapped_container(holder, script, own)
+            and not _belongs_to_unit(holder, running, table)
+        ):
+            continue
         if holder is not None:
             who = f"{readable(holder.comm)} (pid {holder.pid})"
         elif None in own_sockets or listener not in listeners_on(spec.ports):
@@ -82,19 +110,30 @@ def _find_conflict(spec: UnitSpec, pid: int | None, listeners: list[Listener]) -
     return None
 
 
-def _own_pids(spec: UnitSpec, pid: int | None, table: procfs.ProcessTable) -> set[int]:
-    roots: set[int] = set()
-    # Also when the unit does not run: a container that outlived its client is removed by the next start.
-    if (container := container_of(spec.argv)) is not None:
-        if (inside := container_pid(*container)) is not None:
-            roots.add(inside)
-        elif pid is not None:
-            raise UnitError(
-                f"docker does not say which process the container {container[0]} has", code="unit.port-owner"
-            )
-    if pid is not None:
-        roots |= {pid, *(s.pid for s in table.values() if s.session == pid or is_in_service(s.pid, spec.id))}
-        parent = table.get(table[pid].ppid) if pid in table else None
-        if parent is not None and parent.comm == "kvtierd-shim":  # it inherits the unit's orphans
-            roots.add(parent.pid)
-    return roots | {stat.pid for stat in procfs.descendants(roots, table)}
+def _is_wrapped_container(holder: procfs.Stat | None, script: procfs.Stat, own: procfs.ProcessTable) -> bool:
+    """Whether a port's holder (``None``: not visible to this user) can be a container that the script started.
+
+    The port was free before the start. The holder must not be older than the script, except dockerd, which binds published
+    ports itself. And a container must be involved: the unit runs a container client, or the holder is part of a container.
+    """
+    if holder is not None:
+        if holder.start_ticks < script.start_ticks and holder.comm != "dockerd":
+            return False
+        in_container = procfs.namespace(holder.pid) not in {"", procfs.namespace(os.getpid())}
+        if in_container or holder.comm in {"dockerd", "docker-proxy"}:
+            return True
+    return any(map(_is_container_client, own))
+
+
+def _is_container_client(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        # The second word too: the client may be a script, or run by sudo.
+        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[:2]
+        return any(word.rpartition(b"/")[2] in CONTAINER_CLIENTS for word in words)
+    return False
+
+
+def _belongs_to_unit(holder: procfs.Stat | None, running: RunningUnits, table: procfs.ProcessTable) -> bool:
+    return holder is not None and any(
+        holder.pid in unit_processes(spec.id, root_pid(spec.argv, pid), table) for spec, pid in running
+    )

@@ -11,6 +11,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.managed import Managed
+from kvtierd.units.port_owner import RunningUnits
 from kvtierd.units.probes import OK, ProbeResult, run_probes
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import ExtraCheck
@@ -32,6 +33,7 @@ class Prober:
         extra_checks: Further checks by kind of unit, run when the probes hold.
         clock: Monotonic seconds.
         wake: Called when a result may change something.
+        running_units: Lists the running units, for the port check.
     """
 
     def __init__(
@@ -40,11 +42,13 @@ class Prober:
         extra_checks: Mapping[UnitKind, ExtraCheck],
         clock: Callable[[], float],
         wake: Callable[[], None],
+        running_units: Callable[[], RunningUnits],
     ) -> None:
         self._backend = backend
         self._extra_checks = dict(extra_checks)
         self._clock = clock
         self._wake = wake
+        self._running_units = running_units
         self._slots = asyncio.Semaphore(PROBES_AT_ONCE)
 
     def start_if_due(self, managed: Managed) -> None:
@@ -90,7 +94,9 @@ class Prober:
             if spec.ports and self._port_check_due(managed, result):
                 managed.ports_checked_at = self._clock()
                 try:
-                    conflict = await asyncio.to_thread(managed.port_check.conflict, spec, process.pid)
+                    conflict = await asyncio.to_thread(
+                        managed.port_check.conflict, spec, process.pid, running=self._running_units()
+                    )
                 except KvtierError as error:
                     if result.ok and managed.status.in_start:  # what serves already is not doubted for this
                         result = ProbeResult(ok=False, reason=error.message)

@@ -89,7 +89,7 @@ class Supervisor:
         self._problems: dict[str, dict[str, str]] = {}
         self._outage_sources: set[str] = set()
         self._wake = asyncio.Event()
-        self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set)
+        self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set, self._running_units)
         self._start_slots = asyncio.Semaphore(STARTS_AT_ONCE)
 
     # --- what others call ---
@@ -401,6 +401,9 @@ class Supervisor:
             self._wake.set()
 
     # --- small things ---
+
+    def _running_units(self) -> list[tuple[UnitSpec, int]]:
+        return [(m.run_spec, m.process.pid) for m in self._units.values() if m.process and m.running]
 
     def _wanted(self, managed: Managed) -> bool:
         stopped = managed.stopped_for_now or bool(managed.suspended) or managed.spec.id in self._intents

@@ -436,6 +436,31 @@ async def test_a_stranger_on_the_port_does_not_make_a_unit_ready(backend: UnitBa
     assert "ready" not in states
 
 
+async def test_a_script_around_docker_run_becomes_ready(backend: UnitBackend, tmp_path: Path) -> None:
+    """The client is a stand-in that only waits; the test plays dockerd and starts the server outside the unit."""
+    docker = tmp_path / "docker"
+    docker.write_text("echo attached; sleep 100; true\n")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    spec = unit(SLEEPER, argv=("/bin/sh", "-c", '/bin/sh "$0" run image; true', str(docker))).model_copy(
+        update={"ports": (port,), "readiness": Readiness(probes=(TcpProbe(port=port),))}
+    )
+    supervisor = Supervisor(backend)
+    await supervisor.step([spec])
+    await wait_lines(backend, spec.id, 1)
+    code = f"import socket, sys; s = socket.create_server(('127.0.0.1', {port})); sys.stdin.read()"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE):
+        for _ in ("started", "adopted"):
+            async with asyncio.timeout(30):
+                while supervisor.views()[0].state in {"planned", "starting"}:
+                    await supervisor.wait(0.1)
+                    await supervisor.step([spec])
+            assert supervisor.views()[0].state == "ready"
+            await supervisor.close()
+            supervisor = Supervisor(backend)
+            await supervisor.adopt()
+
+
 async def test_tail_shows_the_last_run_only(backend: UnitBackend) -> None:
     for text in ("first", "second"):
         await backend.start(unit(f"print('{text}')"))

@@ -16,13 +16,12 @@ from kvtierd.accounts import runs_as
 from kvtierd.errors import KvtierError
 from kvtierd.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.files import write_atomic
-from kvtierd.host.containers import container_pid
 from kvtierd.observe.hangs.detector import Activity
-from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.readable import readable, readable_lines
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.units import procfs
+from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.progress import BUSY_SHARE
 
 DUMP_SECONDS: Final = 20.0  # for all processes together: the restart waits for it
@@ -36,8 +35,8 @@ class EngineProcesses:
 
     def __init__(self, spec: UnitSpec, pid: int) -> None:
         self._spec = spec
-        self._container = container_of(spec.argv)
-        self._root = None if self._container else pid
+        self._main_pid = pid
+        self._root: int | None = None
         self._usage = (0.0, 0.0)  # when, processor seconds
 
     def activity(self) -> Activity:
@@ -74,12 +73,8 @@ class EngineProcesses:
         return path
 
     def _processes(self) -> list[procfs.Stat]:
-        if self._root is None and self._container:
-            self._root = container_pid(*self._container)
-        table = procfs.process_table()
-        if self._root is None or self._root not in table:
-            return []
-        return procfs.process_tree(self._root, table)
+        self._root = self._root or root_pid(self._spec.argv, self._main_pid)
+        return list(unit_processes(self._spec.id, self._root, procfs.process_table()).values())
 
     def _python_stacks(self, pid: int, left_seconds: float) -> str:
         beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")

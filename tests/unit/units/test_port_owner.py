@@ -11,7 +11,7 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units import port_owner
+from kvtierd.units import processes
 from kvtierd.units.port_owner import PortOwnerCheck
 
 ME = f"(pid {os.getpid()})"
@@ -72,11 +72,45 @@ def test_the_container_of_a_unit_is_its_own(monkeypatch):
     spec = spec_for(own)
     with process(own) as inside, process() as client:
         assert f"(pid {inside})" in PortOwnerCheck().conflict(spec, client)
-        monkeypatch.setattr(port_owner, "container_of", lambda _: ("a", "docker"))
-        monkeypatch.setattr(port_owner, "container_pid", lambda *_: inside)
+        monkeypatch.setattr(processes, "container_of", lambda _: ("a", "docker"))
+        monkeypatch.setattr(processes, "container_pid", lambda *_: inside)
         assert PortOwnerCheck().conflict(spec, client) is None
         assert PortOwnerCheck().conflict(spec, None) is None, "the next start removes it"
-        monkeypatch.setattr(port_owner, "container_pid", lambda *_: None)
+        monkeypatch.setattr(processes, "container_pid", lambda *_: None)
         with pytest.raises(UnitError) as caught:
             PortOwnerCheck().conflict(spec, client)
         assert caught.value.stable_code == "unit.port-owner"
+
+
+WRAPPER = "bash -c 'exec -a docker bash -c \"echo; read\"'; true"  # a script with a child named docker
+
+
+def test_a_script_around_docker_run_may_have_its_listener_outside():
+    held = listen()
+    spec = spec_for(held)
+    with process(script=WRAPPER) as script, process() as plain, process(held) as server:
+        assert PortOwnerCheck().conflict(spec, script, running=[(spec, script)]) is None
+        named = f"(pid {server})"
+        assert named in PortOwnerCheck().conflict(spec, None), "before the start"
+        assert named in PortOwnerCheck().conflict(spec, plain), "no container is involved"
+        other = spec.model_copy(update={"id": "kvtier-engine-b"})
+        assert named in PortOwnerCheck().conflict(spec, script, running=[(other, server)])
+
+
+def test_a_holder_that_is_older_than_the_script_is_not_its_container():
+    with listen() as held, process(script=WRAPPER) as script:
+        assert ME in PortOwnerCheck().conflict(spec_for(held), script)
+
+
+def test_a_script_that_listens_itself_shares_its_port_with_nobody():
+    own = listen()
+    spec = spec_for(own)
+    with process(own, script=WRAPPER) as script, process(listen(spec.ports[0])) as second:
+        assert f"(pid {second})" in PortOwnerCheck().conflict(spec, script)
+
+
+def test_the_published_port_of_a_detached_container_is_accepted():
+    held = listen()
+    spec = spec_for(held)
+    with process() as script, process(held, script="printf docker-proxy >/proc/$$/comm; echo; read"):
+        assert PortOwnerCheck().conflict(spec, script) is None
