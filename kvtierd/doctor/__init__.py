@@ -1,1 +1,1 @@
-"""kvtierctl doctor: checks over a host, and what they found."""
+"""``kvtierctl doctor``: host and configuration checks, their runner, and the support bundle."""

@@ -1,4 +1,4 @@
-"""Makes a patient of this machine, or of a directory that looks like one."""
+"""Builds the check context for this host, or for a host recorded in a directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from kvtierd.settings import check_settings
 
 @dataclasses.dataclass(slots=True)
 class Answers:
-    """What a kvtierd said. Implements :class:`kvtierd.checks.Daemon`."""
+    """The status and peers reported by a running daemon. Implements :class:`kvtierd.checks.Daemon`."""
 
     status: Mapping[str, Any]
     peers: Mapping[str, Any]
@@ -43,7 +43,7 @@ def admit(
     now_unix: float | None = None,
     machine: str | None = None,
 ) -> CheckContext:
-    """A patient; nothing is looked at yet but the settings.
+    """Builds a check context. Only the settings are read now; inventory and plan are loaded on demand.
 
     Args:
         plugins: The engine drivers, for the plan.
@@ -78,7 +78,7 @@ def admit(
         if here:
             with contextlib.suppress(
                 KvtierError
-            ):  # the ledger is root's: else our own pages count as others'
+            ):  # only root can read the ledger; without it our own pages count as foreign
                 pids, pages = await owned_here(settings, found)
         return await asyncio.to_thread(
             lambda: plan_for(settings, found, plugins, owned_pids=pids, owned_pages=pages)

@@ -1,6 +1,6 @@
-"""A support bundle: what somebody far away needs to help, without secrets, in one file of bounded size.
+"""Writes a support bundle: diagnostics with secrets redacted, in one archive of bounded size.
 
-Works with and without a running daemon: what cannot be had stands in the manifest with its reason.
+Works with and without a running daemon: unavailable parts are listed in the manifest with the reason.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvtierd.secret_files import read_secret
 
 MIB: Final = 1024 * 1024
 MAX_BYTES: Final = 32 * MIB
-"""Of everything before packing; text packs to about a tenth."""
+"""Limit of the uncompressed content; text compresses to about a tenth."""
 TAIL_BYTES: Final = MIB
 LOG_FILES: Final = 60
 DEPTH: Final = 5
@@ -56,7 +56,7 @@ HOST_FILES: Final = (
     "/proc/meminfo", "/proc/cmdline", "/proc/buddyinfo", "/proc/mounts", "/etc/os-release", "/etc/ascend_install.info",
     "/etc/hccn.conf", "/proc/sys/kernel/osrelease",
 )  # fmt: skip
-"""No environment of a process is among them, and no file of keys."""
+"""Process environments and key files are deliberately not included."""
 PROMPTS: Final = "engines' logs may hold prompts and answers, and those are left in"
 
 
@@ -69,7 +69,7 @@ class Part(NamedTuple):
 
 
 class Bundle(NamedTuple):
-    """What was written."""
+    """A written archive and the parts listed in its manifest."""
 
     path: Path
     size_bytes: int
@@ -82,38 +82,38 @@ async def write_bundle(
     checks: Iterable[Check],
     client: ControlClient,
     *,
-    most_bytes: int = MAX_BYTES,
+    max_bytes: int = MAX_BYTES,
 ) -> Bundle:
     """Gathers everything and writes ``output``, a ``.tar.gz`` that only its owner can read.
 
     Raises:
         KvtierError: It cannot be written.
     """
-    gathering = _Gathering(context, tuple(checks), client, most_bytes)
-    await gathering.everything()
+    collector = _Collector(context, tuple(checks), client, max_bytes)
+    await collector.collect()
     try:
-        size = await asyncio.to_thread(gathering.write, output)
+        size = await asyncio.to_thread(collector.write, output)
     except OSError as error:
         raise KvtierError(
             f"{output} cannot be written: {error.strerror or error}",
             hint="--output names another place",
             code="bundle.write",
         ) from None
-    return Bundle(output, size, tuple(gathering.parts))
+    return Bundle(output, size, tuple(collector.parts))
 
 
-class _Gathering:
+class _Collector:
     def __init__(
-        self, context: CheckContext, checks: tuple[Check, ...], client: ControlClient, most_bytes: int
+        self, context: CheckContext, checks: tuple[Check, ...], client: ControlClient, max_bytes: int
     ) -> None:
         self._context, self._checks, self._client = context, checks, client
-        self._room = most_bytes
+        self._free_bytes = max_bytes
         self._files: list[tuple[str, bytes]] = []
         self._redact = Redactor(_known_secrets(context))
         self.parts: list[Part] = []
 
-    async def everything(self) -> None:
-        """What matters most first: when the room is used up, the rest is left out and said so."""
+    async def collect(self) -> None:
+        """Collects all parts by priority; those over the size limit are omitted and noted in the manifest."""
         await self._part("versions.json", self._versions)
         await self._part("doctor.json", self._doctor)
         await self._part("settings.toml", self._settings)
@@ -141,7 +141,7 @@ class _Gathering:
             await self._part(name, functools.partial(asyncio.to_thread, tail, path))
 
     async def _part(self, name: str, make: Callable[[], Awaitable[Any]]) -> None:
-        """A text, or JSON values: these are redacted by their names, and stay JSON."""
+        """Adds one part, text or JSON. JSON is redacted by key name, so it stays valid."""
         try:
             async with asyncio.timeout(PART_SECONDS):
                 content = await make()
@@ -160,15 +160,15 @@ class _Gathering:
         elif name.endswith(".json"):
             content = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
         data = content.encode("utf-8", "replace")
-        if len(data) > self._room:
+        if len(data) > self._free_bytes:
             self.parts.append(Part(name, 0, "left out: the bundle would become too large"))
             return
-        self._room -= len(data)
+        self._free_bytes -= len(data)
         self._files.append((name, data))
         self.parts.append(Part(name, len(data)))
 
     def write(self, output: Path) -> int:
-        """The archive; returns its size."""
+        """Writes the archive and returns its size in bytes."""
         listing = f"Secrets are ***; {PROMPTS}.\n\n" + "".join(
             f"{part.size_bytes:>10}  {part.name}{f'  NOT THERE: {part.problem}' if part.problem else ''}\n"
             for part in self.parts
@@ -230,7 +230,7 @@ class _Gathering:
     async def _engine_metrics(self) -> list[tuple[str, str]]:
         try:
             plan = await self._context.plan()
-        except Exception:  # noqa: BLE001 - said beside plan.json already
+        except Exception:  # noqa: BLE001 - already reported for plan.json
             return []
         urls = [(u.metrics_url, u.id) for u in plan.units if u.metrics_url] if plan else []
         if plan is not None and plan.meta is not None and plan.tls is None:
@@ -257,7 +257,7 @@ class _Gathering:
         ]
 
 
-def tail(path: Path, most_bytes: int = TAIL_BYTES) -> str:
+def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
     """The end of a file, from a whole line on; undecodable bytes are replaced. Never waits for a pipe.
 
     Raises:
@@ -265,15 +265,15 @@ def tail(path: Path, most_bytes: int = TAIL_BYTES) -> str:
     """
     with open(path, "rb", opener=strict_opener) as stream:
         size = os.fstat(stream.fileno()).st_size
-        if size > most_bytes:
-            stream.seek(size - most_bytes)
+        if size > max_bytes:
+            stream.seek(size - max_bytes)
             stream.readline()
-        text = stream.read(most_bytes).decode("utf-8", "replace")
-    return f"[the last {most_bytes} of {size} bytes]\n{text}" if size > most_bytes else text
+        text = stream.read(max_bytes).decode("utf-8", "replace")
+    return f"[the last {max_bytes} of {size} bytes]\n{text}" if size > max_bytes else text
 
 
 def journal_lines(path: Path) -> list[dict[str, Any]]:
-    """The newest entries of the journal of actions, read without disturbing who writes it."""
+    """The newest entries of the action journal, opened read-only so that the daemon is not disturbed."""
     if not path.exists():
         raise KvtierError("there is no journal yet")
     with sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=2.0) as db:
@@ -314,7 +314,7 @@ def _age(path: Path) -> float:
 
 
 def _known_secrets(context: CheckContext) -> set[str]:
-    """Those in the settings, and what secret files under the state directory hold, as far as we may read them."""
+    """Secrets from the settings and from the readable secret files under the state directory."""
     settings = context.settings
     if settings is None:
         return set()

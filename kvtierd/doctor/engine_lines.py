@@ -1,7 +1,7 @@
-"""Engines' command lines, as far as doctor has to understand them: planned ones, running ones, and the one it was given.
+"""Parses engine command lines for the checks: planned engines, running ones, and the command given to doctor.
 
-vLLM takes ``--a-b c``, ``--a_b=c``, ``--a.key value`` and a few short names; SGLang the first two. What is said twice
-counts as said last, as argparse has it.
+vLLM takes ``--a-b c``, ``--a_b=c``, ``--a.key value`` and a few short names; SGLang the first two. If an option is repeated,
+the last value wins, as in argparse.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvtierd.plan.model import UnitSpec
 PACKAGES: Final = ("sglang", "vllm", "vllm-ascend")
 TRANSFER: Final = "kv-transfer-config"
 STORES: Final = frozenset({"AscendStoreConnector", "MooncakeConnectorStoreV1", "MooncakeStoreConnectorV1"})
-"""vllm-ascend's connector to a pool, under its names of several releases."""
+"""The names that vllm-ascend's pool connector has had in different releases."""
 
 _SHORT: Final = {"tp": "tensor-parallel-size", "pp": "pipeline-parallel-size", "dp": "data-parallel-size"}
 _SGLANG_NAMES: Final = {"tp-size": "tensor-parallel-size", "pp-size": "pipeline-parallel-size",
@@ -38,7 +38,7 @@ _HYBRID: Final = re.compile(
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineLine:
-    """One engine as its command line says it.
+    """The parsed command line of one engine.
 
     Attributes:
         who: For messages: "engine qwen3", "the command line", "vllm (pid 12)".
@@ -51,7 +51,7 @@ class EngineLine:
         memcache: MemCache's version in that interpreter.
         source: "plan", "given" or "running".
         words: Its options as they were given.
-        box: The container it runs in, "" for the host: sockets in files are not shared between them.
+        container: The container it runs in, "" for the host: unix sockets are not shared between them.
     """
 
     who: str
@@ -64,7 +64,7 @@ class EngineLine:
     versions: Mapping[str, str] = dataclasses.field(default_factory=dict)
     memcache: str | None = None
     words: tuple[str, ...] = ()
-    box: str = ""
+    container: str = ""
 
     def number(self, name: str, default: int) -> int:
         """An option that is a whole number; the default where it is something else (the engine refuses that itself)."""
@@ -73,7 +73,7 @@ class EngineLine:
 
     @property
     def port(self) -> int:
-        """Of its API."""
+        """The port of the engine's HTTP API."""
         return self.number("port", 8000 if self.kind == "vllm" else 30000)
 
     @property
@@ -144,7 +144,7 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
 
 
 async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """The line that doctor was given and the planned engines, with what is known of their versions."""
+    """The command given to doctor and the planned engines, with their versions where known."""
     lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _engine_lines(context))
     return lines
 
@@ -152,11 +152,13 @@ async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
     found = [
-        (read_line(p.argv, p.shown, "running", p.env or {}), p.box)
+        (read_line(p.argv, p.shown, "running", p.env or {}), p.container)
         for p in (await host_processes(context)).values()
         if p.is_server
     ]
-    return tuple(dataclasses.replace(line, box=box) for line, box in found if line is not None)
+    return tuple(
+        dataclasses.replace(line, container=container) for line, container in found if line is not None
+    )
 
 
 async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
@@ -248,7 +250,7 @@ def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
             name = None if equals else name
         elif name is not None:
             flags[name] = f"{flags[name]} {word}" if flags[name] else word
-            # Several values are rare and none of ours: the next plain word belongs to nobody.
+            # None of the checked options takes several values, so the next plain word is positional.
             name = None
         else:
             plain.append(word)

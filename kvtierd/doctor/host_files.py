@@ -1,6 +1,6 @@
-"""What several checks look at: a file's mode and owner, running processes, mounts; on this host and on recorded ones.
+"""File system helpers for the checks (modes, owners, paths, mounts), for live and recorded hosts.
 
-Modes, owners and room come from ``stat`` and ``df``, so that a recorded host answers like a live one.
+Modes, owners and free space come from ``stat`` and ``df``, so that a recorded host answers like a live one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
 
 
 class FileFacts(NamedTuple):
-    """What is at a path, a symbolic link not followed. ``mode`` has the twelve permission bits."""
+    """The type, mode and owner of a file. ``mode`` has the twelve permission bits."""
 
     kind: str
     mode: int
@@ -26,7 +26,6 @@ class FileFacts(NamedTuple):
 
     @property
     def is_link(self) -> bool:
-        """Whether it is a symbolic link."""
         return self.kind == "symbolic link"
 
 
@@ -43,7 +42,7 @@ async def file_facts(context: CheckContext, path: str, *, follow: bool = False) 
 
 
 def present(view: HostView, path: str) -> bool:
-    """Whether there is something at this path, if only a link that leads nowhere. Raises ``CannotTellError``."""
+    """Whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
     try:
         parent, _, name = path.rstrip("/").rpartition("/")
         (view.path(parent or "/") / name).lstat()
@@ -56,7 +55,7 @@ def present(view: HostView, path: str) -> bool:
 
 def resolved(view: HostView, path: str) -> str:
     """The path on that host with all links followed."""
-    real = here(view, path)
+    real = local_path(view, path)
     return os.path.realpath(real) if view.live else "/" + str(real.relative_to(view.root)).removeprefix(".")
 
 
@@ -68,12 +67,12 @@ def nearest(view: HostView, path: str) -> str:
 
 
 def container_mark(view: HostView) -> str | None:
-    """The file by which docker or podman marks a container, when the host that is looked at is one."""
+    """The marker file of docker or podman, if the checked host is a container."""
     return next((mark for mark in CONTAINER_MARKS if view.exists(mark)), None)
 
 
 class Mount(NamedTuple):
-    """A line of /proc/mounts."""
+    """One parsed line of /proc/mounts."""
 
     device: str
     directory: str
@@ -82,7 +81,6 @@ class Mount(NamedTuple):
 
     @property
     def read_only(self) -> bool:
-        """Whether nothing can be written there."""
         return "ro" in self.options
 
 
@@ -107,12 +105,12 @@ def mount_of(found: list[Mount], path: str) -> Mount | None:
 
 
 def shown(view: HostView, text: str) -> str:
-    """Text of a reader that knows this machine's paths only, in paths of the host."""
+    """Rewrites local paths in a text as paths of the checked host."""
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
 def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
-    """This node's name, as the plan finds it: as written, by its address among the peers, else the host's."""
+    """This node's name, resolved as the planner does: from the settings, by peer address, or the host name."""
     settings = context.settings
     if settings is None:
         return hostname
@@ -122,8 +120,8 @@ def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) ->
     return next((p.name for p in settings.cluster.peers if p.address in mine), hostname)
 
 
-def here(view: HostView, path: str) -> Path:
-    """Where a file of the host is on this machine. Raises ``CannotTellError``."""
+def local_path(view: HostView, path: str) -> Path:
+    """The local path of a file of the checked host. Raises ``CannotTellError``."""
     try:
         return view.path(path)
     except OSError as error:

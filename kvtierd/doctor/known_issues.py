@@ -1,7 +1,7 @@
-"""The table of known issues: faults of certain versions of other people's software, as data (``known_issues.toml``).
+"""Loads ``known_issues.toml``, the table of known bugs in specific versions of third-party software.
 
-An issue holds where the component's version is in ``versions`` and every word of ``when`` is true; a word that cannot be
-told from the settings leaves it open.
+An issue applies if the component's version is in ``versions`` and every condition in ``when`` is true; a condition that
+the settings do not determine leaves the result undecided.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ WORDS: Final = {
     "torchair-graph-config": "torchair_graph_config in the engine's options",
     "mooncake": "the backend mooncake",
 }
-"""Every word that ``when`` may have, and what it means."""
+"""The conditions allowed in ``when``, with their descriptions."""
 
 
 def _specifier(text: str) -> str:
@@ -55,13 +55,13 @@ def _word(text: str) -> str:
 
 
 class KnownIssue(BaseModel):
-    """One issue.
+    """One entry of the table of known issues.
 
     Attributes:
         id: Stable, begins with the component.
         versions: PEP 440, those that are known to have it; "" is every version known so far.
         fixed_in: The first version that is known to be without it; "": no fix is known.
-        when: Words of ``WORDS``, all of which must be true.
+        when: Keys of ``WORDS``, all of which must be true.
         severity: As of a check: note, warn, or fail (does not work, or gives wrong results).
         handled: kvtierd works around it; it matters to those who run the component by hand.
         title: What happens.
@@ -93,7 +93,7 @@ class KnownIssue(BaseModel):
 
     @property
     def fix(self) -> str:
-        """For people: which version mends it."""
+        """The version that fixes it, as display text."""
         return f"fixed in {self.fixed_in}" if self.fixed_in else "no fix known"
 
     def concerns(self, version: str) -> bool | None:
@@ -108,7 +108,7 @@ class _Table(BaseModel):
 
 
 def known_issues() -> tuple[KnownIssue, ...]:
-    """The issues that kvtierd brings, in the order of the file. Raises ``UsageError``."""
+    """The built-in known issues, in file order. Raises ``UsageError``."""
     return parse_issues((resources.files("kvtierd.doctor") / FILE).read_text("utf-8"))
 
 
@@ -149,8 +149,8 @@ def read_version(text: str) -> Version | None:
         return None
 
 
-def words_that_hold(settings: Settings | None) -> dict[str, bool]:
-    """Word -> whether it is true here; one that cannot be told is missing."""
+def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
+    """Evaluates the ``when`` conditions; those that the settings do not determine are omitted."""
     if settings is None:
         return {}
     options = [json.dumps(engine.args, default=str) for engine in settings.engine]

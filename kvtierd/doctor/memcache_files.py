@@ -1,4 +1,4 @@
-"""MemCache's configuration files as doctor meets them: named by the operator, or by a running engine's environment."""
+"""Finds and checks MemCache configuration files, given with ``--conf`` or named in a process's environment."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtierd.checks import CannotTellError, CheckContext, Outcome, fail, note, unknown, warn
-from kvtierd.doctor.host_files import here, present, shown
+from kvtierd.doctor.host_files import local_path, present, shown
 from kvtierd.doctor.processes import CONF_VARIABLES, Process
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
@@ -27,7 +27,7 @@ _JSON_NAMES = {"metrics_url": METRICS_URL, "log_path": LOG_PATH}
 
 
 class ConfFile(NamedTuple):
-    """A file to check. ``place`` is how it is called to the operator, ``path`` where it is on this machine.
+    """A file to check. ``place`` is the path shown to the operator, ``path`` the local one.
 
     ``kind`` is ``None`` when the name does not tell what it is. ``link`` is the path on the host where it may be a
     symbolic link that ``path`` has followed already.
@@ -40,7 +40,7 @@ class ConfFile(NamedTuple):
 
 
 def named_confs(context: CheckContext) -> list[ConfFile]:
-    """Those of ``--conf``."""
+    """The files given with ``--conf``."""
     return [
         ConfFile(shown(context.view, str(path)), path.absolute(), kind_of(path.name))
         for path in context.confs
@@ -58,14 +58,14 @@ def confs_of(view: HostView, found: Iterable[Process]) -> list[tuple[Process, st
                 own = f"/proc/{process.pid}/root{path}"
                 place = own if view.exists(own) else path
                 link = None if view.live else place
-                confs.append((process, variable, ConfFile(path, here(view, place), kind, link)))
+                confs.append((process, variable, ConfFile(path, local_path(view, place), kind, link)))
     return confs
 
 
-def here_unresolved(view: HostView, path: str) -> Path:
-    """Where it is on this machine, the last name not followed: whether it is a link matters."""
+def local_path_unresolved(view: HostView, path: str) -> Path:
+    """The local path without resolving the last component, so that a symbolic link can be detected."""
     parent, _, name = path.rpartition("/")
-    return here(view, parent or "/") / name
+    return local_path(view, parent or "/") / name
 
 
 def lookup(view: HostView) -> PathLookup:
@@ -73,7 +73,7 @@ def lookup(view: HostView) -> PathLookup:
 
     def look(path: str) -> PathInfo:
         try:
-            at = here_unresolved(view, path)
+            at = local_path_unresolved(view, path)
             target = shown(view, str(view.path(path))) if at.is_symlink() else None
             return PathInfo(exists=view.exists(path), symlink_target=target)
         except (CannotTellError, OSError, ValueError, RuntimeError):
@@ -82,7 +82,7 @@ def lookup(view: HostView) -> PathLookup:
     return look
 
 
-async def reader_of(context: CheckContext) -> tuple[str, bool]:
+async def memcache_target(context: CheckContext) -> tuple[str, bool]:
     """The MemCache that will read the files, and whether all sizes align to 1 GB (A3).
 
     The version is as the settings say, as installed, else the newest known one. Files can be checked without an inventory.
@@ -103,12 +103,12 @@ async def reader_of(context: CheckContext) -> tuple[str, bool]:
 
 
 def is_memcache_file(conf: ConfFile) -> bool:
-    """Whether it has a line of MemCache's. Of any other file nothing is quoted: whoever runs a process can name one."""
+    """Whether it contains a MemCache key. Other files are never quoted, since any user's process can name any file."""
     return any(key.lower().startswith(("ock.", "ubsio.")) for key in values(conf))
 
 
-def judge(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Outcome]:
-    """What is wrong with one file, as ``kvtierctl conf check`` says it. Reads the disk."""
+def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Outcome]:
+    """The problems of one file, as ``kvtierctl conf check`` reports them. Blocking."""
     if conf.kind is None:
         return [
             unknown(f"{conf.place}: its name does not tell what it is; *meta*.conf, *local*.conf or *.json")
@@ -121,10 +121,10 @@ def judge(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Out
         problems = (*(check_conf_path(conf.link, look) if conf.link else ()), *problems)
     except KvtierError as error:
         return [unknown(f"{conf.place}: {shown(view, error.message)}", error.hint)]
-    told = [_outcome(view, conf, problem) for problem in problems]
-    told.sort(key=lambda outcome: outcome.severity != "fail")
-    rest = len(told) - _SHOWN_OF_FILE
-    return told if rest <= 0 else [*told[:_SHOWN_OF_FILE], fail(f"{conf.place}: {rest} more")]
+    outcomes = [_outcome(view, conf, problem) for problem in problems]
+    outcomes.sort(key=lambda outcome: outcome.severity != "fail")
+    rest = len(outcomes) - _SHOWN_OF_FILE
+    return outcomes if rest <= 0 else [*outcomes[:_SHOWN_OF_FILE], fail(f"{conf.place}: {rest} more")]
 
 
 def _outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
@@ -134,8 +134,8 @@ def _outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
     return fail(text, problem.hint) if problem.severity == "error" else warn(text, problem.hint)
 
 
-def summed(outcomes: list[Outcome], good: str) -> Outcome:
-    """The worst severity, its texts (not without end), and how much else there is."""
+def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
+    """Merges outcomes: the worst severity, a limited number of its messages, and a count of the others."""
     for severity, make in (("fail", fail), ("warn", warn), ("unknown", unknown), ("note", note)):
         chosen = [o.found for o in outcomes if o.severity == severity]
         if not chosen:
@@ -166,4 +166,4 @@ def values(conf: ConfFile) -> dict[str, str]:
 
 def is_link(view: HostView, path: str) -> bool:
     """Whether the path itself is a symbolic link: links above it MemCache follows (tried with 1.3.0)."""
-    return present(view, path) and here_unresolved(view, path.rstrip("/")).is_symlink()
+    return present(view, path) and local_path_unresolved(view, path.rstrip("/")).is_symlink()

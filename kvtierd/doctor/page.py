@@ -19,7 +19,7 @@ does not answer is `unknown`, with the reason. A check ends as
 | | |
 |---|---|
 | `ok` | as it should be, or there is nothing here to look at |
-| `note` | worth knowing, nothing to mend |
+| `note` | worth knowing, nothing to fix |
 | `unknown` | it could not be found out, and why |
 | `warn` | it works now and will hurt |
 | `fail` | it does not work, or gives wrong results; exit status 1 |
@@ -57,7 +57,7 @@ def _groups(checks: Sequence[Check]) -> Iterator[str]:
         yield ""
         yield f"Looks at: {_first_paragraph(check)}"
         yield ""
-        yield f"To mend it: {check.fix}."
+        yield f"To fix it: {check.fix}."
         if check.blocks:
             kinds = ", ".join(sorted(check.blocks))
             yield ""

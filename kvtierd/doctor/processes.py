@@ -1,4 +1,4 @@
-"""The processes of the host that is looked at, by its ``/proc``: engines, their workers, and who started them.
+"""Reads the processes of the checked host from its ``/proc``, and identifies engines and their workers.
 
 Of an environment only the variables that are asked for are kept: the rest may hold secrets.
 """
@@ -28,7 +28,7 @@ WORKER: Final = re.compile(
 SERVER: Final = re.compile(
     r"\bvllm(\s|\S*/vllm\s)+serve\b|/vllm\s+serve\b|vllm\.entrypoints|sglang\.launch_server|sglang\s+serve\b"
 )
-BOX: Final = re.compile(
+CONTAINER_ID: Final = re.compile(
     r"(?:docker|containerd|crio|libpod|kubepods)\S*?([0-9a-f]{12,64})", flags=re.IGNORECASE
 )
 REAPERS: Final = frozenset(
@@ -40,7 +40,7 @@ REAPERS: Final = frozenset(
 class Process:
     """One process. ``env`` is ``None`` where we may not read it, else the wanted variables that are set.
 
-    ``box`` names the container it is in, "" for the host itself.
+    ``container`` names the container it is in, "" for the host itself.
     """
 
     pid: int
@@ -48,7 +48,7 @@ class Process:
     name: str
     argv: tuple[str, ...]
     env: Mapping[str, str] | None
-    box: str = ""
+    container: str = ""
 
     @property
     def program(self) -> str:
@@ -57,7 +57,7 @@ class Process:
 
     @property
     def command(self) -> str:
-        """The command line, for looking only: never show it."""
+        """The command line, for matching only: it may contain secrets."""
         return " ".join(self.argv)
 
     @property
@@ -74,7 +74,7 @@ class Process:
 
     @property
     def shown(self) -> str:
-        """Its name and number. The command line is not shown: it may hold a key."""
+        """Name and pid for messages, without the command line, which may contain secrets."""
         title = self.command.split(" ", 1)[0].rsplit("/", 1)[-1]
         return f"{title if self.is_worker and title else self.name} (pid {self.pid})"
 
@@ -114,15 +114,15 @@ def engine_processes(processes: Mapping[int, Process]) -> tuple[Process, ...]:
 
 
 def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
-    """Workers above which nobody is left who could end them.
+    """Workers that have lost their parent engine.
 
     A killed parent's children go to process 1 or to a subreaper (systemd --user, a container's shim). Process 1 of a
     container may be the API server itself, and a script that uses vLLM as a library is its workers' parent too.
     """
-    return tuple(p for _, p in sorted(processes.items()) if p.is_worker and _is_left(p, processes))
+    return tuple(p for _, p in sorted(processes.items()) if p.is_worker and _is_orphan(p, processes))
 
 
-def _is_left(process: Process, processes: Mapping[int, Process]) -> bool:
+def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
     top = next((a for a in _ancestors(process, processes) if not a.is_worker), None)
     if top is None:
         return True
@@ -166,12 +166,12 @@ def _read(view: HostView, pid: int) -> Process | None:
         ppid, name = stat.ppid, stat.comm
     process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
     if process.is_worker or process.is_server:
-        return dataclasses.replace(process, box=_box(view, pid))
+        return dataclasses.replace(process, container=_container_id(view, pid))
     return process
 
 
-def _box(view: HostView, pid: int) -> str:
-    match = BOX.search(view.text(f"/proc/{pid}/cgroup") or "")
+def _container_id(view: HostView, pid: int) -> str:
+    match = CONTAINER_ID.search(view.text(f"/proc/{pid}/cgroup") or "")
     return match[1][:12] if match else ""
 
 

@@ -1,4 +1,4 @@
-"""Commands of a host that is only a directory: files under ``.commands/``, named after their words.
+"""Replays the commands of a recorded host from files under ``.commands/``, named after their arguments.
 
 A slash in a word is ``%`` in the name, and a word of more than 60 characters or with a line break is ``@``: the file
 ``.commands/npu-smi info -m`` is what that command printed. Where there is no file for all words, one that ends with the
@@ -39,7 +39,7 @@ class DirectoryRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """What was recorded for these words."""
+        """Returns the recorded result of this command."""
         words, file = tuple(argv), self._directory / recording_name(argv)
         if not file.exists() and "@" in (named := file.name.split(" ")):
             file = self._directory / " ".join(named[: named.index("@") + 1])

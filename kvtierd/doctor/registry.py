@@ -1,4 +1,4 @@
-"""Which checks there are: the built-in groups, then those of plugins."""
+"""The registry of checks: the built-in groups, followed by those of plugins."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ BUILT_IN = (
 
 
 def built_in() -> tuple[Check, ...]:
-    """Every check that kvtierd brings, in the order in which it is shown."""
+    """All built-in checks, in display order."""
     return tuple(check for group in BUILT_IN for check in group.checks)
 
 
 def all_checks(plugins: PluginSet) -> tuple[Check, ...]:
-    """The built-in ones, then those that plugins bring. One that takes a built-in's id is left out: ours is tested."""
+    """The built-in checks, then those of plugins. A plugin cannot replace a built-in check by reusing its id."""
     ours = built_in()
     ids = {check.id for check in ours}
     return (*ours, *(check for check in plugins.checks if check.id not in ids))
 
 
 def chosen(checks: Sequence[Check], only: Iterable[str]) -> tuple[Check, ...]:
-    """Those that ``only`` names, by group or id; all when it names none.
+    """The checks that ``only`` selects by group or id; all when it is empty.
 
     Raises:
         UsageError: A name that is neither.

@@ -1,4 +1,4 @@
-"""Runs checks: all at once, each with its deadline, all within one. A check that fails to work is ``unknown``."""
+"""Runs checks concurrently, with a deadline for each and one for all. A check that crashes is ``unknown``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ class Examined:
 
     @property
     def severity(self) -> Severity:
-        """How bad."""
         return self.outcome.severity
 
     def as_dict(self) -> dict[str, Any]:
@@ -61,7 +60,7 @@ def anchor(check_id: str) -> str:
 async def examine(
     context: CheckContext, checks: Iterable[Check], *, all_seconds: float = ALL_SECONDS
 ) -> tuple[Examined, ...]:
-    """All checks, in their order. Never raises for what a check does, and never takes longer."""
+    """Runs the checks and returns their results in order, within ``all_seconds``. Errors in checks are not raised."""
     calls = ForeignCalls()
     chosen = tuple(checks)
     deadline = asyncio.get_running_loop().time() + all_seconds
@@ -78,7 +77,7 @@ async def _one(context: CheckContext, check: Check, calls: ForeignCalls, deadlin
     seconds = max(0.0, min(CHECK_SECONDS, deadline - loop.time()))
     ends = loop.time() + seconds
     try:
-        # In threads: a file of a broken driver or a dead network mount can keep whoever reads it.
+        # In threads: a file of a broken driver or a dead network mount can block the reader.
         if check.unless is not None:
             reason = await calls.ask(f"{check.id} unless", partial(check.unless, context), seconds=seconds)
             if reason:

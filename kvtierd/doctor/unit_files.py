@@ -1,4 +1,4 @@
-"""Unit files of systemd as doctor needs them: which file sets what, and which value holds in the end.
+"""Parses systemd unit files and drop-ins to find each effective value and the file that sets it.
 
 systemd's own answer (``systemctl show``) does not say which file a value is from, and says nothing of a unit that
 is not loaded.
@@ -19,12 +19,12 @@ DIRECTORIES: Final = (
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 )
-"""The first one that has a file of some name hides its namesakes in the others."""
+"""In order of precedence: a file overrides those of the same name in later directories."""
 TRUE: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
 
 
 class Assignment(NamedTuple):
-    """``key=value`` in a file, in the order in which they count."""
+    """One ``key=value`` line of a unit file."""
 
     file: str
     section: str
@@ -40,12 +40,12 @@ class Unit(NamedTuple):
     assignments: tuple[Assignment, ...]
 
     def last(self, key: str) -> Assignment | None:
-        """The assignment that holds, for keys with one value. One without a value takes it back to the default."""
+        """The effective assignment of a single-valued key. An empty value resets it to the default."""
         own = [a for a in self.assignments if a.key == key]
         return own[-1] if own and own[-1].value else None
 
     def all(self, key: str) -> tuple[Assignment, ...]:
-        """The assignments that hold, for keys with a list: those after the last one without a value."""
+        """The effective assignments of a list-valued key: those after the last empty one."""
         own = [a for a in self.assignments if a.key == key]
         empty = max((i for i, a in enumerate(own) if not a.value), default=-1)
         return tuple(own[empty + 1 :])
@@ -68,7 +68,7 @@ def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()
 
 
 def parse(file: str, text: str) -> list[Assignment]:
-    """The assignments of one file; what is none is passed over. A line that ends with a backslash goes on."""
+    """Parses the assignments of one file and skips other lines. A trailing backslash continues a line."""
     section, found = "", []
     for line in map(str.strip, re.sub(r"\\\n\s*", " ", text).splitlines()):
         if line.startswith(("#", ";")):
@@ -82,5 +82,5 @@ def parse(file: str, text: str) -> list[Assignment]:
 
 
 def is_on(assignment: Assignment | None) -> bool:
-    """Whether a switch is on."""
+    """Whether a boolean option is set to true."""
     return assignment is not None and assignment.value.lower() in TRUE

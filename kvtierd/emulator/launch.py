@@ -137,7 +137,7 @@ def prepare(root: Path, ascend_home: Path) -> tuple[Path, Path, Path, Path]:
 
 
 def _make_shared(directory: Path, mode: int) -> None:
-    """Makes a directory that other users may write. One that a stranger made at a guessable place is refused."""
+    """Creates a directory that other users may write. Its path is predictable, so one owned by another user is refused."""
     directory.mkdir(exist_ok=True)
     status = directory.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid not in (0, os.geteuid()):
@@ -180,7 +180,7 @@ def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
 
 
 def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
-    """Enters the emulation and becomes ``argv``. Returns only by raising ``EmulatorError``."""
+    """Enters the emulation and executes ``argv``. Raises ``EmulatorError`` on failure."""
     home = env.get("ASCEND_HOME_PATH", "")
     if not home:
         raise EmulatorError(

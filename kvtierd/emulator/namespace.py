@@ -1,4 +1,4 @@
-"""A private mount namespace, and the few ways to change what a process sees in it.
+"""Creates a private mount namespace and bind mounts inside it.
 
 Nothing here touches the host: the namespace's mounts do not propagate out and vanish with its last process.
 Works as root, and as an ordinary user where the kernel allows user namespaces. Linux only, standard library only.
@@ -55,7 +55,7 @@ def mirror(directory: Path, *, add: Mapping[str, Path], hide: Collection[str] = 
     """Replaces ``directory`` by a copy whose entries are the old ones, plus private additions.
 
     The copy is a fresh tmpfs. Every top-level entry of the old directory is bound into it (symbolic links are
-    made anew), so what exists now stays visible and live; entries made later at the top level are private.
+    recreated), so what exists now stays visible and live; entries made later at the top level are private.
 
     Args:
         directory: An absolute path without symbolic links.

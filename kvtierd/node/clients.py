@@ -1,4 +1,4 @@
-"""Finds this node's pool clients: by what the endpoint says of their processes, or without one by their own sockets."""
+"""Finds this node's pool clients and their connection state, from the endpoint's status or else from their sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
 
 
 async def find_clients(node: Node, plan: NodePlan) -> dict[str, PoolClient]:
-    """By unit. Not those that are still starting, which have a deadline of their own, nor those whose L3 is detached."""
+    """The clients by unit id, except starting units, which have their own deadline, and those with a detached L3."""
     rows = node.endpoint_status["clients"] if node.endpoint_status is not None else None
     views = [
         v
@@ -69,7 +69,7 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
 
 
 async def _logged_rank(node: Node, holder: PoolClient) -> Mapping[int, bool]:
-    """As the pool holder printed it when it joined; a client keeps its rank when it reconnects."""
+    """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
     known = node.recovery.clients.get(holder.unit)
     if known is not None and known.instance == holder.instance:
         return known.ranks

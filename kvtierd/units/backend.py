@@ -1,6 +1,6 @@
-"""The one interface behind which processes run: transient units of systemd, or a shim each.
+"""The interface of the backends that run units: transient systemd services, or one shim process per unit.
 
-A backend runs processes and remembers how they ended. It knows nothing of readiness, restarts or
+A backend runs processes and records how they ended. It knows nothing of readiness, restarts or
 states: that is the supervisor's. Units outlive the process that started them.
 """
 
@@ -18,9 +18,9 @@ from kvtierd.plan.model import UnitSpec
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ProcessExit:
-    """How a process ended: one of ``code`` and ``signal`` is set, or neither when nobody saw the end.
+    """How a process ended: one of ``code`` and ``signal`` is set, or neither if the exit was not observed.
 
-    Nobody sees it when the host restarts or the unit's shim was killed. ``requested``: we stopped it.
+    The exit is not observed when the host restarts or the unit's shim was killed. ``requested``: we stopped it.
     """
 
     code: int | None
@@ -29,7 +29,7 @@ class ProcessExit:
     requested: bool
 
     def describe(self) -> str:
-        """For people: ``exit 1`` or ``killed by SIGKILL``."""
+        """Display text: ``exit 1`` or ``killed by SIGKILL``."""
         if self.signal is not None:
             known = self.signal in signals.valid_signals()
             return f"killed by {signals.Signals(self.signal).name if known else f'signal {self.signal}'}"
@@ -102,7 +102,7 @@ class UnitBackend(Protocol):
     def follow(self, unit_id: str, lines: int = 20, *, instance: str | None = None) -> AsyncIterator[str]:
         """The last lines, then new ones as they come; survives rotation and restarts of the unit.
 
-        With ``instance`` no line from before that run comes: what an engine said as it died is not said of the next.
+        With ``instance`` no line from before that run comes: the errors of one run are not attributed to the next.
         Raises ``UnitError`` (code ``unit.other-run``) when there is no such run.
         """
         ...
@@ -112,12 +112,12 @@ class UnitBackend(Protocol):
         ...
 
     async def close(self) -> None:
-        """Releases the backend's own resources. Units go on."""
+        """Releases the backend's own resources. Units keep running."""
         ...
 
 
 def signal_number(name: str) -> int:
-    """The number of a signal's name. Raises ``UnitError`` (``unit.signal``) for a name that there is not."""
+    """Converts a signal name to its number. Raises ``UnitError`` (``unit.signal``) for an unknown name."""
     try:
         return int(signals.Signals[name])
     except KeyError:

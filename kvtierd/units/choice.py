@@ -1,4 +1,4 @@
-"""Which backend runs the units: systemd's where there is one, else a shim for each. Never two at once.
+"""Selects the unit backend: systemd where it is available, otherwise shims. Never both at once.
 
 Units that run are never started a second time: as long as some are left under the other backend, it stays in use.
 """
@@ -27,15 +27,15 @@ from kvtierd.units.systemd.files import pids_under_systemd
 Wanted = Literal["auto", "systemd", "shim"]
 Kind = Literal["systemd", "shim"]
 BOOTED = Path("/run/systemd/system")  # exists exactly where systemd is process 1, sd_booted(3)
-OLDEST_SYSTEMD = 249
-BUS_LIMIT_SECONDS = 5.0  # at boot the bus may be a moment behind us
+MIN_SYSTEMD_VERSION = 249
+BUS_LIMIT_SECONDS = 5.0  # at boot the bus may start slightly later than the daemon
 
 _log = structlog.get_logger(__name__)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Choice:
-    """The backend, and what the operator should know about it; ``note`` is empty when all is as it was asked for."""
+    """The selected backend. ``note`` explains to the operator why it is not the configured one, or is empty."""
 
     backend: UnitBackend
     note: str = ""
@@ -44,7 +44,7 @@ class Choice:
 def decide(
     wanted: Wanted, systemd_problem: str | None, shim_units: int, systemd_units: int
 ) -> tuple[Kind, str]:
-    """Which backend, and the note. Pure.
+    """Selects the backend and the note for the operator. Pure.
 
     Args:
         wanted: The setting ``[daemon] backend``.
@@ -58,7 +58,7 @@ def decide(
     if shim_units and systemd_units:
         raise UnitError(
             f"{shim_units} units run under shims and {systemd_units} under systemd",
-            why="one daemon looks after units of one backend",
+            why="a daemon manages units through one backend only",
             hint="Stop the units of one of them: systemctl stop 'kvtier-*.service'.",
             code="unit.two-backends",
         )
@@ -82,7 +82,7 @@ def decide(
 
 
 async def choose_backend(wanted: Wanted, runtime: Path, logs: Path) -> Choice:
-    """Looks at this host and makes the backend.
+    """Inspects this host and creates the backend.
 
     Raises:
         UnitError: see ``decide``.
@@ -132,6 +132,6 @@ async def systemd_problem() -> str | None:
     finally:
         await bus.close()
     digits = "".join(c if c.isdigit() else " " for c in str(version)).split()
-    if digits and int(digits[0]) < OLDEST_SYSTEMD:
-        return f"systemd {version} is older than {OLDEST_SYSTEMD}"
+    if digits and int(digits[0]) < MIN_SYSTEMD_VERSION:
+        return f"systemd {version} is older than {MIN_SYSTEMD_VERSION}"
     return None

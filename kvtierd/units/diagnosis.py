@@ -1,4 +1,4 @@
-"""Why a run ended, from its exit status and last output: the cause, whether a retry can help, and the remedy. Pure."""
+"""Diagnoses an ended run from its exit status and last output: cause, whether a retry can help, and remedy. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.readable import readable
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.progress import telling_line
+from kvtierd.units.progress import informative_line
 
 START_LINES: Final = 1000  # searched after a failed start: each worker adds a traceback after the cause
 CRASH_LINES: Final = 100  # searched for an exception when the run had been ready
@@ -50,7 +50,7 @@ class Diagnosis(NamedTuple):
 
 
 def diagnose(spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_start: bool) -> Diagnosis:
-    """Judges an ended run. ``during_start``: it never was ready, so no client has had a say in its output."""
+    """Diagnoses an ended run. ``during_start``: it was never ready, so its output contains no text from clients."""
     lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
     killed = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested
     serious = [line for line in lines if not _HARMLESS.search(line)]
@@ -59,20 +59,20 @@ def diagnose(spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_
         for pattern in spec.restart.fatal_patterns:
             if pattern in line:
                 return Diagnosis(_excerpt(line, pattern), fatal=True)
-    if killed:  # from outside: the output knows nothing of it
+    if killed:  # killed externally, so the output does not show the cause
         return Diagnosis("", fatal=False)
     cause = _newest(_ERROR, serious)
     if end.requested:
         return Diagnosis(cause, fatal=False)
     cause = cause or _newest(_COMPLAINT, [line for line in recent if line in serious])
-    if not cause and (last := telling_line(recent)):
+    if not cause and (last := informative_line(recent)):
         cause = f"last output: {last}"
     fatal = end.code in spec.restart.fatal_exit_codes or (during_start and _cannot_launch(spec, end, cause))
     return Diagnosis(cause, fatal)
 
 
 def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
-    """What to do about a unit that has failed for good; ``hint`` is the remedy where the error brought one."""
+    """Advice for a permanently failed unit; ``hint`` is the error's own remedy, if it has one."""
     name = spec.id.removeprefix("kvtier-")
     known = next((remedy for pattern, remedy in _REMEDIES if pattern.search(reason)), "")
     remedy = hint[:1].lower() + hint[1:].rstrip(".") or known or f"fix the cause (kvtierctl logs {name})"

@@ -1,9 +1,9 @@
-"""The guard of a service: kills its main process when the lease ends, whatever becomes of the daemon.
+"""The lease guard of a systemd service: kills its main process when the lease expires, even if the daemon is gone.
 
 Started by systemd in the unit's place: it leaves a guard in the unit's control group and becomes the unit's program by
 exec, so that the main process is the unit's own. The guard reads the deadline from a file (``guard_file``). It is
-watched itself: it feeds systemd's watchdog only up to the deadline, so a guard that is killed or frozen costs the unit
-its life as well (``WatchdogSignal=SIGKILL``). Under a shim, the shim is the guard.
+watched itself: it feeds systemd's watchdog only up to the deadline, so a guard that is killed or frozen gets the unit
+killed as well (``WatchdogSignal=SIGKILL``). Under a shim, the shim is the guard.
 
 Command line (behind the boot line's import root): ``DEADLINE_FILE PROGRAM ARGUMENT...``
 """
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 BOOT_GUARD = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.guard import main; main()"
 EXIT_NO_LEASE = 75  # of sysexits.h: a temporary failure
-WATCHDOG_SLACK_SECONDS = 0.3  # the guard itself is to be first
+WATCHDOG_SLACK_SECONDS = 0.3  # lets the guard act before the watchdog
 PR_SET_PDEATHSIG = 1
-# Of the service manager's protocol; none of the unit's business.
-OF_THE_GUARD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
+# The sd_notify variables are for the guard and are removed from the unit's environment.
+GUARD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def guarded_argv(deadline_file: str, argv: tuple[str, ...]) -> tuple[str, ...]:
@@ -48,7 +48,7 @@ def main() -> NoReturn:
         print("kvtierd-guard: there is no lease: not started", file=sys.stderr)
         sys.exit(EXIT_NO_LEASE)
     notify = os.environ.get("NOTIFY_SOCKET", "")
-    environment = {name: value for name, value in os.environ.items() if name not in OF_THE_GUARD}
+    environment = {name: value for name, value in os.environ.items() if name not in GUARD_VARIABLES}
     unit = os.pidfd_open(os.getpid())
     if os.fork() == 0:
         try:
@@ -60,7 +60,7 @@ def main() -> NoReturn:
 
 
 def watch(path: str, unit: int, until: float, notify: str) -> None:
-    """In the guard's process: until the unit has ended or was killed."""
+    """The guard's main loop; returns when the unit has ended or has been killed."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # gone at once when the unit is
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(OSError), open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
@@ -81,12 +81,12 @@ def watch(path: str, unit: int, until: float, notify: str) -> None:
 
 
 def feed(notify: str, until: float) -> None:
-    """Has systemd wait until a little after the deadline, and not longer."""
+    """Sets systemd's watchdog to expire shortly after the deadline."""
     if not notify:
         return
     microseconds = max(1, int((until - now_seconds() + WATCHDOG_SLACK_SECONDS) * 1_000_000))
     address = "\0" + notify[1:] if notify.startswith("@") else notify
-    # Not fatal: systemd then goes by the time it was told last, which is shorter.
+    # Not fatal: systemd then keeps the previous timeout, which is shorter.
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
         channel.settimeout(POLL_SECONDS)
         channel.sendto(f"WATCHDOG_USEC={microseconds}\nWATCHDOG=1".encode(), address)

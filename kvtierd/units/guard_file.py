@@ -1,7 +1,7 @@
-"""Until when a guarded unit may run: one line in a file that the daemon writes and the unit's guard reads.
+"""The lease deadline of a guarded unit: a one-line file that the daemon writes and the guard reads.
 
-``<boot id> <seconds of CLOCK_BOOTTIME>``. A file and no connection, since it works for a guard of another user, over
-restarts of the daemon, and says the same to whoever looks. Standard library only: the keeper of a shim imports this.
+``<boot id> <seconds of CLOCK_BOOTTIME>``. Unlike a connection, a file works for a guard of another user, survives
+restarts of the daemon, and is the same for all readers. Standard library only: the keeper of a shim imports this.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ import contextlib
 import os
 import time
 
-POLL_SECONDS = 0.2  # a guard looks this often; the deadline itself it keeps to the millisecond
-LONGEST_LINE_BYTES = 256
+POLL_SECONDS = 0.2  # how often a guard reads the file; the deadline itself is enforced to the millisecond
+MAX_LINE_BYTES = 256
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 def now_seconds() -> float:
-    """The clock of all deadlines: it goes on while the host is suspended, and nothing sets it."""
+    """The clock of all deadlines: it cannot be set, and keeps running while the host is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def write_deadline(path: str, until_seconds: float) -> None:
-    """Lets the unit run until then; a time that has passed ends it now. Replaces the file in one step.
+    """Atomically sets the deadline; one in the past kills the unit now.
 
     Raises:
         OSError: it cannot be written; the deadline before this one holds.
@@ -33,9 +33,9 @@ def write_deadline(path: str, until_seconds: float) -> None:
 
 
 def read_deadline(path: str) -> float | None:
-    """Seconds of CLOCK_BOOTTIME; ``None``: there is no file of this boot that can be understood."""
+    """The deadline in CLOCK_BOOTTIME seconds; ``None`` if the file is missing, invalid or from another boot."""
     with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:  # noqa: PTH123
-        boot, _, seconds = file.read(LONGEST_LINE_BYTES).decode("ascii").partition(" ")
+        boot, _, seconds = file.read(MAX_LINE_BYTES).decode("ascii").partition(" ")
         if boot == _boot_id():
             return float(seconds)
     return None

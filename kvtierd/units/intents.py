@@ -1,4 +1,4 @@
-"""What the operator stopped by hand, kept across restarts of the daemon (not of the host, if the directory is in /run)."""
+"""Stores which units the operator stopped. Survives a daemon restart, but not a reboot if the directory is in /run."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ class StopIntents:
         return unit_id in self._stopped
 
     def add(self, unit_id: str) -> None:
-        """The operator stopped this unit."""
+        """Records that the operator stopped this unit."""
         if unit_id not in self._stopped:
             self._stopped.add(unit_id)
             self._save()
 
     def discard(self, unit_id: str) -> None:
-        """The operator wants this unit to run again."""
+        """Records that this unit may run again."""
         if unit_id in self._stopped:
             self._stopped.discard(unit_id)
             self._save()

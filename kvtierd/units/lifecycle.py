@@ -1,4 +1,4 @@
-"""PURE: the state machine of one unit. What was seen goes in, the next status, one action and events come out.
+"""The pure state machine of one unit: takes a sample and returns the next status, at most one action, and events.
 
 No clock, no I/O, no randomness: ``UnitSample`` brings all of it. ``advance`` is called once per unit and pass of the
 reconcile loop, also when nothing changed. Times are monotonic seconds.
@@ -38,13 +38,13 @@ STOP_RETRY_SECONDS = 2.0
 _FATAL_SIGN = "it cannot become ready: "
 
 
-def advance(spec: UnitSpec, status: UnitStatus, seen: UnitSample) -> Transition:
-    """One pass for one unit. See the module's text."""
-    return _Pass(spec, status, seen).run()
+def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
+    """Computes the next transition of one unit."""
+    return _Pass(spec, status, sample).run()
 
 
 def restart_delay(policy: RestartPolicy, failures: int, random: float) -> float:
-    """Seconds before the try that follows this many failures in a row (1 or more)."""
+    """The backoff in seconds after this many consecutive failures (1 or more)."""
     try:
         base = min(policy.first_seconds * policy.factor ** (failures - 1), policy.longest_seconds)
     except OverflowError:
@@ -53,25 +53,25 @@ def restart_delay(policy: RestartPolicy, failures: int, random: float) -> float:
 
 
 def start_ends_at(readiness: Readiness, run_since: float, progress_at: float) -> float:
-    """When a start that is not ready is given up: its deadline counts from the last progress, up to a bound."""
+    """When a start times out: the deadline counts from the last progress, up to an overall limit."""
     return min(
         max(run_since, progress_at) + readiness.deadline_seconds, run_since + readiness.longest_seconds
     )
 
 
 class _Pass:
-    """One call of ``advance``, taken apart. Mutates only itself."""
+    """The working state of one ``advance`` call. Mutates only itself."""
 
-    def __init__(self, spec: UnitSpec, status: UnitStatus, seen: UnitSample) -> None:
+    def __init__(self, spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> None:
         self.spec = spec
-        self.run_spec = seen.run_spec or spec
+        self.run_spec = sample.run_spec or spec
         self.status = status
-        self.seen = seen
+        self.sample = sample
         self.events: list[LifecycleEvent] = []
 
     def run(self) -> Transition:
-        process = self.seen.process
-        if self.seen.busy:
+        process = self.sample.process
+        if self.sample.busy:
             return self.done()
         if process is not None and process.running:
             return self.running(process)
@@ -81,21 +81,21 @@ class _Pass:
 
     def running(self, process: UnitProcess) -> Transition:
         if process.instance != self.status.instance or self.status.ended:
-            self.meet(process)
+            self.track_run(process)
         self.read_note(process)
         self.compare_specification(process)
         if self.status.state is UnitState.STOPPING:
             return self.stopping()
-        if self.seen.desired == "stop":
+        if self.sample.desired == "stop":
             return self.begin_stop(Cause.WANTED, "stop requested")
-        if self.seen.restart_requested is not None:
-            return self.begin_stop(Cause.RESTART, self.seen.restart_requested)
+        if self.sample.restart_requested is not None:
+            return self.begin_stop(Cause.RESTART, self.sample.restart_requested)
         if self.status.state is UnitState.STARTING:
             return self.starting()
         return self.ready()
 
-    def meet(self, process: UnitProcess) -> None:
-        """A run that is seen for the first time: ours, or one that an earlier daemon started."""
+    def track_run(self, process: UnitProcess) -> None:
+        """Starts tracking a new run, started by this daemon or adopted from an earlier one."""
         ours = self.status.state is UnitState.STARTING
         self.update(
             instance=process.instance,
@@ -103,7 +103,7 @@ class _Pass:
             adopted=not ours,
             in_start=ours,
             had_run=True,
-            run_since=self.status.since if ours else self.seen.now,
+            run_since=self.status.since if ours else self.sample.now,
             next_try_at=None,
             cause=None,
             holdoff_since=None,
@@ -113,40 +113,40 @@ class _Pass:
         )
         if ours:
             self.enter(UnitState.STARTING, f"process {process.pid}, waiting for readiness")
-            self.tell("started", f"started as process {process.pid}")
+            self.emit("started", f"started as process {process.pid}")
         else:
             self.enter(UnitState.STARTING, f"found running as process {process.pid}, being checked")
-            self.tell("adopted", f"found running as process {process.pid}, adopted")
+            self.emit("adopted", f"found running as process {process.pid}, adopted")
 
     def read_note(self, process: UnitProcess) -> None:
         if process.note and process.note != self.status.note:
-            self.tell("note", process.note, "warning")
+            self.emit("note", process.note, "warning")
         if process.note != self.status.note:
             self.update(note=process.note)
 
     def compare_specification(self, process: UnitProcess) -> None:
         known = bool(self.spec.argv)  # without a plan nothing can be compared
-        stale = known and process.spec_digest != self.spec.digest and self.seen.desired == "run"
+        stale = known and process.spec_digest != self.spec.digest and self.sample.desired == "run"
         if stale and not self.status.stale:
-            self.tell(
+            self.emit(
                 "stale", "runs with an older specification; it takes effect at the next restart", "warning"
             )
         if stale != self.status.stale:
             self.update(stale=stale)
 
     def starting(self) -> Transition:
-        readiness, probe, now = self.run_spec.readiness, self.seen.probe, self.seen.now
-        if (conflict := self.seen.port_conflict) is not None:
+        readiness, probe, now = self.run_spec.readiness, self.sample.probe, self.sample.now
+        if (conflict := self.sample.port_conflict) is not None:
             if not self.status.adopted:
                 return self.begin_stop(Cause.FAILURE, conflict)
-            self.tell("degraded", conflict, "warning")  # it may be serving
+            self.emit("degraded", conflict, "warning")  # it may be serving
             return self.ready()
         if probe is not None and probe.ok:
             if self.status.holdoff_since is None:
                 self.update(holdoff_since=now)
             held = 0.0 if self.status.holdoff_since is None else now - self.status.holdoff_since
             # An adopted run that has lived longer than the hold-off has nothing to prove by waiting again.
-            adopted_age = self.seen.process_age_seconds if self.status.adopted else 0.0
+            adopted_age = self.sample.process_age_seconds if self.status.adopted else 0.0
             if max(held, adopted_age) >= readiness.holdoff_seconds:
                 return self.become_ready()
             self.enter(
@@ -155,57 +155,57 @@ class _Pass:
         else:
             self.update(holdoff_since=None)
             if probe is not None:
-                self.enter(UnitState.STARTING, self.seen.telling_line or probe.reason)
-        if self.seen.fatal_sign is not None and not self.status.adopted:
-            return self.begin_stop(Cause.FAILURE, _FATAL_SIGN + self.seen.fatal_sign)
-        if now >= start_ends_at(readiness, self.status.run_since, self.seen.progress_at):
+                self.enter(UnitState.STARTING, self.sample.informative_line or probe.reason)
+        if self.sample.fatal_sign is not None and not self.status.adopted:
+            return self.begin_stop(Cause.FAILURE, _FATAL_SIGN + self.sample.fatal_sign)
+        if now >= start_ends_at(readiness, self.status.run_since, self.sample.progress_at):
             detail = f": {probe.reason}" if probe is not None and not probe.ok else ""
-            return self.begin_stop(Cause.FAILURE, self.why_late() + detail)
+            return self.begin_stop(Cause.FAILURE, self.timeout_reason() + detail)
         return self.done()
 
-    def why_late(self) -> str:
-        """Which of the two bounds of a start is over."""
-        readiness, took = self.run_spec.readiness, self.seen.now - self.status.run_since
+    def timeout_reason(self) -> str:
+        """Describes which of the two start deadlines has expired."""
+        readiness, took = self.run_spec.readiness, self.sample.now - self.status.run_since
         if took >= readiness.longest_seconds:
             return (
                 f"not ready within {format_duration(readiness.longest_seconds)}, the longest that a start may take"
                 " however much progress it makes"
             )
-        if self.seen.progress_at <= self.status.run_since:
+        if self.sample.progress_at <= self.status.run_since:
             return f"not ready within {format_duration(readiness.deadline_seconds)}"
         return f"not ready after {format_duration(took)}, and no progress for {format_duration(readiness.deadline_seconds)}"
 
     def become_ready(self) -> Transition:
-        took = self.seen.now - self.status.run_since
+        took = self.sample.now - self.status.run_since
         self.update(in_start=False)
         self.enter(UnitState.READY, "")
-        self.tell("ready", f"ready after {format_duration(took)}")
+        self.emit("ready", f"ready after {format_duration(took)}")
         return self.ready()
 
     def ready(self) -> Transition:
-        readiness, probe, now = self.run_spec.readiness, self.seen.probe, self.seen.now
+        readiness, probe, now = self.run_spec.readiness, self.sample.probe, self.sample.now
         failing = probe is not None and not probe.ok
         if not failing:
             self.update(failing_since=None)
         elif self.status.failing_since is None:
             self.update(failing_since=now)
-        signs = [sign for sign in (self.seen.port_conflict, self.seen.fatal_sign) if sign is not None]
-        wrong = (*((probe.reason,) if probe is not None and failing else ()), *signs, *self.seen.problems)
+        signs = [sign for sign in (self.sample.port_conflict, self.sample.fatal_sign) if sign is not None]
+        wrong = (*((probe.reason,) if probe is not None and failing else ()), *signs, *self.sample.problems)
         if self.status.failing_since is not None and readiness.liveness_seconds is not None:
             failing_seconds = now - self.status.failing_since
             if failing_seconds >= readiness.liveness_seconds:
                 return self.begin_stop(
                     Cause.FAILURE,
-                    f"no longer well for {format_duration(failing_seconds)}: {wrong[0]}",
+                    f"unhealthy for {format_duration(failing_seconds)}: {wrong[0]}",
                     hung=True,
                 )
         if wrong:
             if self.status.state is UnitState.READY:
-                self.tell("degraded", "; ".join(wrong), "warning")
+                self.emit("degraded", "; ".join(wrong), "warning")
             self.enter(UnitState.DEGRADED, "; ".join(wrong))
             return self.done()
         if self.status.state is UnitState.DEGRADED:
-            self.tell("recovered", f"well again after {format_duration(now - self.status.since)}")
+            self.emit("recovered", f"healthy again after {format_duration(now - self.status.since)}")
         self.enter(UnitState.READY, self.status.note)
         if self.status.failures and now - self.status.since >= self.spec.restart.reset_after_seconds:
             self.update(failures=0)
@@ -216,29 +216,29 @@ class _Pass:
     def begin_stop(self, cause: Cause, reason: str, *, hung: bool = False) -> Transition:
         self.update(cause=cause, stop_issued=False, retry_stop_at=None, hung=hung)
         self.enter(UnitState.STOPPING, reason)
-        self.tell("stopping", reason, "error" if cause is Cause.FAILURE else "info")
+        self.emit("stopping", reason, "error" if cause is Cause.FAILURE else "info")
         return self.stopping()
 
     def stopping(self) -> Transition:
-        now, status = self.seen.now, self.status
-        if self.seen.desired == "stop" and status.cause is not Cause.WANTED:
+        now, status = self.sample.now, self.status
+        if self.sample.desired == "stop" and status.cause is not Cause.WANTED:
             self.update(cause=Cause.WANTED)
-        if self.seen.failure is not None:
+        if self.sample.failure is not None:
             self.update(retry_stop_at=now + STOP_RETRY_SECONDS)
-            if self.status.reason != self.seen.failure.message:
-                self.tell("stop-failed", self.seen.failure.message, "error")
-            self.enter(UnitState.STOPPING, self.seen.failure.message)
+            if self.status.reason != self.sample.failure.message:
+                self.emit("stop-failed", self.sample.failure.message, "error")
+            self.enter(UnitState.STOPPING, self.sample.failure.message)
             return self.done()
         if not status.stop_issued:
             in_order = self.status.cause is Cause.WANTED and now - status.since < STOP_ORDER_LIMIT_SECONDS
-            if in_order and self.seen.stop_gate is not None:
+            if in_order and self.sample.stop_gate is not None:
                 return self.done()
             self.update(stop_issued=True)
             if status.hung and self.run_spec.readiness.kill_when_hung:
                 return self.done(KillTree(status.reason))
             return self.done(StopProcess(status.reason))
         if status.retry_stop_at is None:
-            # The stop is over, and still it runs: an answer that came late. Looked at again before force is used.
+            # Still running after the stop returned: the sample may be stale, so check again before killing.
             self.update(retry_stop_at=now + STOP_RETRY_SECONDS)
         elif now >= status.retry_stop_at:
             self.update(retry_stop_at=now + STOP_RETRY_SECONDS)
@@ -250,55 +250,55 @@ class _Pass:
     def not_running(self, process: UnitProcess | None) -> Transition:
         if process is not None and process.exit is not None:
             if process.instance != self.status.instance:
-                self.meet_ended(process, process.exit)
+                self.track_ended_run(process, process.exit)
             elif not self.status.ended:
                 self.handle_end(process, process.exit)
         elif not self.status.ended:
             self.update(ended=True, instance=None)
             self.fail("its record has disappeared")
-        if self.seen.desired == "stop":
+        if self.sample.desired == "stop":
             return self.stay_stopped()
         if self.status.state is UnitState.STARTING:  # the start is over and has left no process
-            failure = self.seen.failure or ActionFailure("the start left no process")
+            failure = self.sample.failure or ActionFailure("the start left no process")
             self.fail(failure.message, fatal=failure.fatal, hint=failure.hint)
         self.consider_requests()
         return self.maybe_start()
 
-    def meet_ended(self, process: UnitProcess, end: ProcessExit) -> None:
-        """A run that was over when it was first seen: it ended while no daemon looked, or very quickly."""
+    def track_ended_run(self, process: UnitProcess, end: ProcessExit) -> None:
+        """Handles a run that had already ended when first sampled: very quickly, or while no daemon was running."""
         ours = self.status.state is UnitState.STARTING
         self.update(instance=process.instance, ended=True, last_exit=end, stale=False, in_start=ours)
         if ours or not end.requested:
             self.update(had_run=True)
-            self.fail_by(end, self.describe_end(process, end))
+            self.fail_with_exit(end, self.describe_end(process, end))
 
     def handle_end(self, process: UnitProcess, end: ProcessExit) -> None:
-        """The end of the run that was watched."""
+        """Handles the exit of the tracked run."""
         cause = self.status.cause if self.status.state is UnitState.STOPPING else None
         reason = self.status.reason
         self.update(
             ended=True, last_exit=end, cause=None, stale=False, holdoff_since=None, failing_since=None
         )
-        told = self.describe_end(process, end)
+        description = self.describe_end(process, end)
         if cause is Cause.FAILURE:
-            self.tell("exited", told)
-            self.fail_by(replace(end, requested=True), reason)
+            self.emit("exited", description)
+            self.fail_with_exit(replace(end, requested=True), reason)
         elif cause is None and not end.requested:
-            self.fail_by(end, told)
+            self.fail_with_exit(end, description)
         else:
-            self.tell("stopped", told)
+            self.emit("stopped", description)
             self.enter(UnitState.STOPPED if cause is Cause.WANTED else UnitState.PLANNED, reason)
 
     @staticmethod
     def describe_end(process: UnitProcess, end: ProcessExit) -> str:
         return end.describe() + (f" ({process.note})" if process.note else "")
 
-    def fail_by(self, end: ProcessExit, reason: str) -> None:
-        """A run that crashed, or was stopped because it was no good, judged by its exit status and output."""
-        if self.seen.port_conflict is not None and self.status.in_start:
-            self.fail(self.seen.port_conflict)  # never fatal: the port may become free
+    def fail_with_exit(self, end: ProcessExit, reason: str) -> None:
+        """Records the failure of a run that crashed or was stopped as unhealthy, diagnosed from exit status and output."""
+        if self.sample.port_conflict is not None and self.status.in_start:
+            self.fail(self.sample.port_conflict)  # never fatal: the port may become free
             return
-        cause, fatal = diagnose(self.run_spec, end, self.seen.last_lines, during_start=self.status.in_start)
+        cause, fatal = diagnose(self.run_spec, end, self.sample.last_lines, during_start=self.status.in_start)
         # What a process writes when it is stopped at a deadline is not why it was late.
         if cause not in reason and (fatal or not end.requested or reason.startswith(_FATAL_SIGN)):
             reason = f"{reason.rstrip('.')}: {cause}"
@@ -306,22 +306,22 @@ class _Pass:
 
     def fail(self, reason: str, *, fatal: bool = False, hint: str = "") -> None:
         """Counts a failure and decides between another try and giving up."""
-        policy, now = self.spec.restart, self.seen.now
+        policy, now = self.spec.restart, self.sample.now
         failures = self.status.failures + 1
         self.update(failures=failures, after_failure=True, next_try_at=None, cause=None)
-        if self.seen.desired == "stop":
-            self.tell("exited", reason, "warning")
+        if self.sample.desired == "stop":
+            self.emit("exited", reason, "warning")
         elif fatal or failures > policy.limit:
             verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
             reason = f"{reason}; {verdict}: {advice(self.spec, reason, hint)}"
             self.update(failed_digest=self.run_spec.digest)
             self.enter(UnitState.FAILED, reason)
-            self.tell("failed", reason, "error")
+            self.emit("failed", reason, "error")
         else:
-            delay = restart_delay(policy, failures, self.seen.random)
+            delay = restart_delay(policy, failures, self.sample.random)
             self.update(next_try_at=now + delay)
             self.enter(UnitState.BACKOFF, reason)
-            self.tell("backoff", f"{reason}; next try in {format_duration(delay)}", "warning")
+            self.emit("backoff", f"{reason}; next try in {format_duration(delay)}", "warning")
 
     def stay_stopped(self) -> Transition:
         self.update(next_try_at=None, failures=0, after_failure=False, cause=None)
@@ -329,12 +329,12 @@ class _Pass:
         return self.done()
 
     def consider_requests(self) -> None:
-        """Wishes of the operator, and a changed specification, lead out of failed and shorten backoff."""
+        """An operator request clears failed and backoff; a changed specification clears failed."""
         state = self.status.state
-        asked = self.seen.start_requested or self.seen.restart_requested is not None
+        asked = self.sample.start_requested or self.sample.restart_requested is not None
         if state is UnitState.FAILED and not asked and self.status.failed_digest != self.spec.digest:
             asked = True
-            self.tell("retry", "its specification changed, so it is tried again")
+            self.emit("retry", "its specification changed, so it is tried again")
         if asked and state in {UnitState.FAILED, UnitState.BACKOFF}:
             self.update(failures=0, after_failure=False, next_try_at=None, failed_digest=None)
             self.enter(UnitState.PLANNED, "start requested")
@@ -348,14 +348,14 @@ class _Pass:
         if (
             status.state is UnitState.BACKOFF
             and status.next_try_at is not None
-            and self.seen.now < status.next_try_at
+            and self.sample.now < status.next_try_at
         ):
             return self.done()
-        conflict = self.seen.port_conflict
-        gate = self.seen.gate if conflict is None else f"{conflict}; it starts when the port is free"
+        conflict = self.sample.port_conflict
+        gate = self.sample.gate if conflict is None else f"{conflict}; it starts when the port is free"
         if gate is not None:
             if status.reason != gate:
-                self.tell("waiting", gate, "info" if conflict is None else "warning")
+                self.emit("waiting", gate, "info" if conflict is None else "warning")
             self.enter(UnitState.PLANNED, gate)
             return self.done()
         self.update(
@@ -375,11 +375,11 @@ class _Pass:
     def enter(self, state: UnitState, reason: str, *, again: bool = False) -> None:
         """``since`` is when the state began, so it stays when only the reason changes."""
         if state is not self.status.state or again:
-            self.update(state=state, since=self.seen.now)
+            self.update(state=state, since=self.sample.now)
         if reason != self.status.reason:
             self.update(reason=reason)
 
-    def tell(self, kind: str, message: str, severity: Severity = "info") -> None:
+    def emit(self, kind: str, message: str, severity: Severity = "info") -> None:
         self.events.append(LifecycleEvent(kind, message, severity))
 
     def done(self, action: Action | None = None) -> Transition:

@@ -1,4 +1,4 @@
-"""One unit as the supervisor keeps it: its specification, its status, its tasks under way."""
+"""The supervisor's record of one unit: specification, status and running tasks."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvtierd.units.unit_state import ActionFailure, UnitState, UnitStatus
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Managed:
-    """All that the supervisor keeps of one unit.
+    """The supervisor's mutable state for one unit.
 
     ``started_spec``: the specification that the last process was started with, as far as it is known: a changed one
-    may ask at another port. ``stopped_for_now``: a stop that the next daemon need not know.
-    ``fatal_sign``: of which run (instance), and what its output said.
+    may probe another port. ``stopped_for_now``: a stop that is not persisted.
+    ``fatal_sign``: the instance id of a run and the fatal error in its output.
     ``output``: what was last read of that process; of an ended one more than the ``last_lines`` that are shown.
-    ``looked``: ``process`` was seen after the last action ended. ``lines_of``: the run (instance, ended) of ``last_lines``.
+    ``sampled``: ``process`` was read after the last action. ``lines_of``: the run (instance, ended) of ``last_lines``.
     """
 
     spec: UnitSpec
@@ -29,8 +29,8 @@ class Managed:
     status: UnitStatus = dataclasses.field(default_factory=UnitStatus)
     since_unix_seconds: float = 0.0
     process: UnitProcess | None = None
-    looked: bool = False
-    look: asyncio.Task[None] | None = None
+    sampled: bool = False
+    sampling: asyncio.Task[None] | None = None
     action: asyncio.Task[None] | None = None
     probing: asyncio.Task[None] | None = None
     probe: ProbeResult | None = None
@@ -41,7 +41,7 @@ class Managed:
     start_requested: bool = False
     automatic_requests: int = 0  # restarts that the policy or client recovery asked for
     stopped_for_now: bool = False
-    suspended: str = ""  # why the node's part in the cluster does not need it now
+    suspended: str = ""  # why the node's cluster role does not need it now
     started_spec: UnitSpec | None = None
     port_check: PortOwnerCheck = dataclasses.field(default_factory=PortOwnerCheck)
     port_conflict: str | None = None
@@ -55,7 +55,7 @@ class Managed:
 
     @property
     def running(self) -> bool:
-        """Whether it was alive when last looked at."""
+        """Whether the process was alive at the last sample."""
         return self.process is not None and self.process.running
 
     @property
@@ -67,16 +67,16 @@ class Managed:
         return started if started.digest == process.spec_digest != self.spec.digest else self.spec
 
     def spec_to_probe(self) -> UnitSpec:
-        """What the process should answer to. Without a plan nothing is asked of it: it could not be started again."""
+        """The specification whose probes apply. Without a plan there are none, since the unit could not be restarted."""
         return self.run_spec if self.spec.argv else self.spec
 
     @property
     def busy(self) -> bool:
-        """Whether nothing may be decided now: an action or a look is under way."""
-        return self.action is not None or self.look is not None or not self.looked
+        """Whether decisions must wait for an action or a sample in progress."""
+        return self.action is not None or self.sampling is not None or not self.sampled
 
     def set_status(self, status: UnitStatus, now_unix_seconds: float) -> None:
-        """Takes the next status. A state that this daemon only finds dates from the start or end of the process."""
+        """Sets the next status. An adopted state is dated from the start or exit of the process."""
         before, self.status, process = self.status, status, self.process
         if status.since == before.since and self.since_unix_seconds:
             return
@@ -91,15 +91,15 @@ class Managed:
             self.since_unix_seconds = process.started_unix_seconds or now_unix_seconds
 
     def reset_port_conflict(self) -> None:
-        """A request to start is answered by a fresh look at the ports."""
+        """Forces a new port check before a requested start."""
         if self.port_conflict is not None and not self.running:
-            self.port_conflict, self.looked = None, False
+            self.port_conflict, self.sampled = None, False
 
     def collect(self) -> None:
-        """Clears away finished tasks; they have left their results here."""
+        """Drops finished tasks, which have stored their results in this object."""
         if self.action is not None and self.action.done():
             self.action = None
-        if self.look is not None and self.look.done():
-            self.look = None
+        if self.sampling is not None and self.sampling.done():
+            self.sampling = None
         if self.probing is not None and self.probing.done():
             self.probing = None

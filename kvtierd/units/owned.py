@@ -1,4 +1,4 @@
-"""Which processes on this host are our units', without a daemon: by the shims' records and systemd's files."""
+"""Finds the processes of all units without asking the daemon, from shim records and systemd's files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def owned_pids(runtime: Path) -> frozenset[int]:
 
 
 def is_owned(line: Sequence[procfs.Stat], runtime: Path) -> bool:
-    """Whether a process with these ancestors, itself the first, belongs to a unit of ours. Takes no time.
+    """Whether a process belongs to one of our units, given the process followed by its ancestors. Does not block.
 
     Not for processes in a unit's container: only docker knows them, so ``owned_pids`` asks it.
     """
@@ -36,7 +36,7 @@ def is_owned(line: Sequence[procfs.Stat], runtime: Path) -> bool:
 
 
 def running_records(units_directory: Path) -> Iterator[dict[str, Any]]:
-    """Records of the units under shims of which something may run; none when we may not look."""
+    """The shim records of units that may still be running; none if the directory is not readable."""
     try:
         directories = [d for d in units_directory.iterdir() if d.is_dir()]
     except OSError:
@@ -49,7 +49,7 @@ def running_records(units_directory: Path) -> Iterator[dict[str, Any]]:
 
 
 def pids_under_shims(units_directory: Path) -> frozenset[int]:
-    """Process ids of all running units with everything below them; empty when there are none or we may not look.
+    """The pids of all units that run under shims; empty if the records are not readable.
 
     Processes in a unit's container count: they are no children of docker's client, but its ports are the unit's.
     A recorded number that another process has by now is not ours: start time and boot are compared.

@@ -1,4 +1,4 @@
-"""Whether a process outside a unit listens on one of its ports. Blocking: call it in a thread.
+"""Detects processes outside a unit that listen on its ports. Blocking: call it in a thread.
 
 Sockets are compared by inode, so a second listener beside the unit's own (SO_REUSEPORT) is found too.
 
@@ -28,7 +28,7 @@ RunningUnits = Sequence[tuple[UnitSpec, int]]  # each with its main process
 
 
 class PortOwnerCheck:
-    """For one unit. Processes are searched only when the listening sockets have changed."""
+    """The port check of one unit. Processes are searched only when the listening sockets have changed."""
 
     def __init__(self) -> None:
         self._last: tuple[object, str | None] = (None, None)

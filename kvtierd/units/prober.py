@@ -1,4 +1,4 @@
-"""When the probes of which unit run: quickly while it starts, slowly once it is ready, never two at a time."""
+"""Schedules the probes of units: often during a start, less often once ready, never two at a time for one unit."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import ExtraCheck
 
 STEADY_PROBE_SECONDS = 2.0  # between two probes of a ready unit, at least
-PROBES_AT_ONCE = 16
-PORT_CHECK_SECONDS = 30.0  # between two checks of who listens, while all is well
+MAX_CONCURRENT_PROBES = 16
+PORT_CHECK_SECONDS = 30.0  # between two checks of who listens, while all is ready
 PORT_CHECK_UNREADY_SECONDS = 1.0
 _PROBED_STATES = frozenset({UnitState.STARTING, UnitState.READY, UnitState.DEGRADED})
 
@@ -30,7 +30,7 @@ class Prober:
 
     Args:
         backend: Asked what a unit has logged.
-        extra_checks: Further checks by kind of unit, run when the probes hold.
+        extra_checks: Further checks by kind of unit, run when the probes pass.
         clock: Monotonic seconds.
         wake: Called when a result may change something.
         running_units: Lists the running units, for the port check.
@@ -49,7 +49,7 @@ class Prober:
         self._clock = clock
         self._wake = wake
         self._running_units = running_units
-        self._slots = asyncio.Semaphore(PROBES_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
 
     def start_if_due(self, managed: Managed) -> None:
         """Starts a probe of a running unit when it is time for one."""
@@ -62,7 +62,7 @@ class Prober:
                 process.instance,
                 self._clock(),
             )
-        if not self._has_something_to_ask(managed.spec_to_probe()):
+        if not self._has_checks(managed.spec_to_probe()):
             managed.probe = OK
         elif managed.probing is None and self._clock() >= managed.next_probe_at:
             managed.probing = asyncio.create_task(
@@ -70,13 +70,11 @@ class Prober:
             )
 
     def next_due(self, managed: Managed) -> float | None:
-        """When the next probe is to start, or ``None`` when none is waiting for its time."""
+        """When the next probe is due, or ``None`` if none is scheduled."""
         waits = managed.running and managed.probing is None and managed.status.state in _PROBED_STATES
-        return (
-            managed.next_probe_at if waits and self._has_something_to_ask(managed.spec_to_probe()) else None
-        )
+        return managed.next_probe_at if waits and self._has_checks(managed.spec_to_probe()) else None
 
-    def _has_something_to_ask(self, spec: UnitSpec) -> bool:
+    def _has_checks(self, spec: UnitSpec) -> bool:
         return bool(spec.readiness.probes or spec.ports) or spec.kind in self._extra_checks
 
     async def _probe(self, managed: Managed, process: UnitProcess) -> None:
@@ -98,7 +96,7 @@ class Prober:
                         managed.port_check.conflict, spec, process.pid, running=self._running_units()
                     )
                 except KvtierError as error:
-                    if result.ok and managed.status.in_start:  # what serves already is not doubted for this
+                    if result.ok and managed.status.in_start:  # this must not degrade a unit that is serving
                         result = ProbeResult(ok=False, reason=error.message)
             check = self._extra_checks.get(spec.kind)
             if result.ok and conflict is None and check is not None:
@@ -113,20 +111,20 @@ class Prober:
             self._wake()
 
     def _port_check_due(self, managed: Managed, result: ProbeResult) -> bool:
-        """Always when the probes begin to hold: it may be somebody else who answers."""
+        """Due periodically, and whenever the probes start to pass, since another process may be answering."""
         if result.ok and (managed.probe is None or not managed.probe.ok):
             return True
-        well = managed.status.state is UnitState.READY
+        ready = managed.status.state is UnitState.READY
         age_seconds = self._clock() - managed.ports_checked_at
-        return age_seconds >= (PORT_CHECK_SECONDS if well else PORT_CHECK_UNREADY_SECONDS)
+        return age_seconds >= (PORT_CHECK_SECONDS if ready else PORT_CHECK_UNREADY_SECONDS)
 
     def _next_time(self, interval_seconds: float, *, starting: bool) -> float:
-        """Ready units are probed on the same beat, so that the loop wakes once for all of them."""
+        """Ready units are probed at aligned times, so that the loop wakes once for all of them."""
         now = self._clock()
         if starting:
             return now + interval_seconds
-        beat = max(interval_seconds, STEADY_PROBE_SECONDS)
-        return (now // beat + 1) * beat
+        period = max(interval_seconds, STEADY_PROBE_SECONDS)
+        return (now // period + 1) * period
 
 
 async def _run_check(
@@ -139,7 +137,7 @@ async def _run_check(
         reason = f"its check took longer than {timeout_seconds:g} s"
     except KvtierError as error:
         reason = error.message
-    except Exception as error:  # noqa: BLE001 - the check belongs to others
+    except Exception as error:  # noqa: BLE001 - the check is a callback
         _log.exception("a unit's check failed", unit=spec.id)
         reason = f"its check failed: {type(error).__name__}: {error}"
     return OK if reason is None else ProbeResult(ok=False, reason=reason)

@@ -1,4 +1,4 @@
-"""Runs the probes of a unit's readiness, with time limits. Nothing here raises: a probe that fails says why."""
+"""Runs readiness probes with timeouts. Failures are returned with a reason, never raised."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from kvtierd.http_get import HttpError, TlsFiles, http_get
 from kvtierd.plan.model import HttpProbe, LogProbe, Probe, TcpProbe
 
-LONGEST_BODY_BYTES = 256 * 1024
+MAX_BODY_BYTES = 256 * 1024
 NO_STATUS = 0  # no answer has it: then no body is read
 HTTP_SECONDS = 60.0  # never reached: the probe's own limit is around it
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """``reason`` is empty when all is well, else what was not, fit for a status line."""
+    """The result of a probe. ``reason`` describes a failure for the status line, and is empty on success."""
 
     ok: bool
     reason: str = ""
@@ -87,7 +87,7 @@ async def _http(probe: HttpProbe) -> ProbeResult:
         answer = await http_get(
             probe.url,
             timeout_seconds=HTTP_SECONDS,
-            most_body_bytes=LONGEST_BODY_BYTES,
+            most_body_bytes=MAX_BODY_BYTES,
             body_of_status=probe.status if probe.body_contains is not None else NO_STATUS,
             tls=TlsFiles(**probe.tls.model_dump()) if probe.tls is not None else None,
         )

@@ -1,6 +1,6 @@
-"""Processes as ``/proc`` shows them, and signals that reach exactly the process that was meant.
+"""Reads processes from ``/proc``, and sends signals without being misled by pid reuse.
 
-A process id alone names nothing for long: ids are reused. Here a process is its id and its start time
+Process ids are reused, so a process is identified by its id and its start time
 (clock ticks since boot, field 22 of ``/proc/PID/stat``); across boots the boot id is the third part.
 
 Imports little on purpose: the shim uses this module and has to stay small.
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 ProcessTable = dict[int, "Stat"]
-# The namespace of process ids that a kernel begins with; it has this number everywhere.
+# The initial PID namespace, which has this number on every kernel.
 HOST_PROCESSES = "pid:[4026531836]"
 
 
@@ -42,7 +42,7 @@ class Stat(
 
     @property
     def ended(self) -> bool:
-        """A zombie runs no code any more: it only waits to be collected by its parent."""
+        """Whether it is a zombie, which only waits to be reaped by its parent."""
         return self.state in "ZXx"
 
 
@@ -108,7 +108,7 @@ def ancestors(pid: int) -> list[Stat]:
 
 
 def namespace(pid: int) -> str:
-    """The namespace of process ids that a process is in; "" when it has ended or only root may know."""
+    """The PID namespace of a process; "" if it has ended or access is denied."""
     try:
         return os.readlink(f"/proc/{pid}/ns/pid")  # noqa: PTH115
     except OSError:
@@ -164,7 +164,7 @@ def session_tree(leader_pid: int, leader_start_ticks: int, table: Mapping[int, S
 
 
 def send_signal(target: Stat, signum: int) -> bool:
-    """Signals this very process; ``False`` when it has gone.
+    """Signals exactly this process; returns ``False`` if it has ended.
 
     With a pidfd (Linux 5.3) there is no moment in which the id could pass to another process. Older kernels
     leave a gap of microseconds between check and signal.

@@ -1,4 +1,4 @@
-"""What a starting unit shows of its progress: its last telling line, and whether its processes do something."""
+"""Tracks the progress of a starting unit from its output and its CPU and memory usage."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from kvtierd.readable import readable
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitProcess
 
-USAGE_SECONDS: Final = 5.0  # between two looks at what its processes use
+USAGE_SECONDS: Final = 5.0  # between two samples of CPU and memory usage
 BUSY_SHARE: Final = 0.1  # of one processor: an engine that only waits takes less
 GROWN_BYTES: Final = 64 << 20
 MAX_LINE_CHARS: Final = 200
 _ACCESS: Final = re.compile(r"\b(GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS) \S+ HTTP/\d")
 
 
-def telling_line(lines: Sequence[str]) -> str:
+def informative_line(lines: Sequence[str]) -> str:
     """The newest line that is no access log, nor empty, nor a mere separator; "" when there is none."""
     for line in reversed(lines):
-        # A progress bar draws itself anew in one line.
+        # A progress bar redraws itself with carriage returns.
         text = readable(line.rstrip("\r").rpartition("\r")[2]).strip()
         if any(character.isalnum() for character in text) and not _ACCESS.search(text):
             return text[:MAX_LINE_CHARS]
@@ -32,7 +32,7 @@ class Progress:
     """One unit's progress, over all its runs.
 
     Attributes:
-        line: The last telling line of the current run.
+        line: The last informative line of the current run.
         at: When it last made progress, in monotonic seconds.
     """
 
@@ -44,15 +44,15 @@ class Progress:
         self._usage_at = float("-inf")
 
     def read(self, instance: str, lines: Sequence[str], now: float) -> None:
-        """Takes the last lines of a run."""
+        """Records progress if the output has a new informative line."""
         if instance != self._instance:
             self._instance, self.line, self._usage, self._usage_at = instance, "", None, now
-        line = telling_line(lines)
+        line = informative_line(lines)
         if line and line != self.line:
             self.line, self.at = line, now
 
-    async def look(self, process: UnitProcess, now: float) -> None:
-        """Looks now and then at what the processes of a run use."""
+    async def sample(self, process: UnitProcess, now: float) -> None:
+        """Samples CPU and memory usage at intervals, and records progress if either has grown."""
         since = now - self._usage_at
         if since < USAGE_SECONDS:
             return

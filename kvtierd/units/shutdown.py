@@ -1,4 +1,4 @@
-"""Whether the host is shutting down, as systemd says."""
+"""Asks systemd whether the host is shutting down."""
 
 from __future__ import annotations
 

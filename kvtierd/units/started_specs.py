@@ -1,4 +1,4 @@
-"""The specification that each unit was started with, kept for the next daemon: the plan may have changed since."""
+"""Stores the specification that each unit was started with, since the next daemon's plan may differ."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvtierd.state_formats import STARTED_SPEC
 
 
 class StartedSpecs:
-    """One file for each unit in ``directory`` (``None``: nothing is kept). Never raises: ``warn`` hears of faults."""
+    """One file per unit in ``directory`` (``None``: nothing is stored). Errors go to ``warn`` and are never raised."""
 
     def __init__(self, directory: Path | None, warn: Callable[[str], object]) -> None:
         self._directory = directory
@@ -33,7 +33,6 @@ class StartedSpecs:
                 self._warn(f"{error.message}; after a restart of kvtierd {STARTED_SPEC.when_lost}")
 
     def remove(self, unit_id: str) -> None:
-        """The unit is gone."""
         if (file := self._file(unit_id)) is not None:
             with contextlib.suppress(StateError):
                 file.remove()

@@ -1,6 +1,6 @@
-"""The reconcile loop's part for units: looks, lets ``lifecycle`` decide, and carries out what it decided.
+"""Reconciles units: samples each one, lets ``lifecycle`` decide, and executes the resulting action.
 
-Slow things (stops, starts, probes, looking at a unit whose shim hangs) run as tasks of their own and are collected in a
+Slow things (stops, starts, probes, sampling a unit whose shim hangs) run as tasks of their own and are collected in a
 later pass, so that no unit ever waits for another one.
 """
 
@@ -36,13 +36,13 @@ from kvtierd.units.unit_state import (
     UnitState,
     UnitStatus,
 )
-from kvtierd.units.views import ExtraCheck, Gate, UnitEvent, UnitView, after_units_ready, stand_in_spec
+from kvtierd.units.views import ExtraCheck, Gate, UnitEvent, UnitView, after_units_ready, placeholder_spec
 
-LOOK_LIMIT_SECONDS = 1.0  # the longest that a pass waits for the backend to look at units
+SAMPLE_LIMIT_SECONDS = 1.0  # the longest that a pass waits for the backend to sample units
 LINES_SHOWN = 20
 LINES_AGE_SECONDS = 5.0
 LINES_AGE_UNREADY_SECONDS = 1.0
-STARTS_AT_ONCE = 4
+MAX_CONCURRENT_STARTS = 4
 WAIT_FLOOR_SECONDS = 0.02
 
 _log = structlog.get_logger(__name__)
@@ -56,7 +56,7 @@ class Supervisor:
         clock: Monotonic seconds.
         rng: Spreads restart delays.
         gate: The reason why a unit may not start yet, or ``None``.
-        extra_checks: Further readiness and liveness checks by kind of unit: ``None`` = well, else why not.
+        extra_checks: Further readiness and liveness checks by kind of unit: ``None`` if healthy, else the reason.
         on_event: Called with each event; must not block.
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
@@ -81,28 +81,28 @@ class Supervisor:
         self._gate = gate
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
-        self._intent_problem_told = ""
+        self._reported_intent_problem = ""
         self._started = StartedSpecs(
-            state_dir, lambda text: self._tell("", LifecycleEvent("note", text, "warning"))
+            state_dir, lambda text: self._emit("", LifecycleEvent("note", text, "warning"))
         )
         self._units: dict[str, Managed] = {}
         self._problems: dict[str, dict[str, str]] = {}
         self._outage_sources: set[str] = set()
         self._wake = asyncio.Event()
         self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set, self._running_units)
-        self._start_slots = asyncio.Semaphore(STARTS_AT_ONCE)
+        self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
-    # --- what others call ---
+    # --- public interface ---
 
     async def adopt(self) -> tuple[UnitProcess, ...]:
-        """Takes over what an earlier daemon left, running or ended. Call it once, before the first ``step``.
+        """Adopts the running and ended units of an earlier daemon. Call it once, before the first ``step``.
 
         Units that the first plan does not name are stopped then. Until there is one they go on, and can be stopped.
         """
         found = tuple(await self._backend.list())
         for process in found:
             managed = self._units.setdefault(
-                process.unit_id, Managed(stand_in_spec(process.unit_id), planned=True)
+                process.unit_id, Managed(placeholder_spec(process.unit_id), planned=True)
             )
             managed.process, managed.started_spec = process, self._started.load(process.unit_id)
         return tuple(process for process in found if process.running)
@@ -110,8 +110,8 @@ class Supervisor:
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
         """One pass. Returns within about a second, whatever the units do. ``None``: there is no plan yet."""
         if desired is not None:
-            self._take_plan(desired)
-        await self._look_at_all()
+            self._set_plan(desired)
+        await self._sample_all()
         views = {managed.spec.id: self._view(managed) for managed in self._units.values()}
         for managed in list(self._units.values()):
             self._follow_plan(managed)
@@ -120,13 +120,13 @@ class Supervisor:
             views[managed.spec.id] = self._view(managed)
         for managed in [unit for unit in self._units.values() if not unit.planned]:
             self._drop_if_gone(managed)
-        self._tell_intent_problem()
+        self._report_intent_problem()
 
     async def wait(self, timeout_seconds: float) -> None:
-        """Until something happened that ``step`` should look at, or something is due, or the time is up."""
+        """Waits until a unit changes, a timer is due, or the timeout expires."""
         limit = max(WAIT_FLOOR_SECONDS, min(timeout_seconds, self._seconds_until_due()))
         tasks = {
-            asyncio.create_task(self._wake.wait(), name="units poke"),
+            asyncio.create_task(self._wake.wait(), name="units wake"),
             asyncio.create_task(self._backend.wait_change(limit), name="units change"),
         }
         try:
@@ -151,7 +151,7 @@ class Supervisor:
         return None if managed is None else self._view(managed)
 
     def running_spec(self, planned: UnitSpec) -> UnitSpec:
-        """The specification that this unit of the plan runs with: whoever talks to its process must go by it."""
+        """The specification that the unit is running with. Use it, not the plan's, to talk to its process."""
         managed = self._units.get(planned.id)
         if managed is None or not managed.running:
             return planned
@@ -171,7 +171,7 @@ class Supervisor:
         self._wake.set()
 
     def request_stop(self, unit_id: str, *, remember: bool = True) -> None:
-        """A stop that holds until ``request_start``; the operator's (``remember``) also across restarts of the daemon."""
+        """Keeps the unit stopped until ``request_start``; with ``remember`` also across restarts of the daemon."""
         managed = self._get(unit_id)
         managed.start_requested, managed.restart_requested = False, None
         if remember:
@@ -181,7 +181,7 @@ class Supervisor:
         self._wake.set()
 
     def request_start(self, unit_id: str) -> None:
-        """Takes back a stop, ends a backoff, and gives a failed unit a new chance."""
+        """Cancels a stop, ends a backoff, or retries a failed unit."""
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
         managed.start_requested, managed.stopped_for_now = True, False
@@ -189,23 +189,23 @@ class Supervisor:
         self._wake.set()
 
     def wake(self) -> None:
-        """Something happened elsewhere that a round of the loop should look at."""
+        """Triggers the next pass of the reconcile loop."""
         self._wake.set()
 
     def set_suspended(self, unit_id: str, why: str) -> None:
-        """A unit that this node does not need now is kept stopped, and says why; "" takes it back."""
+        """Keeps a unit stopped while this node does not need it; an empty reason resumes it."""
         managed = self._units.get(unit_id)
         if managed is not None and managed.suspended != why:
             managed.suspended = why
             self._wake.set()
 
     async def kill_now(self, unit_id: str) -> None:
-        """SIGKILL to everything of the unit, past all that is under way for it. Raises ``UnitError``."""
+        """Sends SIGKILL to all processes of the unit, regardless of actions in progress. Raises ``UnitError``."""
         await self._backend.kill(unit_id)
         self._wake.set()
 
     def report_output(self, unit_id: str, instance: str, fatal: str | None) -> None:
-        """What the output of this run says of why it cannot go on; ``None``: nothing. Not for another run."""
+        """Sets or clears (``None``) the fatal error found in the output of this run. Other runs are not affected."""
         managed = self._units.get(unit_id)
         if managed is None:
             return
@@ -215,7 +215,7 @@ class Supervisor:
             self._wake.set()
 
     def set_problem(self, unit_id: str, source: str, text: str | None, *, outage: bool = False) -> None:
-        """Something found wrong elsewhere degrades the unit until ``None`` takes it back. ``outage``: it serves nobody."""
+        """Degrades the unit for an external problem until ``None`` clears it. ``outage``: it cannot serve requests."""
         if outage:
             self._outage_sources.add(source)
         problems = self._problems.setdefault(unit_id, {})
@@ -230,11 +230,11 @@ class Supervisor:
         self._wake.set()
 
     async def close(self) -> None:
-        """Ends the supervisor's own tasks. Units go on; a stop that was begun is finished by the backend."""
+        """Cancels the supervisor's tasks. Units keep running; the backend completes stops in progress."""
         tasks = [
             task
             for unit in self._units.values()
-            for task in (unit.look, unit.action, unit.probing)
+            for task in (unit.sampling, unit.action, unit.probing)
             if task is not None
         ]
         for task in tasks:
@@ -243,7 +243,7 @@ class Supervisor:
 
     # --- one pass ---
 
-    def _take_plan(self, desired: Sequence[UnitSpec]) -> None:
+    def _set_plan(self, desired: Sequence[UnitSpec]) -> None:
         old, self._units = self._units, {}
         for spec in desired:
             managed = old.pop(spec.id, None) or Managed(spec, planned=True)
@@ -254,7 +254,7 @@ class Supervisor:
             self._units[unit_id] = managed
 
     def _follow_plan(self, managed: Managed) -> None:
-        """Changes that need no restart, such as time-outs, hold for a running process at once."""
+        """Applies changes that need no restart, such as timeouts, to a running unit."""
         spec, process = managed.spec, managed.process
         changed = spec is not managed.started_spec and managed.action is None
         if changed and process is not None and process.spec_digest == spec.digest:
@@ -265,18 +265,20 @@ class Supervisor:
             self._started.save(spec)
         managed.started_spec = spec
 
-    async def _look_at_all(self) -> None:
+    async def _sample_all(self) -> None:
         for managed in self._units.values():
             managed.collect()
-            if managed.action is None and managed.look is None:
-                managed.look = asyncio.create_task(self._look(managed), name=f"look {managed.spec.id}")
-        looks = {managed.look for managed in self._units.values() if managed.look is not None}
-        if looks:
-            await asyncio.wait(looks, timeout=LOOK_LIMIT_SECONDS)
+            if managed.action is None and managed.sampling is None:
+                managed.sampling = asyncio.create_task(
+                    self._sample(managed), name=f"sampling {managed.spec.id}"
+                )
+        samplings = {managed.sampling for managed in self._units.values() if managed.sampling is not None}
+        if samplings:
+            await asyncio.wait(samplings, timeout=SAMPLE_LIMIT_SECONDS)
         for managed in self._units.values():
             managed.collect()
 
-    async def _look(self, managed: Managed) -> None:
+    async def _sample(self, managed: Managed) -> None:
         unit_id = managed.spec.id
         try:
             process = await self._backend.find(unit_id)
@@ -287,14 +289,14 @@ class Supervisor:
             self.set_problem(unit_id, "backend", error.message)
             return
         except Exception as error:  # noqa: BLE001 - shown as the unit's problem; the loop goes on
-            _log.exception("looking at a unit failed", unit=unit_id)
+            _log.exception("sampling a unit failed", unit=unit_id)
             self.set_problem(unit_id, "backend", f"{type(error).__name__}: {error}")
             return
-        managed.process, managed.looked = process, True
+        managed.process, managed.sampled = process, True
         self.set_problem(unit_id, "backend", None)
 
     async def _held_port(self, managed: Managed) -> str | None:
-        """Who is in the way of a unit that is to be started."""
+        """The port conflict that blocks the unit's start, if any."""
         asked = managed.start_requested or managed.restart_requested is not None
         given_up = managed.status.state is UnitState.FAILED and not asked
         if not managed.spec.ports or given_up or not self._wanted(managed):
@@ -325,13 +327,13 @@ class Supervisor:
             managed.lines_of, managed.lines_at = run, self._clock()
             managed.progress.read(process.instance, managed.output, managed.lines_at)
         if process.running and managed.status.state is UnitState.STARTING:
-            await managed.progress.look(process, self._clock())
+            await managed.progress.sample(process, self._clock())
 
     def _decide(self, managed: Managed, views: Mapping[str, UnitView]) -> None:
         spec, process, now = managed.spec, managed.process, self._clock()
         busy = managed.busy
         desired_run = self._wanted(managed)
-        seen = UnitSample(
+        sample = UnitSample(
             now=now,
             desired="run" if desired_run else "stop",
             process=process,
@@ -353,27 +355,27 @@ class Supervisor:
             and managed.fatal_sign[0] == process.instance
             else None,
             last_lines=managed.output,
-            # Of kvtierd's and MemCache's own processes the probes say more than their logs do.
-            telling_line=managed.progress.line if spec.kind == "engine" else "",
+            # For kvtierd's and MemCache's own processes, probe results are more informative than logs.
+            informative_line=managed.progress.line if spec.kind == "engine" else "",
             progress_at=managed.progress.at,
             restart_requested=managed.restart_requested,
             start_requested=managed.start_requested,
             failure=managed.failure,
             random=self._rng.random(),
         )
-        step = advance(spec, managed.status, seen)
+        step = advance(spec, managed.status, sample)
         managed.set_status(step.status, self._wall_clock())
         if not busy:
             managed.failure, managed.restart_requested = None, None
             managed.start_requested = False
         for event in step.events:
-            self._tell(spec.id, event)
+            self._emit(spec.id, event)
         if step.action is not None:
             name = f"{type(step.action).__name__} {spec.id}"
-            managed.looked = False
-            managed.action = asyncio.create_task(self._carry_out(managed, step.action), name=name)
+            managed.sampled = False
+            managed.action = asyncio.create_task(self._execute(managed, step.action), name=name)
 
-    async def _carry_out(self, managed: Managed, action: Action) -> None:
+    async def _execute(self, managed: Managed, action: Action) -> None:
         spec = managed.spec
         try:
             match action:
@@ -400,7 +402,7 @@ class Supervisor:
             managed.next_probe_at = self._clock()
             self._wake.set()
 
-    # --- small things ---
+    # --- helpers ---
 
     def _running_units(self) -> list[tuple[UnitSpec, int]]:
         return [(m.run_spec, m.process.pid) for m in self._units.values() if m.process and m.running]
@@ -413,7 +415,7 @@ class Supervisor:
         return self._gate(spec, views) if spec.argv else "waiting for a plan, which says how it is started"
 
     def _still_used_by(self, unit_id: str) -> str | None:
-        """Units that need this one are stopped before it: they would hang on a MetaService that goes first."""
+        """Why a stop must wait: dependent units stop first, since they would hang without their MetaService."""
         users = [
             other.spec.id
             for other in self._units.values()
@@ -422,7 +424,7 @@ class Supervisor:
         return f"waiting for {', '.join(users)} to stop first" if users else None
 
     def _drop_if_gone(self, managed: Managed) -> None:
-        """A unit that is in no plan any more and has stopped is forgotten."""
+        """Removes a stopped unit that is no longer in the plan."""
         if managed.action is not None or managed.running or managed.status.state is not UnitState.STOPPED:
             return
 
@@ -437,7 +439,7 @@ class Supervisor:
             self._started.remove(managed.spec.id)
             self._problems.pop(managed.spec.id, None)
         else:
-            managed.looked = False
+            managed.sampled = False
             managed.action = asyncio.create_task(forget(), name=f"forget {managed.spec.id}")
 
     def _seconds_until_due(self) -> float:
@@ -503,7 +505,7 @@ class Supervisor:
             raise UnitError(f"there is no unit {unit_id}", hint=f"Units are: {known}.", code="unit.unknown")
         return managed
 
-    def _tell(self, unit_id: str, event: LifecycleEvent) -> None:
+    def _emit(self, unit_id: str, event: LifecycleEvent) -> None:
         if self._on_event is None:
             return
         try:
@@ -511,9 +513,9 @@ class Supervisor:
         except Exception:  # noqa: BLE001 - a listener may not stop the loop
             _log.exception("the event listener failed", unit=unit_id, kind=event.kind)
 
-    def _tell_intent_problem(self) -> None:
+    def _report_intent_problem(self) -> None:
         problem = self._intents.problem
-        if problem != self._intent_problem_told:
-            self._intent_problem_told = problem
+        if problem != self._reported_intent_problem:
+            self._reported_intent_problem = problem
             if problem:
-                self._tell("", LifecycleEvent("intents", problem, "warning"))
+                self._emit("", LifecycleEvent("intents", problem, "warning"))

@@ -1,4 +1,4 @@
-"""What goes into the state machine of a unit and what comes out of it, as values. See ``kvtierd.units.lifecycle``."""
+"""The input, status and output types of the unit state machine in ``kvtierd.units.lifecycle``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Severity = Literal["info", "warning", "error"]
 
 
 class UnitState(StrEnum):
-    """Where a unit is; the words are the operator's."""
+    """The state of a unit, as shown to the operator."""
 
     PLANNED = "planned"
     STARTING = "starting"
@@ -31,12 +31,12 @@ class Cause(StrEnum):
 
     WANTED = "wanted"  # by the operator or because the plan has no such unit: it stays stopped
     RESTART = "restart"  # on request: started again at once
-    FAILURE = "failure"  # it was no good: counts like a crash
+    FAILURE = "failure"  # unhealthy: counts as a crash
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LifecycleEvent:
-    """Something worth telling: ``kind`` is stable, ``message`` is for people."""
+    """An event of the state machine. ``kind`` is stable, ``message`` is display text."""
 
     kind: str
     message: str
@@ -67,7 +67,7 @@ Action = StartProcess | StopProcess | KillTree
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ActionFailure:
-    """What came of the last action when it went wrong. ``fatal``: it can never work as specified."""
+    """The error of the last action. ``fatal``: it can never succeed with this specification."""
 
     message: str
     fatal: bool = False
@@ -76,7 +76,7 @@ class ActionFailure:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UnitSample:
-    """Everything ``advance`` may look at.
+    """All inputs of one ``advance`` call.
 
     Attributes:
         now: Monotonic seconds.
@@ -90,10 +90,10 @@ class UnitSample:
         run_spec: What ``process`` was started with; ``None``: the plan's specification.
         stop_gate: Why it should not stop yet (others still use it), or ``None``.
         problems: Things found wrong elsewhere; they degrade a ready unit.
-        fatal_sign: What this run's output said of why it cannot go on. It ends a start, and degrades a ready unit:
-            what serves is not stopped for a line.
+        fatal_sign: A fatal error found in this run's output. It aborts a start, and degrades a ready unit:
+            a serving unit is never stopped because of a log line.
         last_lines: The last output of an ended run.
-        telling_line: What an engine's run last wrote that tells something, or "".
+        informative_line: The last informative output line of an engine, or "".
         progress_at: When the run last made progress; before its start when it has made none.
         restart_requested: Why a restart was asked for, or ``None``. Given once.
         start_requested: The operator said start: a failed or waiting unit tries at once. Given once.
@@ -114,7 +114,7 @@ class UnitSample:
     problems: tuple[str, ...] = ()
     fatal_sign: str | None = None
     last_lines: tuple[str, ...] = ()
-    telling_line: str = ""
+    informative_line: str = ""
     progress_at: float = float("-inf")
     restart_requested: str | None = None
     start_requested: bool = False
@@ -124,10 +124,10 @@ class UnitSample:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UnitStatus:
-    """What is remembered of a unit between two passes.
+    """The state of a unit that is carried from one pass to the next.
 
     Attributes:
-        state: Where it is.
+        state: The current state.
         reason: Why, for people; empty when the state says it all.
         since: When it entered the state.
         instance: The run that is watched, alive or ended; its end is handled once.
@@ -135,21 +135,21 @@ class UnitStatus:
         run_since: When this run was first seen: the readiness deadline counts from here, or from later progress.
         holdoff_since: Since when all probes hold, while starting.
         failing_since: Since when probes fail, once ready.
-        failures: Ends in a row that nobody asked for.
+        failures: Consecutive unrequested exits.
         next_try_at: When backoff is over.
         restarts: How often it was started again.
         failure_restarts: How many of those followed a failure, without anybody asking.
-        after_failure: The next start is such a one.
+        after_failure: The next start follows a failure.
         had_run: It ran before, so the next start is a restart.
         adopted: The watched run was not started by this daemon.
         in_start: This daemon started the watched run, and it has not been ready yet.
-        note: What the run's note said when it was last looked at.
+        note: The run's note at the last sample.
         stale: It runs with another specification than the plan's.
         cause: Why it is being stopped.
         hung: It is being stopped because its probes failed for the liveness time.
         stop_issued: The stop has been handed out (it may first wait for others).
         retry_stop_at: When a stop that failed is tried again, with SIGKILL.
-        failed_digest: The specification that failed; another one is a new chance.
+        failed_digest: The specification that failed; a different one is tried again.
         last_exit: How the last run ended.
     """
 

@@ -1,4 +1,4 @@
-"""What the supervisor shows of units, and the two questions it lets others answer (gate and extra check)."""
+"""The supervisor's public types: unit views, events, and the start gate and extra check callbacks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvtierd.units.unit_state import Severity, UnitState
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UnitView:
-    """One unit as others see it. ``next_try_in_seconds`` is set in backoff only.
+    """A read-only snapshot of one unit. ``next_try_in_seconds`` is set in backoff only.
 
     ``port_held``: it is not started because another process has its port; ``reason`` names that process.
     ``serving``: it is ready, or degraded by something that does not keep it from answering.
@@ -40,7 +40,6 @@ class UnitView:
 
     @property
     def ready(self) -> bool:
-        """Whether others may build on it."""
         return self.state is UnitState.READY
 
 
@@ -70,8 +69,8 @@ def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | No
     return None
 
 
-def stand_in_spec(unit_id: str) -> UnitSpec:
-    """A stand-in for a unit that runs but is not in the plan (yet); ids are ``kvtier-<kind>-<name>``."""
+def placeholder_spec(unit_id: str) -> UnitSpec:
+    """A placeholder for a running unit that is not in the plan (yet); ids are ``kvtier-<kind>-<name>``."""
     parts: list[Any] = unit_id.split("-", 2)
     known = len(parts) == 3 and parts[0] == "kvtier" and parts[1] in {"endpoint", "meta", "pool", "engine"}
     kind, name = (parts[1], parts[2]) if known else ("engine", unit_id)

@@ -1,4 +1,4 @@
-"""Ascend software: the driver, its firmware and CANN, each where MemCache and the engines look for it."""
+"""Checks that the Ascend driver, firmware and CANN are installed where MemCache and the engines expect them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TOOLKIT_INFO: Final = "ascend_toolkit_install.info"
 
 
 def no_npus(context: CheckContext) -> str:
-    """Why nothing of Ascend is to be expected here; empty when it is."""
+    """The reason why the Ascend checks do not apply to this host; empty when they do."""
     settings, view = context.settings, context.view
     if settings is not None and settings.node.series == "emulated":
         return "the series is emulated"
@@ -119,10 +119,10 @@ def firmware(context: CheckContext) -> Outcome:
     if not ranges or not version:
         return unknown("the driver names no firmware versions" if version else "the firmware has no version")
     numbers = _numbers(version)
-    told = " or ".join(f"{low} to {high}" for low, high in ranges)
+    detail = " or ".join(f"{low} to {high}" for low, high in ranges)
     if any(_numbers(low) <= numbers <= _numbers(high) for low, high in ranges):
-        return ok(f"{version}, within {told}")
-    return warn(f"the firmware is {version}; the driver works with {told}")
+        return ok(f"{version}, within {detail}")
+    return warn(f"the firmware is {version}; the driver works with {detail}")
 
 
 @GROUP.check(
@@ -144,8 +144,8 @@ def cann(context: CheckContext) -> Outcome:
     runners = [settings.meta.runner, *(e.runner for e in settings.engine)] if settings else ["host"]
     if set(runners) == {"docker"}:
         return ok("none on the host: MemCache and engines run in containers")
-    told = "; ".join(about) or "no CANN toolkit was found"
-    return fail(told) if settings is not None else warn(told)
+    detail = "; ".join(about) or "no CANN toolkit was found"
+    return fail(detail) if settings is not None else warn(detail)
 
 
 @GROUP.check(

@@ -1,4 +1,4 @@
-"""The cards: what npu-smi says of them, who holds their memory, and whether their device files can be opened."""
+"""Checks of the NPUs: health reported by npu-smi, processes that hold their memory, and device file permissions."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ async def npu_smi(context: CheckContext) -> Outcome:
     problems = [p for p in inventory.problems if _OF_NPUS.search(p)]
     if inventory.npus:
         cards = len({npu.card for npu in inventory.npus})
-        told = f"{len(inventory.npus)} dies on {cards} cards ({_names(inventory.npus)})"
-        return warn(f"{told}; {'; '.join(problems)}") if problems else ok(told)
+        detail = f"{len(inventory.npus)} dies on {cards} cards ({_names(inventory.npus)})"
+        return warn(f"{detail}; {'; '.join(problems)}") if problems else ok(detail)
     text = "; ".join(problems) or "npu-smi lists no NPU"
     if "no answer within" in text:
         return unknown(text)
@@ -74,8 +74,8 @@ async def health(context: CheckContext) -> Outcome:
     for npu in inventory.npus:
         if npu.health is None or npu.health.upper() == "OK":
             continue
-        told = f"device {npu.device} (card {npu.card}): {npu.health}"
-        found.append(fail(told) if npu.health.lower() == "critical" else warn(told))
+        detail = f"device {npu.device} (card {npu.card}): {npu.health}"
+        found.append(fail(detail) if npu.health.lower() == "critical" else warn(detail))
     silent = sum(npu.health is None for npu in inventory.npus)
     if silent == len(inventory.npus):
         return unknown("npu-smi says nothing of their health")
@@ -101,20 +101,20 @@ async def hbm(context: CheckContext) -> Outcome:
         held = [p for p in inventory.npu_processes if (p.card, p.chip) == (npu.card, npu.chip)]
         gone = [p for p in held if not context.view.exists(f"/proc/{p.pid}")]
         for process in gone:
-            told = (
+            detail = (
                 f"device {npu.device} is held by pid {process.pid} ({process.name or '?'}), which is not here"
             )
-            found.append(note(f"{told}: perhaps outside this container") if boxed else warn(told))
+            found.append(note(f"{detail}: perhaps outside this container") if boxed else warn(detail))
         busy += bool(held)
         if npu.hbm_used_bytes is None or not npu.hbm_total_bytes or held:
             continue
         if npu.hbm_used_bytes > npu.hbm_total_bytes * IDLE_SHARE:
             busy += 1
-            told = (
+            detail = (
                 f"device {npu.device}: {format_size(npu.hbm_used_bytes)} of {format_size(npu.hbm_total_bytes)} are in use"
                 " and no process is listed"
             )
-            found.append(fail(told) if npu.device in planned else warn(told))
+            found.append(fail(detail) if npu.device in planned else warn(detail))
     if all(npu.hbm_used_bytes is None for npu in inventory.npus) and not found:
         return absent("these cards list no HBM")
     return worst(found, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist")
@@ -248,7 +248,7 @@ async def _with_npus(context: CheckContext) -> Inventory:
 async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     try:
         plan = await context.plan()
-    except CannotTellError:  # settings.plan says so
+    except CannotTellError:  # reported by the check settings.plan
         return ()
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
@@ -269,7 +269,7 @@ def _accelerators(context: CheckContext) -> set[str]:
 
 
 def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | None:
-    """A user's number and groups, from /etc/passwd and /etc/group."""
+    """A user's uid and group ids, from /etc/passwd and /etc/group."""
     entries = [line.split(":") for line in (context.view.text("/etc/passwd") or "").splitlines()]
     mine = next((e for e in entries if e[0] == user and len(e) > 3), None)
     if mine is None or not mine[2].isdecimal() or not mine[3].isdecimal():
@@ -283,7 +283,7 @@ def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | 
 
 
 def _may_open(row: list[str], uid: int, groups: frozenset[int]) -> bool:
-    """By a line of ``ls -ln``: ``crw-rw---- 1 0 1000 235, 0 ...``. The first class that fits decides, as in the kernel."""
+    """Checks access against an ``ls -ln`` line. The first matching class (owner, group, other) decides, as in the kernel."""
     mode = row[0]
     if row[2] == str(uid):
         return mode[1:3] == "rw"

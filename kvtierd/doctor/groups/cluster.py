@@ -1,4 +1,4 @@
-"""The nodes of a cluster: do they agree, can they elect a master, and do they believe each other?"""
+"""Cluster checks: consistent settings between nodes, quorum for an election, and certificate trust."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok,
 from kvtierd.cluster.certificates.identity import check_identity
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.peers.facts import WRONG_CLOCK_SECONDS
-from kvtierd.doctor.host_files import here, own_name, shown
+from kvtierd.doctor.host_files import local_path, own_name, shown
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings
@@ -19,7 +19,7 @@ GROUP = Group("cluster")
 SHORT_LEASE_SECONDS = 3.0
 LONG_LEASE_SECONDS = 20.0
 WRONG_RESULTS = ("hash_seed", "world_size", "protocol")
-"""Of what peers must agree on: without it there are no hits, or no pool."""
+"""What peers must agree on; a mismatch means no cache hits, or no pool."""
 FINE_FOR_A_WHILE = ("version",)
 
 
@@ -112,17 +112,17 @@ def lease(context: CheckContext) -> Outcome:
         except ClusterError as error:
             return fail(error.message, error.hint)
         seconds = times.lease_seconds
-    told = f"lease {seconds:g} s"
+    detail = f"lease {seconds:g} s"
     if times is not None:
-        told += (
+        detail += (
             f": renewed after {times.renew_seconds:.2g} s, tried again every {times.retry_seconds:.2g} s; a lost master is"
             f" replaced after {times.promise_seconds:.2g} s at the earliest"
         )
     if seconds < SHORT_LEASE_SECONDS:
         return warn(
-            f"{told}; a stop of {seconds / 3 * 2:.2g} s (disk, network, a frozen machine) costs the master its role"
+            f"{detail}; a stop of {seconds / 3 * 2:.2g} s (disk, network, a frozen machine) costs the master its role"
         )
-    return note(f"{told}; so long every lookup is a miss") if seconds > LONG_LEASE_SECONDS else ok(told)
+    return note(f"{detail}; so long every lookup is a miss") if seconds > LONG_LEASE_SECONDS else ok(detail)
 
 
 @GROUP.check(
@@ -180,7 +180,7 @@ def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
     if context.view.live:
         return settings
     tls = settings.cluster.tls
-    places = {name: str(here(context.view, getattr(tls, name))) for name in ("ca", "cert", "key")}
+    places = {name: str(local_path(context.view, getattr(tls, name))) for name in ("ca", "cert", "key")}
     cluster = settings.cluster.model_copy(update={"tls": tls.model_copy(update=places)})
     return settings.model_copy(update={"cluster": cluster})
 
@@ -264,7 +264,7 @@ async def _own_name(context: CheckContext) -> str:
 
 
 def _reach(address: str) -> str:
-    """What is wrong with an address for others; "" when nothing is, or it is a name."""
+    """Why other nodes cannot reach this address; "" when they can, or when it is a host name."""
     if address == "localhost":
         return "loopback"
     try:

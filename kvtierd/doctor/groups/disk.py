@@ -1,4 +1,4 @@
-"""Disks: room for state and logs, and what fills them or cannot be written."""
+"""Disk checks: free space and inodes for state and logs, write access, and files that fill the disk."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
 
 @GROUP.check(
     "space",
-    title="There is room for state and logs",
+    title="There is free space for state and logs",
     why="On a full disk kvtierd cannot keep its state, MemCache cannot write its log and ends with exit status 0, and engines lose"
     " their output.",
     fix="du -xh --max-depth 2 /var | sort -h; journalctl --vacuum-size=2G; delete old logs of MemCache",
@@ -33,50 +33,52 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
 async def space(context: CheckContext) -> Outcome:
     """``df -kP`` of each directory, or of the nearest one above it that is there."""
     found, well = [], []
-    for room in await _rooms(context, "-kP"):
-        if isinstance(room, Outcome):
-            found.append(room)
+    for usage in await _disk_usages(context, "-kP"):
+        if isinstance(usage, Outcome):
+            found.append(usage)
             continue
-        total, free = room.total * KIB, room.free * KIB
-        told = f"{format_size(free)} of {format_size(total)} free on {room.mount} ({', '.join(room.whose)})"
+        total, free = usage.total * KIB, usage.free * KIB
+        detail = (
+            f"{format_size(free)} of {format_size(total)} free on {usage.mount} ({', '.join(usage.whose)})"
+        )
         if free < NONE_LEFT_BYTES:
-            found.append(fail(told))
+            found.append(fail(detail))
         elif free < LITTLE_BYTES or free < total * LITTLE_SHARE:
-            found.append(warn(told))
+            found.append(warn(detail))
         else:
-            well.append(told)
+            well.append(detail)
     return worst(found, "; ".join(well))
 
 
 @GROUP.check(
     "inodes",
     title="There are inodes for state and logs",
-    why="Without inodes no file can be made although df shows room: the same failures, with 'No space left on device'.",
+    why="Without inodes no file can be made although df shows free space: the same failures, with 'No space left on device'.",
     fix="df -i; find the directory with millions of files (often a cache or spool) and empty it",
 )
 async def inodes(context: CheckContext) -> Outcome:
     """``df -iP``; file systems without a fixed number of inodes have no limit."""
     found, well = [], []
-    for room in await _rooms(context, "-iP"):
-        if isinstance(room, Outcome):
-            found.append(room)
+    for usage in await _disk_usages(context, "-iP"):
+        if isinstance(usage, Outcome):
+            found.append(usage)
             continue
-        whose = ", ".join(room.whose)
-        if not room.total:
-            well.append(f"no limit on {room.mount} ({whose})")
+        whose = ", ".join(usage.whose)
+        if not usage.total:
+            well.append(f"no limit on {usage.mount} ({whose})")
             continue
-        told = f"{room.free} of {room.total} inodes free on {room.mount} ({whose})"
-        if room.free < FEW_INODES:
-            found.append(fail(told))
-        elif room.free < room.total * LITTLE_SHARE:
-            found.append(warn(told))
+        detail = f"{usage.free} of {usage.total} inodes free on {usage.mount} ({whose})"
+        if usage.free < FEW_INODES:
+            found.append(fail(detail))
+        elif usage.free < usage.total * LITTLE_SHARE:
+            found.append(warn(detail))
         else:
-            well.append(told)
+            well.append(detail)
     return worst(found, "; ".join(well))
 
 
-class _Room(NamedTuple):
-    """What ``df`` says of one file system, in its units, and what kvtierd keeps there."""
+class _DiskUsage(NamedTuple):
+    """The ``df`` result for one file system, in df's units, and what kvtierd stores there."""
 
     total: int
     free: int
@@ -84,9 +86,9 @@ class _Room(NamedTuple):
     whose: tuple[str, ...] = ()
 
 
-async def _rooms(context: CheckContext, option: str) -> list[_Room | Outcome]:
-    """One entry for each file system, and one for each directory of which ``df`` says nothing."""
-    rooms: dict[str, _Room] = {}
+async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | Outcome]:
+    """The usage of each file system, plus an outcome for each directory for which ``df`` fails."""
+    rooms: dict[str, _DiskUsage] = {}
     unsaid: list[Outcome] = []
     for path, whose in _directories(context).items():
         answer = await _df(context, option, path)
@@ -98,15 +100,15 @@ async def _rooms(context: CheckContext, option: str) -> list[_Room | Outcome]:
     return [*rooms.values(), *unsaid]
 
 
-async def _df(context: CheckContext, option: str, path: str) -> _Room | Outcome:
-    """What it says of one directory, or why it says nothing."""
+async def _df(context: CheckContext, option: str, path: str) -> _DiskUsage | Outcome:
+    """Runs ``df`` for one directory; returns its figures or the reason for the failure."""
     result = await context.run("df", option, path)
     line = result.stdout.strip().splitlines()[-1:] if result.ok else []
     match = re.fullmatch(r".*?\s(\d+|-)\s+(\d+|-)\s+(\d+|-)\s+(\d+%|-)\s+(/.*)", line[0]) if line else None
     if not match:
         return unknown(result.describe() or f"df said nothing of {path}")
     total, free = (int(n) if n != "-" else 0 for n in (match[1], match[3]))
-    return _Room(total, free, match[5])
+    return _DiskUsage(total, free, match[5])
 
 
 @GROUP.check(
@@ -196,7 +198,7 @@ async def ssd(context: CheckContext) -> Outcome:
     fix="systemd-coredump with ExternalSizeMax=, or sysctl kernel.core_pattern='|/bin/false'; or a large disk of its own",
 )
 async def core_dumps(context: CheckContext) -> Outcome:
-    """kernel.core_pattern, and the room where it leads."""
+    """kernel.core_pattern, and the free space in its directory."""
     pattern = context.view.text("/proc/sys/kernel/core_pattern")
     if pattern is None:
         return unknown("/proc/sys/kernel/core_pattern cannot be read")
@@ -211,18 +213,18 @@ async def core_dumps(context: CheckContext) -> Outcome:
     if isinstance(answer, Outcome):
         return answer
     free = answer.free * KIB
-    told = f"cores go to {pattern}, with {format_size(free)} free on {answer.mount}"
-    return note(told) if free < CORE_ROOM_BYTES else ok(told)
+    detail = f"cores go to {pattern}, with {format_size(free)} free on {answer.mount}"
+    return note(detail) if free < CORE_ROOM_BYTES else ok(detail)
 
 
 def _wanted(context: CheckContext) -> dict[str, str]:
-    """What kvtierd and MemCache keep -> where."""
+    """Maps each kind of data that kvtierd and MemCache store to its directory."""
     paths = context.settings.paths if context.settings is not None else PathsSettings()
     return {"state": paths.state, "logs": paths.logs, "runtime": paths.runtime, "/tmp": "/tmp"}
 
 
 def _directories(context: CheckContext) -> dict[str, list[str]]:
-    """Directory that is there -> what is kept in it."""
+    """Maps each existing directory to the kinds of data stored in it."""
     found: dict[str, list[str]] = {}
     for what, path in _wanted(context).items():
         found.setdefault(nearest(context.view, path), []).append(what)

@@ -1,4 +1,4 @@
-"""Engines: a command line given after ``--`` and the planned ones. What is known not to work, and what works unlike it looks.
+"""Checks planned engine command lines, and the one given after ``--``, for broken or misleading options.
 
 Sources: vllm-ascend's KV pool guide and the issues and pull requests that a check names.
 """
@@ -30,7 +30,7 @@ _MEMCACHE_RECONNECTS: Final = (1, 1)
 
 
 def version_of(text: str | None) -> Version | None:
-    """``"0.18.0rc1"`` -> ``(0, 18, 0)``."""
+    """Parses a version: ``"0.18.0rc1"`` -> ``(0, 18, 0)``."""
     match = re.match(r"\d+(?:\.\d+)*", text or "")
     return tuple(int(part) for part in match[0].split(".")[:3]) if match else None
 
@@ -56,7 +56,7 @@ async def command(context: CheckContext) -> Outcome:
         found += _command(line)
     if not lines and not found:
         return absent(NONE)
-    return worst(found, "; ".join(_told(line) for line in lines))
+    return worst(found, "; ".join(_describe(line) for line in lines))
 
 
 @GROUP.check(
@@ -125,7 +125,7 @@ def _command(line: EngineLine) -> Iterable[Outcome]:
         )
 
 
-def _told(line: EngineLine) -> str:
+def _describe(line: EngineLine) -> str:
     tier = " + ".join(str(c.get("kv_connector")) for c in line.connectors)
     if line.kind == "sglang":
         tier = line.flags.get("hicache-storage-backend", "no L3")
@@ -147,7 +147,7 @@ async def versions(context: CheckContext) -> Outcome:
     found: list[Outcome] = []
     for line in lines:
         found += _versions(line)
-    return worst(found, "; ".join(f"{line.who}: {_versions_told(line)}" for line in lines))
+    return worst(found, "; ".join(f"{line.who}: {_describe_versions(line)}" for line in lines))
 
 
 def _versions(line: EngineLine) -> Iterable[Outcome]:
@@ -186,7 +186,7 @@ def _versions(line: EngineLine) -> Iterable[Outcome]:
             yield warn(f"{line.who}: vllm-ascend {shown} does nothing with kv_load_failure_policy")
 
 
-def _versions_told(line: EngineLine) -> str:
+def _describe_versions(line: EngineLine) -> str:
     known = [f"{name} {version}" for name, version in sorted(line.versions.items())]
     known += [f"MemCache {line.memcache}"] if line.memcache else []
     return ", ".join(known) or "versions not known"
@@ -264,13 +264,13 @@ async def port(context: CheckContext) -> Outcome:
     metrics = await context.look("--conf files", lambda: _metrics_ports(context))
     found: list[Outcome] = []
     for line in lines:
-        told = f"{line.who}: port {line.port}"
+        detail = f"{line.who}: port {line.port}"
         if line.source == "given" and line.port in ours:
-            found.append(fail(f"{told} is wanted by {ours[line.port]}"))
+            found.append(fail(f"{detail} is wanted by {ours[line.port]}"))
         if line.port in metrics:
-            found.append(fail(f"{told} is the MetaService's HTTP port in {metrics[line.port]}"))
+            found.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[line.port]}"))
         if line.source == "given" and line.port in listening:
-            found.append(fail(f"{told} is taken"))
+            found.append(fail(f"{detail} is taken"))
         if (
             line.source == "given"
             and plan is None
@@ -278,7 +278,7 @@ async def port(context: CheckContext) -> Outcome:
             and line.uses_memcache
             and line.port == METRICS_DEFAULT
         ):
-            found.append(warn(f"{told} is also the default of the MetaService's HTTP service"))
+            found.append(warn(f"{detail} is also the default of the MetaService's HTTP service"))
     return worst(found, ", ".join(f"{line.who}: {line.port}" for line in lines))
 
 
@@ -317,12 +317,12 @@ async def lookup_port(context: CheckContext) -> Outcome:
         store = line.store or {}
         number = str(store.get("lookup_rpc_port", store.get("mooncake_rpc_port", "0")))
         for side in {"plan": ("plan",), "running": ("running",)}.get(line.source, ("plan", "running")):
-            users.setdefault((side, line.box, number), []).append(line.who)
+            users.setdefault((side, line.container, number), []).append(line.who)
     shared = dict.fromkeys(
         f"{' and '.join(who)} share {number}" for (_, _, number), who in users.items() if len(who) > 1
     )
-    told = dict.fromkeys(f"{who[0]}: {number}" for (_, _, number), who in sorted(users.items()))
-    return worst((fail(text) for text in shared), ", ".join(told))
+    detail = dict.fromkeys(f"{who[0]}: {number}" for (_, _, number), who in sorted(users.items()))
+    return worst((fail(text) for text in shared), ", ".join(detail))
 
 
 @GROUP.check(
@@ -381,12 +381,12 @@ async def advisories(context: CheckContext) -> Outcome:
         return absent("no vLLM")
     found: list[Outcome] = []
     for line in lines:
-        # vllm-ascend has the number of the vLLM it is for.
+        # vllm-ascend has the same version number as the vLLM that it supports.
         text = line.versions.get("vllm") or line.versions.get("vllm-ascend")
         version = version_of(text)
         if version is None:
             found.append(unknown(f"{line.who}: the version of vLLM is not known"))
         elif version < CVE_FLOOR:
-            told = f"{line.who}: vLLM {text}"
-            found.append(fail(told) if line.connectors else note(f"{told}, without a connector"))
+            detail = f"{line.who}: vLLM {text}"
+            found.append(fail(detail) if line.connectors else note(f"{detail}, without a connector"))
     return worst(found, f"vLLM is {'.'.join(map(str, CVE_FLOOR))} or later")

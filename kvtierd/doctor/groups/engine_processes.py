@@ -1,4 +1,4 @@
-"""Engines that run: which seed their processes have, and workers that outlived their engine."""
+"""Checks of engine processes: a consistent PYTHONHASHSEED, and no orphaned workers."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ async def hash_seed(context: CheckContext) -> Outcome:
     found = [outcome for line in lines if (outcome := _seed_of(line)) is not None]
     seeds = {line.env[SEED] for line in lines if SEED in line.env}
     if len(seeds) > 1:
-        told = ", ".join(f"{line.who}: {line.env.get(SEED, 'none')}" for line in lines)
-        found.append(fail(f"different seeds: {told}"))
+        detail = ", ".join(f"{line.who}: {line.env.get(SEED, 'none')}" for line in lines)
+        found.append(fail(f"different seeds: {detail}"))
     return worst(found, f"{', '.join(sorted(seeds)) or 'not needed'} ({len(lines)} engines)")
 
 
@@ -43,8 +43,8 @@ def _seed_of(line: EngineLine) -> Outcome | None:
     seed = line.env.get(SEED)
     if seed is None:
         # A shell's export is not in the command line: the processes show it.
-        told = f"{line.who}: {SEED} is not in its environment"
-        return None if line.kind != "vllm" else note(told) if line.source == "given" else warn(told)
+        detail = f"{line.who}: {SEED} is not in its environment"
+        return None if line.kind != "vllm" else note(detail) if line.source == "given" else warn(detail)
     if not is_hash_seed(seed):
         return fail(
             f"{line.who}: {SEED} is {seed!r}, which Python takes as random for each process or refuses"
@@ -71,11 +71,11 @@ async def running_seed(context: CheckContext) -> Outcome:
     for process in found:
         if process.env is not None:
             seeds.setdefault(process.env.get(SEED, ""), []).append(process)
-    told = "; ".join(f"{seed or 'none'}: {_some(users)}" for seed, users in sorted(seeds.items()))
+    detail = "; ".join(f"{seed or 'none'}: {_some(users)}" for seed, users in sorted(seeds.items()))
     if any(seed and not is_hash_seed(seed) for seed in seeds):
-        return fail(told)
+        return fail(detail)
     if len(seeds) > 1:
-        return fail(f"different seeds: {told}")
+        return fail(f"different seeds: {detail}")
     if "" in seeds:
         return warn(f"{SEED} is set for none of {len(found)} processes")
     return ok(f"{next(iter(seeds))} ({len(found)} processes)")
@@ -103,11 +103,13 @@ async def stale_workers(context: CheckContext) -> Outcome:
                 if process.pid in {p.pid, p.pid_in_container}
             }
         )
-        told = f"{process.shown} has no API server above it"
+        detail = f"{process.shown} has no API server above it"
         if held:
-            found.append(fail(f"{told} and holds device {', '.join(map(str, held))}", f"kill {process.pid}"))
+            found.append(
+                fail(f"{detail} and holds device {', '.join(map(str, held))}", f"kill {process.pid}")
+            )
         else:
-            found.append(warn(told, f"kill {process.pid}"))
+            found.append(warn(detail, f"kill {process.pid}"))
     if any(o.severity == "fail" for o in found):
         pids = " ".join(str(process.pid) for process in left)
         return worst(found, "")._replace(fix=f"kill {pids}; kill -9 what is left of them after 30 s")

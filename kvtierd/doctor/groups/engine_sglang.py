@@ -1,4 +1,4 @@
-"""SGLang's hierarchical cache: what its flags mean for L2 and L3, and what cannot be seen without them.
+"""Checks of SGLang's hierarchical cache options for L2, L3 and their metrics.
 
 Sources: SGLang's arguments (0.5.23 and 1.0.1), the README of its npu_memcache storage, and the issues that a check names.
 """
@@ -20,7 +20,7 @@ from kvtierd.quantities import GIB, format_size
 __all__ = ["GROUP"]
 
 GB: Final = 1000**3
-RESERVE_BYTES: Final = 10 * GIB  # what SGLang keeps back of the host's memory
+RESERVE_BYTES: Final = 10 * GIB  # host memory that SGLang reserves
 _EXTRA: Final = "hicache-storage-backend-extra-config"
 
 
@@ -138,7 +138,7 @@ async def hicache_size(context: CheckContext) -> Outcome:
     plan = await context.plan() if context.settings else None
     pool = plan.pool.capacity_bytes if plan else 0
     found: list[Outcome] = []
-    told = []
+    detail = []
     for line in lines:
         size = line.number("hicache-size", 0)
         if not size:
@@ -158,10 +158,10 @@ async def hicache_size(context: CheckContext) -> Outcome:
         text = f"{line.who}: {size} GB x {ranks} ranks{' x 2 pools' if copies == 2 else ''} = {format_size(taken)}"
         if pool:
             text += f", the pool {format_size(pool)}"
-        told.append(text)
+        detail.append(text)
         needed = taken + pool + RESERVE_BYTES
         if needed > inventory.memory_total_bytes:
             found.append(fail(f"{text}; the host has {format_size(inventory.memory_total_bytes)}"))
         elif line.source == "given" and needed > inventory.memory_available_bytes:
             found.append(warn(f"{text}; {format_size(inventory.memory_available_bytes)} are available"))
-    return worst(found, "; ".join(told))
+    return worst(found, "; ".join(detail))

@@ -1,4 +1,4 @@
-"""Hugepages: who set how many, who has them, and whether more can be had."""
+"""Hugepage checks: where the count is configured, who uses the pages, and whether more can be allocated."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def enough(context: CheckContext) -> Outcome:
             limited.message,
             f"echo {wanted * size} > {pool.limit_file}; in Kubernetes: the pod's hugepages limit",
         )
-    # Reserved by a mapping that has not touched them yet: free to the eye, and taken.
+    # Pages reserved by a mapping but not yet touched are reported as free, although they are not available.
     usable = max(0, pool.free_pages - pool.reserved_pages)
     found = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are there, {usable} of them free"
     if usable >= wanted:
@@ -101,12 +101,12 @@ def owner(context: CheckContext) -> Outcome:
         )
     if not settings:
         return ok("no file sets vm.nr_hugepages")
-    told = _describe(settings)
+    detail = _describe(settings)
     if any(s.pages is None for s in settings):
-        return warn(f"vm.nr_hugepages is not a number: {told}")
+        return warn(f"vm.nr_hugepages is not a number: {detail}")
     if len({s.pages for s in settings}) > 1:
-        return warn(f"different numbers: {told}; {settings[-1].place} wins")
-    return ok(told)
+        return warn(f"different numbers: {detail}; {settings[-1].place} wins")
+    return ok(detail)
 
 
 @GROUP.check(
@@ -145,10 +145,10 @@ async def numa(context: CheckContext) -> Outcome:
     counts = {n.node: n.hugepages_total.get(size) for n in nodes}
     if any(count is None for count in counts.values()):
         return unknown("the kernel does not say how many pages each node has")
-    told = ", ".join(f"node {node}: {count}" for node, count in counts.items())
+    detail = ", ".join(f"node {node}: {count}" for node, count in counts.items())
     if not any(counts.values()):
         return absent("there are no hugepages yet")
-    return warn(told) if not all(counts.values()) else ok(told)
+    return warn(detail) if not all(counts.values()) else ok(detail)
 
 
 @GROUP.check(
@@ -165,14 +165,14 @@ async def size(context: CheckContext) -> Outcome:
     if default is None:
         return unknown("the kernel has no default hugepage size")
     others = [p for p in inventory.hugepages if p.page_size_bytes != default and p.total_pages]
-    told = f"{format_size(default)}"
+    detail = f"{format_size(default)}"
     if others:
-        told += "; also reserved: " + ", ".join(
+        detail += "; also reserved: " + ", ".join(
             f"{p.total_pages} x {format_size(p.page_size_bytes)}" for p in others
         )
     if default >= 1024**3:
-        return warn(told)
-    return note(told) if others else ok(told)
+        return warn(detail)
+    return note(detail) if others else ok(detail)
 
 
 @GROUP.check(
@@ -206,7 +206,7 @@ def _pool(inventory: Inventory, size: int | None) -> HugepagePool | None:
 
 
 def _pieces(buddyinfo: str, page_bytes: int, wanted_bytes: int) -> int:
-    """How many pieces of ``wanted_bytes`` the free lists hold; a larger piece counts for several."""
+    """How many blocks of ``wanted_bytes`` the kernel's free lists hold; a larger block counts as several."""
     total = 0
     for line in buddyinfo.splitlines():
         counts = re.findall(r"(?<=\s)\d+", line.partition("zone")[2])
@@ -243,7 +243,9 @@ def _settings(context: CheckContext) -> list[_Setting]:
     at_boot = _boot_pages(view.text("/proc/cmdline") or "", default_bytes)
     found = [_Setting("the kernel command line", pages) for pages in at_boot]
     files: dict[str, str] = {}
-    for directory in DIRECTORIES:  # a file in an earlier directory hides its namesake in a later one
+    for (
+        directory
+    ) in DIRECTORIES:  # a file in an earlier directory overrides one of the same name in a later one
         for name in view.names(directory):
             if name.endswith(".conf"):
                 files.setdefault(name, f"{directory}/{name}")

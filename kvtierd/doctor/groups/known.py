@@ -1,9 +1,9 @@
-"""Known issues of what is installed."""
+"""Checks the installed versions against the table of known issues."""
 
 from __future__ import annotations
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, warn, worst
-from kvtierd.doctor.known_issues import WORDS, KnownIssue, known_issues, words_that_hold
+from kvtierd.doctor.known_issues import WORDS, KnownIssue, evaluate_conditions, known_issues
 from kvtierd.plan.inventory import Inventory
 from kvtierd.settings import Settings
 
@@ -22,7 +22,7 @@ async def issues(context: CheckContext) -> Outcome:
     versions = installed(await context.inventory(), context.settings)
     if not versions:
         return absent("no version of MemCache, an engine, driver or CANN is known")
-    holds = words_that_hold(context.settings)
+    holds = evaluate_conditions(context.settings)
     found, handled = [], 0
     for issue in known_issues():
         version = next((v for v in versions.get(issue.component, ()) if issue.concerns(v)), None)
@@ -47,7 +47,7 @@ def _outcome(issue: KnownIssue, version: str, unsure: list[str]) -> Outcome:
 
 
 def installed(inventory: Inventory, settings: Settings | None) -> dict[str, list[str]]:
-    """Component -> its versions here, as they were found or, for containers, written."""
+    """Maps each component to its versions on this host: detected, or for containers taken from the settings."""
     found: dict[str, dict[str, None]] = {}
 
     def add(component: str, version: str | None) -> None:

@@ -1,4 +1,4 @@
-"""MemCache: what is installed, what its files say, and what already runs in its place."""
+"""MemCache checks: the installation, its configuration files, and conflicting processes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok,
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
 from kvtierd.doctor.host_files import (
     file_facts,
-    here,
+    local_path,
     mount_of,
     mounts,
     present,
@@ -18,13 +18,13 @@ from kvtierd.doctor.host_files import (
 )
 from kvtierd.doctor.memcache_files import (
     ConfFile,
+    check_file,
     confs_of,
     is_link,
     is_memcache_file,
-    judge,
+    memcache_target,
+    merge_outcomes,
     named_confs,
-    reader_of,
-    summed,
     values,
 )
 from kvtierd.doctor.processes import Process, host_processes, user_processes
@@ -114,11 +114,12 @@ async def confs(context: CheckContext) -> Outcome:
     files = named_confs(context)
     if not files:
         return absent("no --conf FILE is given")
-    version, a3 = await reader_of(context)
+    version, a3 = await memcache_target(context)
     found = await context.look(
-        "memcache.confs", lambda: [o for conf in files for o in judge(context.view, conf, version, a3=a3)]
+        "memcache.confs",
+        lambda: [o for conf in files for o in check_file(context.view, conf, version, a3=a3)],
     )
-    return summed(found, f"{len(files)} file(s) as MemCache {version} reads them")
+    return merge_outcomes(found, f"{len(files)} file(s) as MemCache {version} reads them")
 
 
 @GROUP.check(
@@ -148,14 +149,14 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
     except ValueError:
         return unknown(f"{place}: dram.size {text!r} is no size")
     total, memory = size * ranks, inventory.memory_total_bytes
-    told = f"{place}: {format_size(size)} x {ranks} rank(s) = {format_size(total)}"
+    detail = f"{place}: {format_size(size)} x {ranks} rank(s) = {format_size(total)}"
     if total > memory:
-        return fail(f"{told}, and the host has {format_size(memory)}")
+        return fail(f"{detail}, and the host has {format_size(memory)}")
     if total > inventory.memory_available_bytes + sum(
         p.free_pages * p.page_size_bytes for p in inventory.hugepages
     ):
-        return warn(f"{told}, more than is free")
-    return ok(told)
+        return warn(f"{detail}, more than is free")
+    return ok(detail)
 
 
 @GROUP.check(
@@ -167,7 +168,7 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
 )
 async def env_confs(context: CheckContext) -> Outcome:
     """/proc/PID/environ of every process we may read, and the files it names."""
-    version, a3 = await reader_of(context)
+    version, a3 = await memcache_target(context)
     view = context.view
     listed = user_processes(await host_processes(context, required=False))
 
@@ -182,13 +183,13 @@ async def env_confs(context: CheckContext) -> Outcome:
                 continue
             found += [
                 Outcome(o.severity, f"{o.found} (pid {pids})", o.fix)
-                for o in judge(view, file, version, a3=a3)
+                for o in check_file(view, file, version, a3=a3)
             ]
         if not named and hidden:
             return unknown(
                 f"the environment of {hidden} processes of other users cannot be read", "run it as root"
             )
-        return summed(found, f"{len({c for _, _, c in named})} file(s) named by running processes")
+        return merge_outcomes(found, f"{len({c for _, _, c in named})} file(s) named by running processes")
 
     return await context.look("memcache.env-confs", look)
 
@@ -206,9 +207,9 @@ async def one_meta(context: CheckContext) -> Outcome:
     found = user_processes(await host_processes(context, required=False))
     foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
     if foreign:
-        told = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
-        make = fail if any(_in_the_way(context, p) for p in foreign) else note
-        return make(f"a MetaService that is not kvtierd's runs: {told}")
+        detail = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
+        make = fail if any(_shares_lock(context, p) for p in foreign) else note
+        return make(f"a MetaService that is not kvtierd's runs: {detail}")
     if any(_is_meta(p) for p in found):
         return ok("kvtierd's own runs")
     facts = await file_facts(context, LOCK)
@@ -223,14 +224,14 @@ async def one_meta(context: CheckContext) -> Outcome:
     return ok(f"none runs; {LOCK} is left over and does no harm")
 
 
-def _in_the_way(context: CheckContext, process: Process) -> bool:
-    """Whether kvtierd's own would meet its lock: both on the host, not in a container or the emulation's own /tmp."""
+def _shares_lock(context: CheckContext, process: Process) -> bool:
+    """Whether kvtierd's MetaService would share its lock file: both on the host, neither in a container or the emulation."""
     settings = context.settings
     if settings is None or settings.meta.runner == "docker" or settings.node.series == "emulated":
         return False
     try:
-        theirs = here(context.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
-        return theirs == here(context.view, "/proc/1/ns").joinpath("mnt").readlink()
+        theirs = local_path(context.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
+        return theirs == local_path(context.view, "/proc/1/ns").joinpath("mnt").readlink()
     except OSError:  # a recorded host
         return not context.view.live
 
@@ -242,7 +243,7 @@ def _is_meta(process: Process) -> bool:
 
 
 def _is_ours(context: CheckContext, process: Process) -> bool:
-    """By its control group (systemd), by our wrapper, or by the files it was given."""
+    """Whether kvtierd started it, judging by its cgroup, our wrapper script, or the path of its configuration."""
     if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
     given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
@@ -282,7 +283,7 @@ async def log_dir(context: CheckContext) -> Outcome:
             wanted[written or OWN_LOG] = conf.place
     table = mounts(view)
     for path, why in wanted.items():
-        make = warn if path == FABRIC_LOG else fail  # that one it does without
+        make = warn if path == FABRIC_LOG else fail  # this one is optional
         if is_link(view, path):
             found.append(make(f"{path} ({why}) is a symbolic link"))
         elif (mount := mount_of(table, resolved(view, path))) is not None and mount.read_only:
@@ -333,7 +334,7 @@ async def _tls_problems(
                 found.append(
                     harm(f"{where}: {path} has mode {facts.mode:04o}; MemCache is known to take 0400")
                 )
-    ours = TlsSettings(**{n: str(here(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
+    ours = TlsSettings(**{n: str(local_path(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
     try:
         own = await context.look(cert, lambda: read_identity(ours))
     except ClusterError as error:

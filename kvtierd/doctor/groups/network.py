@@ -1,4 +1,4 @@
-"""The network between hosts, and the ports on this one."""
+"""Checks of the network between hosts and of the ports on this host."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ USUAL: Final = {
     8000: "the MetaService's HTTP; also vLLM's API",
     16666: "HCCL between cards",
 }
-"""Ports that are taken by habit, and who else has the habit."""
+"""Common default ports, and the other programs that use them."""
 
 
 @GROUP.check(
@@ -77,12 +77,12 @@ async def ephemeral(context: CheckContext) -> Outcome:
     low, high = int(limits[0]), int(limits[1])
     kept = _port_list(context.view.text(RESERVED) or "")
     inside = sorted(port for port in wanted if low <= port <= high and port not in kept)
-    told = f"the ephemeral range is {low} to {high}"
+    detail = f"the ephemeral range is {low} to {high}"
     if not inside:
-        return ok(told)
+        return ok(detail)
     text = ", ".join(map(str, inside))
     return warn(
-        f"{told}; {text} are in it", f"sysctl net.ipv4.ip_local_reserved_ports={text.replace(' ', '')}"
+        f"{detail}; {text} are in it", f"sysctl net.ipv4.ip_local_reserved_ports={text.replace(' ', '')}"
     )
 
 
@@ -144,8 +144,10 @@ async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Out
         return unknown(f"{peer.name}: {route.describe()}")
     local = address in own or route.stdout.lstrip().startswith("local ")
     if ours:
-        told = f"{peer.name}: {address} is this host's"
-        return ok(told) if local else fail(f"{peer.name} is this host, and no interface of it has {address}")
+        detail = f"{peer.name}: {address} is this host's"
+        return (
+            ok(detail) if local else fail(f"{peer.name} is this host, and no interface of it has {address}")
+        )
     if local:
         return fail(f"{peer.name}: {address} is an address of this host")
     if not route.ok:
@@ -172,7 +174,7 @@ def _is_address(text: str) -> bool:
 
 
 def _port_list(text: str) -> set[int]:
-    """The kernel's form: ``5000-5001,8000``."""
+    """Parses the kernel's port list format: ``5000-5001,8000``."""
     found: set[int] = set()
     for low, high in re.findall(r"(\d{1,5})(?:-(\d{1,5}))?", text):
         found.update(range(int(low), int(high or low) + 1))

@@ -1,4 +1,4 @@
-"""The cards' own network ports: device_rdma moves KV over them, and no ``ip addr`` of the host shows them."""
+"""Checks of the NPUs' own network ports, which device_rdma uses for KV and the host's ``ip addr`` does not show."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def _conf_or_none(context: CheckContext) -> dict[int, hccn.CardAddress]:
 
 
 async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
-    """The same question to every card, one call at a time across all checks: the tool serves only one.
+    """Runs the same query for every card. Calls are serialised across all checks, since the tool serves one at a time.
 
     Raises ``CannotTellError`` when the tool is not there.
     """
@@ -127,10 +127,10 @@ async def hccn_conf(context: CheckContext) -> Outcome:
     try:
         cards = await _conf(context)
     except OSError as error:
-        told = f"{hccn.CONF} cannot be read: {error.strerror or error}"
+        detail = f"{hccn.CONF} cannot be read: {error.strerror or error}"
         boxed = container_mark(context.view) is not None
         mount = "docker run -v /etc/hccn.conf:/etc/hccn.conf:ro -v /usr/local/Ascend/driver:/usr/local/Ascend/driver:ro"
-        return fail(told, mount if boxed else "")
+        return fail(detail, mount if boxed else "")
     found = []
     if missing := [str(d) for d in await _devices(context) if d not in cards]:
         found.append(fail(f"no address for device {', '.join(missing)}"))
@@ -234,8 +234,8 @@ async def _ports_of_950(context: CheckContext) -> Outcome:
             found.append(unknown(f"device {device}: {answer.describe() or 'no table of ports'}"))
         elif down := [f"{p.udie}/{p.port}" for p in ports if p.link != "UP"]:
             # Ports that nobody cabled are DOWN too.
-            told = f"device {device}: ports {', '.join(down)} of {len(ports)} are not up"
-            found.append(warn(told) if len(down) == len(ports) else note(told))
+            detail = f"device {device}: ports {', '.join(down)} of {len(ports)} are not up"
+            found.append(warn(detail) if len(down) == len(ports) else note(detail))
     return worst(found, f"{up} ports UP")
 
 
@@ -280,8 +280,8 @@ async def mtu(context: CheckContext) -> Outcome:
     if not sizes:
         raise CannotTellError("hccn_tool names no MTU")
     if len(sizes) > 1:
-        told = "; ".join(f"{size}: device {', '.join(map(str, d))}" for size, d in sorted(sizes.items()))
-        return warn(f"the cards' MTUs differ: {told}")
+        detail = "; ".join(f"{size}: device {', '.join(map(str, d))}" for size, d in sorted(sizes.items()))
+        return warn(f"the cards' MTUs differ: {detail}")
     size = next(iter(sizes))
     wanted = context.settings.node.nic if context.settings else None
     nics = [n for n in (await context.inventory()).nics if n.up and n.name != "lo"]

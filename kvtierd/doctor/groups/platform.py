@@ -1,4 +1,4 @@
-"""The machine and its kernel: what every later failure would be blamed on."""
+"""Checks of the machine, the operating system and the kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who can read keys, change what kvtierd runs, or reach what has no password."""
+"""Security checks: permissions of keys and programs, exposed secrets, and unauthenticated ports."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def keys(context: CheckContext) -> Outcome:
     for path, what in wanted.items():
         facts = await file_facts(context, path, follow=True)
         if facts is None:
-            continue  # that it is missing is another check's
+            continue  # another check reports a missing file
         if facts.mode & 0o007:
             found.append(
                 fail(
@@ -86,7 +86,7 @@ def _key_files(settings: Settings) -> dict[str, str]:
     "socket",
     title="Only root and the group kvtierd can use the control socket",
     why="Whoever can write to it can stop engines, empty the pool and move mastership.",
-    fix="systemctl restart kvtierd makes it anew with mode 0660; the group is root's when there is no group kvtierd",
+    fix="systemctl restart kvtierd recreates it with mode 0660; the group is root's when there is no group kvtierd",
 )
 async def socket(context: CheckContext) -> Outcome:
     """Mode and owner of kvtierd.sock."""
@@ -95,12 +95,12 @@ async def socket(context: CheckContext) -> Outcome:
     facts = await file_facts(context, path)
     if facts is None:
         return absent("kvtierd does not run")
-    told = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
+    detail = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
     if facts.mode & 0o002:
-        return fail(f"{told}: every user of this host can command kvtierd")
+        return fail(f"{detail}: every user of this host can command kvtierd")
     if facts.mode != SOCKET_MODE or facts.group not in {"kvtierd", "root"}:
-        return warn(f"{told}, not :kvtierd 0660")
-    return ok(told)
+        return warn(f"{detail}, not :kvtierd 0660")
+    return ok(detail)
 
 
 @GROUP.check(
@@ -195,7 +195,7 @@ async def listeners(context: CheckContext) -> Outcome:
 
 
 async def _ports(context: CheckContext) -> dict[int, str]:
-    """Port -> what it is for, of those that must stay on loopback."""
+    """Maps each port that must stay on loopback to its purpose."""
     settings = context.settings
     if settings is None:
         return {5000: "MetaService", 6000: "config store"}

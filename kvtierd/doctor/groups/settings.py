@@ -1,4 +1,4 @@
-"""Settings: are they valid, and can this host carry them?"""
+"""Checks that the settings are valid and can be planned on this host."""
 
 from __future__ import annotations
 

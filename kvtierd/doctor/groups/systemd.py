@@ -1,4 +1,4 @@
-"""systemd: is kvtierd's unit still what kvtierd promises and needs, and did the services before it work?"""
+"""Checks of kvtierd's systemd unit files and drop-ins, and of the services that it depends on."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok,
 from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_processes
 from kvtierd.doctor.unit_files import Assignment, Unit, is_on, read_unit
 from kvtierd.host.view import HostView
-from kvtierd.units.choice import OLDEST_SYSTEMD
+from kvtierd.units.choice import MIN_SYSTEMD_VERSION
 
 GROUP = Group("systemd")
 SERVICE: Final = "kvtierd.service"
@@ -19,7 +19,7 @@ ENGINE_UNITS: Final = "kvtier-engine-x.service"
 ENGINE_DROP_INS: Final = ("service.d", "kvtier-.service.d", "kvtier-engine-.service.d")
 HUGEPAGE_PATHS: Final = ("/sys/kernel/mm/hugepages", "/proc/sys/vm")
 
-# Switches that hide from the daemon what it has to look at or to change: what then goes wrong.
+# Sandboxing options that block access which the daemon needs, each with its consequence.
 SWITCHES: Final = {
     "ProtectKernelTunables": "makes /proc/sys and /sys read-only: hugepages cannot be reserved (EROFS)",
     "PrivateDevices": "hides /dev/davinci* and /dev/hisi_hdc: npu-smi finds no card",
@@ -39,7 +39,7 @@ UNIT_SWITCHES: Final = ("PrivateDevices", "PrivateNetwork", "MemoryDenyWriteExec
 
 @GROUP.check(
     "running",
-    title=f"systemd is process 1, version {OLDEST_SYSTEMD} or later",
+    title=f"systemd is process 1, version {MIN_SYSTEMD_VERSION} or later",
     why="Units are then services with a control group of their own, which outlive the daemon and end as a whole. Elsewhere a small"
     " process keeps each unit.",
     fix="nothing, in a container; else upgrade systemd, or write [daemon] backend = shim to have it said",
@@ -58,7 +58,7 @@ async def running(context: CheckContext) -> Outcome:
     version = int(match[1])
     return (
         ok(f"systemd {version}")
-        if version >= OLDEST_SYSTEMD
+        if version >= MIN_SYSTEMD_VERSION
         else warn(f"systemd {version} is too old for units as services")
     )
 
@@ -101,16 +101,16 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     found = []
     for key, harm in SWITCHES.items():
         if is_on(assignment := unit.last(key)):
-            found.append(fail(_told(assignment, harm)))
+            found.append(fail(_describe(assignment, harm)))
     for key, (bad, harm) in VALUES.items():
         assignment = unit.last(key)
         if assignment is not None and assignment.value.lower() in bad:
-            found.append(fail(_told(assignment, harm)))
+            found.append(fail(_describe(assignment, harm)))
     user = unit.last("User")
     if user is not None and user.value not in {"root", "0"}:
-        found.append(fail(_told(user, "only root writes hugepages and starts units")))
+        found.append(fail(_describe(user, "only root writes hugepages and starts units")))
     found += [
-        fail(_told(root, "hides what the settings name"))
+        fail(_describe(root, "hides what the settings name"))
         for key in ("RootDirectory", "RootImage")
         if (root := unit.last(key)) is not None
     ]
@@ -118,7 +118,9 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
         paths = {path.lstrip("-+") for path in assignment.value.split()}
         named = sorted(paths & {*HUGEPAGE_PATHS, "/sys/kernel", "/sys/kernel/mm", "/proc"})
         if named:  # the shipped unit has /sys and /proc/sys, with the writable ones below them
-            found.append(fail(_told(assignment, f"{', '.join(named)}: hugepages cannot be reserved (EROFS)")))
+            found.append(
+                fail(_describe(assignment, f"{', '.join(named)}: hugepages cannot be reserved (EROFS)"))
+            )
     writable = {p.lstrip("-+") for a in unit.all("ReadWritePaths") for p in a.value.split()}
     closed = {p.lstrip("-+") for a in unit.all("ReadOnlyPaths") for p in a.value.split()}
     for parent, path in (("/sys", HUGEPAGE_PATHS[0]), ("/proc/sys", HUGEPAGE_PATHS[1])):
@@ -131,7 +133,7 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
             )
     denied, allowed = unit.all("IPAddressDeny"), unit.all("IPAddressAllow")
     if denied and not allowed and "hugepages" not in (unit.file or ""):
-        found.append(warn(_told(denied[-1], "cuts it off from engines and other nodes")))
+        found.append(warn(_describe(denied[-1], "cuts it off from engines and other nodes")))
     return found
 
 
@@ -152,17 +154,17 @@ def kill_mode(context: CheckContext) -> Outcome:
     mode = own.last("KillMode")
     if own.file is not None and (mode is None or mode.value != "process"):
         said = (
-            _told(mode, "ends units that run as its processes")
+            _describe(mode, "ends units that run as its processes")
             if mode
             else f"{own.file} sets no KillMode=process"
         )
         found.append(warn(said))
     mode = engines.last("KillMode")
     if mode is not None and mode.value in {"process", "none"}:
-        found.append(fail(_told(mode, "leaves an engine's workers alive, and they hold the card")))
+        found.append(fail(_describe(mode, "leaves an engine's workers alive, and they hold the card")))
     kill = engines.last("SendSIGKILL")
     if kill is not None and not is_on(kill):
-        found.append(fail(_told(kill, "leaves what ignores SIGTERM alive")))
+        found.append(fail(_describe(kill, "leaves what ignores SIGTERM alive")))
     return worst(found, "process for the daemon, nothing changed for engines")
 
 
@@ -173,7 +175,7 @@ def kill_mode(context: CheckContext) -> Outcome:
     " BindsTo= every restart of the daemon, an upgrade too, stops all engines.",
     fix="remove the line from the drop-in (systemctl cat kvtierd)",
 )
-def life(context: CheckContext) -> Outcome:
+def supervision(context: CheckContext) -> Outcome:
     """Type, WatchdogSec, Restart, Delegate and bindings to other units."""
     own = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
@@ -185,7 +187,7 @@ def life(context: CheckContext) -> Outcome:
         if kind is None or kind.value != "notify":
             found.append(
                 warn(
-                    _told(kind, "only notify says when it is ready")
+                    _describe(kind, "only notify says when it is ready")
                     if kind
                     else f"{own.file} has no Type=notify"
                 )
@@ -193,7 +195,7 @@ def life(context: CheckContext) -> Outcome:
         if watchdog is None or re.fullmatch(r"0\w*|infinity", watchdog.value):
             found.append(
                 warn(
-                    _told(watchdog, "a hung daemon stays hung")
+                    _describe(watchdog, "a hung daemon stays hung")
                     if watchdog
                     else f"{own.file} has no WatchdogSec"
                 )
@@ -201,14 +203,16 @@ def life(context: CheckContext) -> Outcome:
         if restart is None or restart.value == "no":
             found.append(
                 warn(
-                    _told(restart, "a daemon that died stays dead")
+                    _describe(restart, "a daemon that died stays dead")
                     if restart
                     else f"{own.file} has no Restart="
                 )
             )
     for unit, other in ((engines, "kvtierd"), (own, "kvtier-")):
         for key in ("PartOf", "BindsTo", "Requires", "Requisite"):
-            found += [fail(_told(a, "its restart stops engines")) for a in unit.all(key) if other in a.value]
+            found += [
+                fail(_describe(a, "its restart stops engines")) for a in unit.all(key) if other in a.value
+            ]
     return worst(found, "ready by notify, watched, and bound to nothing")
 
 
@@ -224,9 +228,9 @@ def engine_sandbox(context: CheckContext) -> Outcome:
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
-    found = [fail(_told(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a]
+    found = [fail(_describe(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a]
     if is_on(private := unit.last("PrivateTmp")) and private:
-        found.append(warn(_told(private, "MetaService and engines share sockets and a lock in /tmp")))
+        found.append(warn(_describe(private, "MetaService and engines share sockets and a lock in /tmp")))
     return worst(found, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
 
 
@@ -245,7 +249,7 @@ def memlock(context: CheckContext) -> Outcome:
     for unit in (own, engines):
         limit = unit.last("LimitMEMLOCK")
         if limit is not None and limit.value != "infinity":
-            found.append(warn(_told(limit, "too little for the pool")))
+            found.append(warn(_describe(limit, "too little for the pool")))
     if own.file is not None and own.last("LimitMEMLOCK") is None:
         found.append(note(f"{own.file} sets no LimitMEMLOCK=infinity"))
     seen, limited = 0, dict[str, list[str]]()
@@ -297,6 +301,6 @@ async def hugepages_service(context: CheckContext) -> Outcome:
     return ok(f"{state.get('ActiveState')}, {state.get('UnitFileState') or 'static'}")
 
 
-def _told(assignment: Assignment | None, harm: str) -> str:
+def _describe(assignment: Assignment | None, harm: str) -> str:
     assert assignment is not None
     return f"{assignment.file}: {assignment.key}={assignment.value} {harm}"

@@ -1,4 +1,4 @@
-"""The processes of a stalled engine: whether they compute, and a dump of their stacks. Blocking: call it in a thread."""
+"""Inspects the processes of a stalled engine: CPU activity and stack dumps. Blocking: call it in a thread."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MAX_DUMPS: Final = 5  # of one engine
 
 
 class EngineProcesses:
-    """Of one run of an engine, whose main process is ``pid``."""
+    """The processes of one run of an engine, whose main process is ``pid``."""
 
     def __init__(self, spec: UnitSpec, pid: int) -> None:
         self._spec = spec
@@ -40,7 +40,7 @@ class EngineProcesses:
         self._usage = (0.0, 0.0)  # when, processor seconds
 
     def activity(self) -> Activity:
-        """What they do now. A thread that waits for a processor or for a disk counts as busy, and so does the unknown."""
+        """Samples their activity. Runnable threads, disk waits and processes that cannot be found all count as busy."""
         processes = self._processes()
         now, used = time.monotonic(), sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
         (then, used_then), self._usage = self._usage, (now, used)

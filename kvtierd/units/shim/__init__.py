@@ -1,1 +1,1 @@
-"""The backend without systemd: one small process keeps each unit."""
+"""The backend without systemd: a small shim process supervises each unit."""

@@ -161,11 +161,11 @@ class ShimBackend:
         live = self._live.get(unit_id)
         if live is None:
             async with self._lock(unit_id):
-                live = self._live.get(unit_id) or await self._look(unit_id)
+                live = self._live.get(unit_id) or await self._refresh(unit_id)
         return None if live is None else to_process(live)
 
     async def list(self) -> list[UnitProcess]:
-        """All units that have a record. What ended before this boot is forgotten: a failure of then holds no longer."""
+        """All units that have a record. Records of runs that ended in an earlier boot are obsolete and removed."""
         try:
             names = sorted(
                 entry.name for entry in self._units_dir.iterdir() if _UNIT_ID.fullmatch(entry.name)
@@ -228,7 +228,7 @@ class ShimBackend:
         self, unit_id: str, lines: int = 20, *, instance: str | None = None
     ) -> AsyncIterator[str]:
         """The last lines (also of earlier runs unless ``instance`` names one), then new ones for ever."""
-        since = None if instance is None else await self._begin_of(unit_id, instance)
+        since = None if instance is None else await self._log_start_of(unit_id, instance)
         follower = await asyncio.to_thread(OutputFollower, self._log_path(unit_id), lines, since)
         try:
             while True:
@@ -240,7 +240,7 @@ class ShimBackend:
         finally:
             follower.close()
 
-    async def _begin_of(self, unit_id: str, instance: str) -> tuple[int, int]:
+    async def _log_start_of(self, unit_id: str, instance: str) -> tuple[int, int]:
         """Inode and offset of the log where this run began."""
         deadline = time.monotonic() + ANSWER_LIMIT_SECONDS
         while True:
@@ -252,7 +252,7 @@ class ShimBackend:
             await asyncio.sleep(0.05)
 
     async def wait_change(self, timeout_seconds: float) -> bool:
-        """True as soon as a unit started, ended or said something new; False when the time is up."""
+        """Waits until a unit starts, ends or changes its status; returns False on timeout."""
         try:
             async with asyncio.timeout(timeout_seconds):
                 await self._changed.wait()
@@ -262,7 +262,7 @@ class ShimBackend:
         return True
 
     async def close(self) -> None:
-        """Stops following. Units and their shims go on."""
+        """Disconnects from the shims. Units and shims keep running."""
         followers = builtins.list(self._followers.values())
         for task in followers:
             task.cancel()
@@ -272,8 +272,8 @@ class ShimBackend:
 
     # --- finding ---
 
-    async def _look(self, unit_id: str) -> Record | None:
-        """The unit's record after making sure that it is true; follows the shim, or replaces a lost one."""
+    async def _refresh(self, unit_id: str) -> Record | None:
+        """Returns the unit's verified record; subscribes to its shim, or replaces a dead one."""
         directory = str(self._directory(unit_id))
         deadline = time.monotonic() + 2 * ANSWER_LIMIT_SECONDS
         while True:
@@ -285,7 +285,7 @@ class ShimBackend:
             if record["exit"] is not None:
                 return record
             if record["boot_id"] != procfs.boot_id():
-                return await self._write_off(unit_id, "the host or its container was restarted")
+                return await self._record_lost_run(unit_id, "the host or its container was restarted")
             if procfs.find_process(record["shim_pid"], record["shim_start_ticks"]) is not None:
                 try:
                     return await self._follow_shim(unit_id)
@@ -297,19 +297,19 @@ class ShimBackend:
                     await self._launch(unit_id, {"adopt": True})
                 except (
                     UnitError
-                ) as error:  # another daemon was faster, or no room: say so and let the unit run
+                ) as error:  # another daemon was faster, or the disk is full: report it and let the unit run
                     if error.stable_code not in {"unit.exists", "unit.ended"} or time.monotonic() > deadline:
                         return record | {
                             "note": f"its shim was killed and cannot be replaced: {error.message}"
                         }
             else:
-                written_off = await self._write_off(unit_id, "its shim was killed")
-                if written_off is not None or time.monotonic() > deadline:
-                    return written_off or record
+                recorded = await self._record_lost_run(unit_id, "its shim was killed")
+                if recorded is not None or time.monotonic() > deadline:
+                    return recorded or record
             await asyncio.sleep(0.02)
 
-    async def _write_off(self, unit_id: str, why: str) -> Record | None:
-        """Records that a run ended unseen, and kills what is left of it. ``None`` when the record is in other hands."""
+    async def _record_lost_run(self, unit_id: str, why: str) -> Record | None:
+        """Records an unobserved exit and kills leftover processes. ``None`` if another process holds the lock."""
         directory = str(self._directory(unit_id))
         lock = shim_record.try_lock(directory)
         if lock < 0:
@@ -322,7 +322,7 @@ class ShimBackend:
             if record["boot_id"] == procfs.boot_id():
                 left = await self._kill_session(record)
             killed = f"; {len(left)} processes were left behind and killed" if left else ""
-            record["note"] = f"{why}, so nobody saw how it ended{killed}"
+            record["note"] = f"{why}, so its exit status is unknown{killed}"
             record["exit"] = {
                 "code": None,
                 "signal": None,
@@ -351,7 +351,7 @@ class ShimBackend:
         return first
 
     async def _replace_hanging_shim(self, unit_id: str) -> None:
-        """A shim that hangs (stopped by a signal) is killed; the next look puts a new one in its place."""
+        """Kills an unresponsive shim (for example, one stopped by a signal) and starts a replacement."""
         try:
             await ask(self._directory(unit_id), {"do": "status"}, ANSWER_LIMIT_SECONDS)
         except NoAnswerError:
@@ -437,7 +437,7 @@ class ShimBackend:
 
 
 def to_process(record: Record) -> UnitProcess:
-    """A record as the value that the rest of the daemon sees."""
+    """Converts a shim record to a ``UnitProcess``."""
     ended = record["exit"]
     if ended is not None:  # by name: a later shim may write more
         ended = ProcessExit(ended["code"], ended["signal"], ended["at_unix_seconds"], ended["requested"])

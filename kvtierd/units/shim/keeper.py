@@ -1,7 +1,7 @@
-"""The keeper of one unit: a small process that outlives the daemon.
+"""The main loop of a shim (the keeper): a small process that supervises one unit and outlives the daemon.
 
-It collects the unit's main process and everything below it, writes the output to the log, answers on a unix socket,
-and writes down how the unit ended. ``kvtierd.units.shim.start`` starts the unit and then becomes this by exec.
+It reaps the unit's main process and everything below it, writes the output to the log, answers on a unix socket,
+and records how the unit ended. ``kvtierd.units.shim.start`` starts the unit and then becomes this by exec.
 
 Socket: newline JSON. ``{"do": "status"}``, ``{"do": "stop", "signal": 15, "timeout_seconds": 20}`` (answered when all is
 over), ``{"do": "kill", "signal": 9}``, ``{"do": "follow"}`` (the status now and after each change, until the end),
@@ -32,18 +32,18 @@ if TYPE_CHECKING:
 
 RUNNING, STOPPING, KILLING, ENDED = "running", "stopping", "killing", "ended"
 LEFTOVER_GRACE_SECONDS = 0.3  # processes that end together with the main process are not called left behind
-LONGEST_STOP_SECONDS = 24 * 3600.0
+MAX_STOP_SECONDS = 24 * 3600.0
 KILL_AGAIN_SECONDS = 0.05
 KILL_AGAIN_SLOW_SECONDS = 1.0
 KILL_LIMIT_SECONDS = 10.0  # then a process in uninterruptible sleep is named in the status
-POLL_SECONDS = 0.2  # a process that is not our child has to be looked at
+POLL_SECONDS = 0.2  # a process that is not our child has to be polled
 SCAN_SECONDS = 5.0  # and the processes below it have to be searched for
 RECORD_RETRY_SECONDS = 1.0
 READ_BYTES = 64 * 1024
 READS_PER_TURN = 16  # a flood of output must not keep the socket waiting
-LONGEST_REQUEST_BYTES = 4096
+MAX_REQUEST_BYTES = 4096
 MAX_CLIENTS = 32
-DEADLY = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
+TERMINATING_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
 
 
 class Client:
@@ -81,7 +81,7 @@ class Keeper:
         self.known: dict[int, procfs.Stat] = {}  # not our children: the unit's processes as last seen
         self.stuck: list[str] = []
         self.note_leftovers = False
-        self.told_to_end = False
+        self.got_sigterm = False
         self.next_scan_at = 0.0
         self.guard_file: str = record.get("guard_file", "")
         # A guard that finds no file ends the unit: it was started with one.
@@ -89,7 +89,7 @@ class Keeper:
         self.selector = selectors.DefaultSelector()
 
     def secrets(self) -> list[str]:
-        """What must not show in the output, from the files that the record names."""
+        """Reads the secrets to mask in the output, from the files named in the record."""
         found = []
         for path in self.record.get("secret_files", ()):
             try:
@@ -101,7 +101,7 @@ class Keeper:
     # --- the loop ---
 
     def run(self) -> None:
-        """Until the unit has ended and that is written down."""
+        """Runs until the unit has ended and its exit is recorded."""
         wake_read, wake_write = os.pipe()
         os.set_blocking(wake_read, False)
         os.set_blocking(wake_write, False)
@@ -122,7 +122,7 @@ class Keeper:
         self.finish()
 
     def seconds_to_wait(self, now: float) -> float | None:
-        """How long nothing has to be done unless something happens."""
+        """The timeout for the next ``select``; ``None`` if nothing is scheduled."""
         if self.phase == KILLING:
             return max(0.0, self.next_kill_at - now)
         waits = [] if self.is_parent else [POLL_SECONDS]
@@ -133,14 +133,14 @@ class Keeper:
         return min(waits, default=None)
 
     def advance(self, now: float) -> None:
-        """Collects what has ended and takes the next step."""
-        if self.told_to_end:
-            self.told_to_end = False
+        """Reaps ended processes and advances the phase."""
+        if self.got_sigterm:
+            self.got_sigterm = False
             self.add_note("its shim was told to end by SIGTERM")
             self.begin_stop(self.record["stop_signal"], self.record["stop_timeout_seconds"])
         if self.guard_file and self.phase in {RUNNING, STOPPING}:
-            self.keep_guard(now)
-        all_gone = self.collect_children() if self.is_parent else not self.look_at_foreign_unit(now)
+            self.enforce_lease(now)
+        all_gone = self.reap_children() if self.is_parent else not self.poll_adopted_unit(now)
         if self.main_exit is not None and all_gone:
             self.phase = ENDED
             return
@@ -152,8 +152,8 @@ class Keeper:
         if self.phase == KILLING and now >= self.next_kill_at:
             self.kill_all(now)
 
-    def keep_guard(self, now: float) -> None:
-        """Kills the unit when the daemon has not extended its lease: here, so that a daemon that is gone cannot fail to."""
+    def enforce_lease(self, now: float) -> None:
+        """Kills the unit when its lease has expired. Done here so that it also works when the daemon is gone."""
         later = guard_file.read_deadline(self.guard_file)
         if later is not None:
             self.guard_until = later
@@ -163,13 +163,13 @@ class Keeper:
             self.begin_killing(now, grace=0.0)
 
     def begin_killing(self, now: float, grace: float) -> None:
-        """From now on until nothing is left: SIGKILL to everything."""
+        """Enters the phase in which SIGKILL is sent until no process is left."""
         self.phase = KILLING
         self.killing_since = self.next_kill_at = now + grace
-        self.tell_followers()
+        self.notify_followers()
 
     def kill_all(self, now: float) -> None:
-        """One round. New processes can appear while we kill, so rounds go on until none is left."""
+        """Sends one round of SIGKILL. Processes can fork meanwhile, so rounds repeat until none is left."""
         targets = self.unit_processes()
         if self.note_leftovers and targets:
             self.note_leftovers = False
@@ -180,14 +180,14 @@ class Keeper:
         slow = now - self.killing_since > KILL_LIMIT_SECONDS
         if slow:
             self.stuck = [f"{stat.comm} ({stat.pid}, state {stat.state})" for stat in targets]
-            self.tell_followers()
+            self.notify_followers()
             self.answer_stuck()
         self.next_kill_at = now + (KILL_AGAIN_SLOW_SECONDS if slow else KILL_AGAIN_SECONDS)
 
     # --- the unit's processes ---
 
-    def collect_children(self) -> bool:
-        """Takes the exit status of whatever has ended. True when no child is left, also no adopted one."""
+    def reap_children(self) -> bool:
+        """Reaps ended children. Returns True when none is left, including reparented ones."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -201,17 +201,17 @@ class Keeper:
                 code = os.waitstatus_to_exitcode(status)
                 self.main_ended(code if code >= 0 else None, -code if code < 0 else None)
 
-    def look_at_foreign_unit(self, now: float) -> bool:
+    def poll_adopted_unit(self, now: float) -> bool:
         """For a unit that another shim started: True while any of its processes is alive."""
         main = procfs.find_process(self.record["pid"], self.record["start_ticks"])
         if main is None or self.phase != RUNNING or now >= self.next_scan_at:
             self.next_scan_at = now + SCAN_SECONDS
-            self.scan_foreign_unit()
+            self.scan_adopted_unit()
         if self.main_exit is None and main is None:
             self.main_ended(None, None)
         return bool(self.known)
 
-    def scan_foreign_unit(self) -> None:
+    def scan_adopted_unit(self) -> None:
         """Updates ``known``: the session of the main process, what was seen before, and all below."""
         table = procfs.process_table()
         leader, ticks = self.record["pid"], self.record["start_ticks"]
@@ -227,18 +227,18 @@ class Keeper:
         """All live processes of the unit."""
         if self.is_parent:
             return procfs.descendants([os.getpid()], procfs.process_table())
-        self.scan_foreign_unit()
+        self.scan_adopted_unit()
         return list(self.known.values())
 
     def main_ended(self, code: int | None, signum: int | None) -> None:
-        """The main process has ended; what else there is will be looked at by ``advance``."""
+        """Records the exit of the main process; ``advance`` handles the remaining ones."""
         self.main_exit = {
             "code": code,
             "signal": signum,
             "at_unix_seconds": time.time(),
             "requested": self.requested,
         }
-        self.tell_followers()
+        self.notify_followers()
 
     def signal_main(self, signum: int) -> None:
         """Signals the main process, and wakes it in case it is stopped: a stopped process would not see the signal."""
@@ -247,20 +247,20 @@ class Keeper:
             procfs.send_signal(stat, signal.SIGCONT)
 
     def begin_stop(self, signum: int, timeout_seconds: float) -> None:
-        """The signal now, SIGKILL when the time is up. A second call can only shorten the time."""
+        """Sends the stop signal and schedules SIGKILL. A second call can only shorten the timeout."""
         deadline = time.monotonic() + timeout_seconds
         if self.phase == STOPPING:
             self.stop_deadline = min(self.stop_deadline, deadline)
         elif self.phase == RUNNING:
             self.phase = STOPPING
             self.stop_deadline = deadline
-            self.tell_followers()
+            self.notify_followers()
         if self.main_exit is None:
             self.signal_main(signum)
 
     def on_own_sigterm(self, *_: object) -> None:
-        """Somebody ends the shim itself (a host that shuts down): the unit is stopped as its specification says."""
-        self.told_to_end = True
+        """Handles SIGTERM to the shim itself (host shutdown) by stopping the unit as specified."""
+        self.got_sigterm = True
 
     # --- output ---
 
@@ -276,15 +276,15 @@ class Keeper:
             if self.log.write(data):
                 self.record["seen"] = sorted({*self.record.get("seen", ()), *self.log.seen})
                 self.save_record()
-                self.tell_followers()
+                self.notify_followers()
 
     def add_note(self, text: str) -> None:
-        """Notes are for the operator; they stay with this run."""
+        """Adds a note for the operator to the record of this run."""
         if text not in self.record["note"]:
             self.record["note"] = "; ".join(filter(None, (self.record["note"], text)))
 
     def save_record(self) -> bool:
-        """True when the record is on the disk."""
+        """Writes the record; returns whether that succeeded."""
         try:
             shim_record.write_record(".", self.record)
         except OSError:
@@ -292,7 +292,7 @@ class Keeper:
         return True
 
     def finish(self) -> None:
-        """Writes the end down, as often as it takes, and then lets go of everything."""
+        """Records the exit, retrying until it is written, then releases the lock and answers waiting clients."""
         self.read_rest()
         self.log.finish()
         self.record["exit"] = self.main_exit
@@ -301,22 +301,22 @@ class Keeper:
             # The end must not be lost. Until it is written the socket goes on answering.
             for key, _ in self.selector.select(RECORD_RETRY_SECONDS):
                 key.data()
-            self.tell_followers()
+            self.notify_followers()
         os.close(self.lock_fd)
-        self.tell_followers()
+        self.notify_followers()
         for client in list(self.clients.values()):
             if client.waits_for_end:
                 self.send(client, {"ok": True, "status": self.status()})
 
     def read_rest(self) -> None:
-        """What the unit wrote before it ended. Nobody writes any more, so this comes to an end."""
+        """Drains the remaining output after all writers have ended."""
         for _ in range(64):
             self.read_output()
 
     # --- the socket ---
 
     def status(self) -> dict[str, Any]:
-        """The record as it is now, with what only lives in memory."""
+        """The current record plus the in-memory state."""
         return self.record | {
             "exit": self.record["exit"] or (self.main_exit if self.phase == ENDED else None),
             "phase": self.phase,
@@ -327,7 +327,7 @@ class Keeper:
         }
 
     def accept(self) -> None:
-        """A new client, unless there are too many."""
+        """Accepts a connection unless the client limit is reached."""
         try:
             link, _ = self.listener.accept()
         except OSError as error:
@@ -345,13 +345,13 @@ class Keeper:
     def receive(self, client: Client) -> None:
         """Reads requests; a client that sends nonsense or too much is cut off."""
         try:
-            data = client.link.recv(LONGEST_REQUEST_BYTES)
+            data = client.link.recv(MAX_REQUEST_BYTES)
         except BlockingIOError:
             return
         except OSError:
             data = b""
         client.buffer += data
-        if not data or len(client.buffer) > LONGEST_REQUEST_BYTES:
+        if not data or len(client.buffer) > MAX_REQUEST_BYTES:
             self.drop(client)
             return
         *requests, client.buffer = client.buffer.split(b"\n")
@@ -362,13 +362,12 @@ class Keeper:
                 self.send(client, {"ok": False, "error": f"bad request: {error!r}"})
 
     def serve(self, client: Client, request: dict[str, Any]) -> None:
-        """Carries out one request."""
         what = request["do"]
         if what == "status":
             self.send(client, {"ok": True, "status": self.status()})
         elif what == "stop":
             signum, timeout_seconds = signal.Signals(request["signal"]), float(request["timeout_seconds"])
-            if not 0.0 <= timeout_seconds <= LONGEST_STOP_SECONDS:  # also NaN, which is never over
+            if not 0.0 <= timeout_seconds <= MAX_STOP_SECONDS:  # also NaN, which is never over
                 raise ValueError("timeout_seconds is out of range")
             self.requested = self.requested or self.main_exit is None
             if self.phase == ENDED:
@@ -390,7 +389,7 @@ class Keeper:
 
     def signal_all(self, signum: signal.Signals) -> None:
         """The request ``kill``: every process at once. SIGKILL goes on until none is left."""
-        if signum in DEADLY:
+        if signum in TERMINATING_SIGNALS:
             self.requested = self.requested or self.main_exit is None
         if signum == signal.SIGKILL:
             if self.phase != KILLING:
@@ -401,14 +400,14 @@ class Keeper:
             procfs.send_signal(stat, signum)
 
     def answer_stuck(self) -> None:
-        """Those who wait for the end are told that it does not come."""
+        """Reports to clients waiting for a stop that the processes cannot be killed."""
         for client in list(self.clients.values()):
             if client.waits_for_end:
                 client.waits_for_end = False
                 self.send(client, {"ok": False, "error": "stuck", "stuck": self.stuck})
 
-    def tell_followers(self) -> None:
-        """Sends the status to whoever follows."""
+    def notify_followers(self) -> None:
+        """Sends the status to all subscribed clients."""
         message = {"ok": True, "status": self.status()}
         for client in list(self.clients.values()):
             if client.follows:
@@ -425,7 +424,6 @@ class Keeper:
             self.drop(client)
 
     def drop(self, client: Client) -> None:
-        """Closes a connection."""
         if self.clients.pop(client.link.fileno(), None) is not None:
             self.selector.unregister(client.link)
             client.link.close()

@@ -1,4 +1,4 @@
-"""Talking to shims: starting one, connecting to one, one request and its answer. Every call has a deadline."""
+"""The daemon's client for shims: launch, connect, request and response, each with a deadline."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvtierd.units.shim import record as shim_record
 
 START_LIMIT_SECONDS = 20.0
 ANSWER_LIMIT_SECONDS = 3.0
-_LONGEST_ANSWER_BYTES = 1 << 20
+_MAX_ANSWER_BYTES = 1 << 20
 _BOOT_LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.start import main; main()"
 _IMPORT_ROOT = str(Path(kvtierd.__file__).parent.parent)
 
@@ -38,7 +38,7 @@ async def connect(directory: Path) -> tuple[asyncio.StreamReader, asyncio.Stream
     try:
         async with asyncio.timeout(ANSWER_LIMIT_SECONDS):
             path = f"/proc/self/fd/{fd}/{shim_record.SOCKET}"
-            return await asyncio.open_unix_connection(path, limit=_LONGEST_ANSWER_BYTES)
+            return await asyncio.open_unix_connection(path, limit=_MAX_ANSWER_BYTES)
     except (OSError, TimeoutError) as error:
         raise NoAnswerError from error
     finally:
@@ -95,8 +95,8 @@ async def launch(python: str, directory: Path, request: dict[str, Any]) -> Recor
         message = f"the shim of {unit_id} was not up after {START_LIMIT_SECONDS:.0f} s"
         raise UnitError(message, code="unit.start") from None
     except ValueError:
-        last_words = errors.decode(errors="replace").strip().splitlines()[-1:]
-        why = f"it said: {last_words[0]}" if last_words else ""
+        last_error = errors.decode(errors="replace").strip().splitlines()[-1:]
+        why = f"it said: {last_error[0]}" if last_error else ""
         raise UnitError(
             f"the shim of {unit_id} could not be started", why=why, code="unit.shim-died"
         ) from None

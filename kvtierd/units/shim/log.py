@@ -1,8 +1,8 @@
-"""The shim's side of a unit's output: one log file, rotated, bounded, never in the unit's way.
+"""Writes a unit's output to a rotated log file of bounded size, without ever blocking the unit.
 
 Bytes are written as they came (no decoding), in order. Files are ``NAME.log``, then ``NAME.log.1`` (newest) up to
 ``NAME.log.<keep>``; a file ends at the end of a line. When the disk is full the output is dropped and counted, and
-a line in the log says so once there is room again: the unit must never wait for a disk.
+a line in the log says so once there is space again: the unit must never wait for a disk.
 
 Imports little on purpose, like all of the shim.
 """
@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-LONGEST_LINE_BYTES = 64 * 1024
+MAX_LINE_BYTES = 64 * 1024
 RECENT_BYTES = 32 * 1024
 RETRY_SECONDS = 1.0  # between two tries to write to a disk that refused
 _OPEN_FLAGS = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -72,12 +72,12 @@ class OutputLog:
         return os.fstat(self._fd).st_ino, self._size
 
     def write(self, data: bytes) -> bool:
-        """Takes output of any length. True when it held a watched text that was not seen before."""
+        """Writes output of any length. Returns True if a watched text appeared for the first time."""
         found = False
         if self._hide:
             data = self._without_secrets(data)
-        for start in range(0, len(data), LONGEST_LINE_BYTES):
-            found |= self._take(data[start : start + LONGEST_LINE_BYTES])
+        for start in range(0, len(data), MAX_LINE_BYTES):
+            found |= self._take(data[start : start + MAX_LINE_BYTES])
         return found
 
     def finish(self) -> None:
@@ -116,7 +116,7 @@ class OutputLog:
         return found
 
     def _without_secrets(self, data: bytes) -> bytes:
-        """``data`` with what was held back before, without secrets; holds back an end that may become one."""
+        """Masks secrets in the stream, buffering a suffix that could be the start of one."""
         data = self._held + data
         for secret in self._hide:
             data = data.replace(secret, MASK.encode())
@@ -137,10 +137,10 @@ class OutputLog:
 
     def _split_long_line(self, data: bytes) -> bytes:
         """``data`` is at most one longest line, so only the line that was begun before can become too long."""
-        room = LONGEST_LINE_BYTES - self._line_bytes
+        free_bytes = MAX_LINE_BYTES - self._line_bytes
         first_newline = data.find(b"\n")
-        if (len(data) if first_newline < 0 else first_newline) > room:
-            data = data[:room] + b"\n" + data[room:]
+        if (len(data) if first_newline < 0 else first_newline) > free_bytes:
+            data = data[:free_bytes] + b"\n" + data[free_bytes:]
         last_newline = data.rfind(b"\n")
         self._line_bytes = len(data) - last_newline - 1 + (self._line_bytes if last_newline < 0 else 0)
         return data
@@ -157,7 +157,7 @@ class OutputLog:
             self.dropped_bytes += len(data) - written
 
     def _report_loss(self) -> bool:
-        """Says in the log what was lost before; True when nothing is left to say and the file can be written."""
+        """Logs how much output was dropped. Returns True if nothing is left to report and the file is writable."""
         if not self._unreported_bytes:
             return self._open()
         note = "" if self._file_ends_line else "\n"
@@ -224,7 +224,7 @@ class OutputLog:
 
 
 def _common(data: bytes, secret: bytes) -> int:
-    """How many bytes at the end of ``data`` are the beginning of ``secret``, less than all of it."""
+    """The length of the longest suffix of ``data`` that is a proper prefix of ``secret``."""
     for length in range(min(len(data), len(secret) - 1), 0, -1):
         if data.endswith(secret[:length]):
             return length

@@ -1,6 +1,6 @@
-"""Reading a unit's rotated output: the last lines of a run, and following across rotations.
+"""Reads a unit's rotated log: the last lines of a run, and new lines across rotations.
 
-Knows the files that ``shim_log.OutputLog`` writes. Blocking: call it in a thread.
+Knows the files that ``log.OutputLog`` writes. Blocking: call it in a thread.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 TAIL_BYTES = 1024 * 1024  # the most that is read to find the last lines
-FOLLOW_BYTES = 1024 * 1024  # the most that one call of LogFollower.read takes
+FOLLOW_BYTES = 1024 * 1024  # the most that one call of OutputFollower.read takes
 
 
 class _Opened(NamedTuple):
@@ -115,7 +115,6 @@ class OutputFollower:
         return lines
 
     def close(self) -> None:
-        """Closes the file."""
         if self._file is not None:
             self._file.close()
             self._file = None

@@ -1,10 +1,10 @@
-"""What a shim writes down about its unit, and where: one small directory per unit.
+"""Reads and writes a shim's record, and defines the layout of the unit's runtime directory.
 
-``UNIT/lock``         held (flock) as long as a shim looks after the unit; whoever holds it owns the rest
+``UNIT/lock``         held (flock) as long as a shim supervises the unit; whoever holds it owns the rest
 ``UNIT/record.json``  who runs, since when, and how it ended; replaced atomically
 ``UNIT/control.sock`` the shim's socket (0600), newline JSON
 ``UNIT/output.fifo``  what the unit writes to
-``UNIT/shim.err``     what a shim had to say before it died, normally empty
+``UNIT/shim.err``     the shim's own stderr, normally empty
 
 Record: ``version, unit_id, instance, pid, start_ticks, boot_id, shim_pid, shim_start_ticks, started_unix_seconds,
 spec_digest, log_inode, log_offset, stop_signal, stop_timeout_seconds, watch, secret_files, seen, note, exit,
@@ -43,11 +43,11 @@ def write_record(directory: str, record: dict[str, Any]) -> None:
 
 
 def read_record(directory: str) -> dict[str, Any] | None:
-    """The record, or ``None`` when there is none or it cannot be understood (then nothing is known of a run)."""
-    return StateFile(f"{directory}/{RECORD}", SHIM_RECORD).load(_understood, None)
+    """The record, or ``None`` if it is missing or invalid."""
+    return StateFile(f"{directory}/{RECORD}", SHIM_RECORD).load(_validated, None)
 
 
-def _understood(record: dict[str, Any]) -> dict[str, Any]:
+def _validated(record: dict[str, Any]) -> dict[str, Any]:
     for name in ("unit_id", "instance", "pid", "start_ticks", "boot_id", "exit"):
         record[name]
     return record

@@ -49,7 +49,7 @@ LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of t
 
 
 class StartRefused(Exception):  # noqa: N818
-    """The unit cannot be started; becomes the answer."""
+    """The unit cannot be started; carries the error response."""
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -60,7 +60,7 @@ def main() -> None:
     """Entry point of the short-lived process."""
     request = json.loads(sys.stdin.buffer.read())
     try:
-        lock = take_unit(request)
+        lock = lock_unit(request)
         answer = run_detached(request, lock)
     except StartRefused as refused:
         answer = refused.answer
@@ -68,14 +68,14 @@ def main() -> None:
         answer = StartRefused(
             "unit.runtime-dir",
             f"the unit's directory {request['directory']} cannot be used: {error.strerror}",
-            "Check that it exists, is writable for the daemon and has room.",
+            "Check that it exists, is writable for the daemon and has free space.",
         ).answer
     sys.stdout.write(json.dumps(answer))
     sys.stdout.flush()
 
 
-def take_unit(request: dict[str, Any]) -> int:
-    """The unit's lock, once it is certain that the unit does not run (or, to adopt it, that it does)."""
+def lock_unit(request: dict[str, Any]) -> int:
+    """Takes the unit's lock and verifies that the unit is not running (for adoption: that it is)."""
     directory = request["directory"]
     deadline = time.monotonic() + LOCK_WAIT_SECONDS
     while True:
@@ -89,7 +89,7 @@ def take_unit(request: dict[str, Any]) -> int:
             break
         if (record is not None and record["exit"] is None) or time.monotonic() > deadline:
             unit = os.path.basename(directory)  # noqa: PTH119
-            raise StartRefused("unit.exists", f"{unit} is already looked after by a shim")
+            raise StartRefused("unit.exists", f"{unit} is already supervised by a shim")
         time.sleep(0.01)
     runs = record is not None and record["exit"] is None and is_running(record)
     if runs and not request["adopt"]:
@@ -120,7 +120,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
             text = pipe.read()  # ends when the shim has answered or died
         if not text:
             raise StartRefused(
-                "unit.shim-died", "the shim died before it could answer", "Its last words are in shim.err."
+                "unit.shim-died", "the shim died before it could answer", "Its error output is in shim.err."
             )
         answer: Answer = json.loads(text)
         return answer
@@ -134,7 +134,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
 
 
 def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
-    """In the detached process: set up, answer, turn into the keeper."""
+    """Sets up the detached process, responds, and executes the keeper."""
     os.umask(0o077)
     os.chdir(request["directory"])  # keeps the socket's address short
     use_own_streams()
@@ -172,7 +172,7 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
 
 
 def use_own_streams() -> None:
-    """No stream of the caller stays open; what goes wrong in the shim can be read in ``shim.err``."""
+    """Closes the caller's standard streams and redirects errors to ``shim.err``."""
     null = os.open(os.devnull, os.O_RDWR)
     errors = os.open(
         shim_record.ERRORS, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_NOFOLLOW, 0o600
@@ -184,7 +184,7 @@ def use_own_streams() -> None:
 
 
 def reset_signals_and_limits() -> None:
-    """What the daemon set for itself must not reach the unit; the subreaper collects whatever the unit leaves."""
+    """Resets signals and limits inherited from the daemon, and becomes the subreaper of the unit's orphans."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for signum in signal.valid_signals():
         if signal.getsignal(signum) is signal.SIG_IGN and signum not in {signal.SIGPIPE, signal.SIGXFSZ}:
@@ -214,7 +214,7 @@ def listen() -> int:
 
 
 def open_fifo(*, keep_existing: bool) -> int:
-    """What the unit writes to.
+    """Opens the pipe for the unit's output.
 
     A named pipe that the unit itself holds open for reading and writing: when the shim is killed the unit gets no
     SIGPIPE, and the next shim can go on reading.
@@ -276,7 +276,7 @@ def start_unit(request: dict[str, Any], fifo: int) -> Answer:
 
 
 def refuse_without_lease(guard_file: str) -> None:
-    """A guarded unit is not even started when it would be killed at once."""
+    """Refuses to start a guarded unit whose lease is missing or expired."""
     if guard_file and (until := read_deadline(guard_file) or 0.0) <= now_seconds():
         raise StartRefused(
             "unit.start", "there is no lease: not started" + (" (it has ended)" if until else "")
@@ -305,7 +305,7 @@ def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
         identity = user_arguments(user)
         if "user" in identity:
             os.fchown(output, identity["user"], -1)  # the unit may open /dev/stderr by name
-        with given_to_children(request["cpus"], request["nice"]):
+        with inherited_scheduling(request["cpus"], request["nice"]):
             return subprocess.Popen(
                 argv,
                 env=request["env"],
@@ -337,8 +337,8 @@ def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
 
 
 @contextlib.contextmanager
-def given_to_children(cpus: list[int], nice: int) -> Iterator[None]:
-    """CPUs and priority that a process started meanwhile has from its first moment; ours come back afterwards."""
+def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
+    """Temporarily sets CPU affinity and priority, so that a child inherits them from its start."""
     own_cpus, own_nice = os.sched_getaffinity(0), os.getpriority(os.PRIO_PROCESS, 0)
     try:
         if cpus:
@@ -371,7 +371,7 @@ def user_arguments(user: str | None) -> dict[str, Any]:
 
 
 def shim_identity() -> dict[str, int]:
-    """This process, as the record names it. An exec keeps both."""
+    """The pid and start time of this process for the record; both survive an exec."""
     return {"shim_pid": os.getpid(), "shim_start_ticks": start_ticks(os.getpid())}
 
 

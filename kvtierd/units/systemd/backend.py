@@ -1,7 +1,7 @@
-"""The backend on a host that systemd runs: each unit is a transient service of the system manager in kvtierd.slice.
+"""The systemd backend: runs each unit as a transient service of the system manager in kvtierd.slice.
 
 systemd keeps the processes, so units outlive this daemon, its restart and its upgrade, and a restart of the message
-bus. A unit that has ended stays with systemd until its end has been written down here (``systemd_record``); a failed
+bus. A unit that has ended stays with systemd until its exit has been recorded (``record.py``); a failed
 one is left to be seen in ``systemctl`` until its next start. Output goes to the journal.
 """
 
@@ -51,7 +51,7 @@ from kvtierd.units.systemd.watch import (
 
 LOCK_LIMIT_SECONDS = START_LIMIT_SECONDS + KILL_LIMIT_SECONDS
 KILL_AGAIN_SECONDS = 0.2
-DEADLY = frozenset({signals.SIGKILL, signals.SIGTERM, signals.SIGINT, signals.SIGQUIT})
+TERMINATING_SIGNALS = frozenset({signals.SIGKILL, signals.SIGTERM, signals.SIGINT, signals.SIGQUIT})
 _KILLED = re.compile(r": Killing process (\d+) \(.*\) with signal SIGKILL")
 
 
@@ -59,7 +59,7 @@ class SystemdBackend:
     """Runs each unit as a transient service.
 
     Args:
-        runtime_dir: The daemon's own; it marks the units as this daemon's, and ends are written down there.
+        runtime_dir: The daemon's own; it marks the units as this daemon's, and exits are recorded there.
     """
 
     name = "systemd"
@@ -111,10 +111,10 @@ class SystemdBackend:
             if result != "done" and (result or problem) and not ran:
                 await self._watch.unload(spec.id)
                 raise not_started(spec, program, result, problem)
-            process = await self._judge(spec.id, now)
+            process = await self._resolve_run(spec.id, now)
             self._watch.changed.set()
         if process is None:
-            raise UnitError(f"{spec.id} was taken away while it started", code="unit.start")
+            raise UnitError(f"{spec.id} was removed from systemd while it started", code="unit.start")
         return process
 
     async def stop(
@@ -149,7 +149,7 @@ class SystemdBackend:
         process = await self.find(unit_id)
         if process is None or not process.running:
             return
-        if signum in DEADLY:
+        if signum in TERMINATING_SIGNALS:
             self._records.write_request(unit_id, process.instance)
         await self._watch.signal(unit_id, "all", signum)
 
@@ -173,12 +173,12 @@ class SystemdBackend:
             if marker_of(properties, self._owner) is not None and not await self._watch.is_over(
                 unit_id, properties
             ):
-                return await self._judge(unit_id, properties, before)
+                return await self._resolve_run(unit_id, properties, before)
             async with self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
-                return await self._judge(unit_id, await self._watch.read(unit_id), before)
+                return await self._resolve_run(unit_id, await self._watch.read(unit_id), before)
 
     async def list(self) -> list[UnitProcess]:
-        """All units of this daemon that systemd knows or whose end is written down."""
+        """All units of this daemon that are loaded in systemd or have a recorded exit."""
         names = {*await self._watch.list_units(), *self._records.ids()}
         found = await asyncio.gather(*(self.find(name) for name in sorted(names)))
         return [process for process in found if process is not None]
@@ -226,7 +226,7 @@ class SystemdBackend:
                 yield line
 
     async def wait_change(self, timeout_seconds: float) -> bool:
-        """True as soon as systemd said that something of a unit changed; False when the time is up."""
+        """Waits until systemd signals a change of a unit; returns False on timeout."""
         try:
             async with asyncio.timeout(timeout_seconds):
                 await self._watch.changed.wait()
@@ -236,16 +236,16 @@ class SystemdBackend:
         return True
 
     async def close(self) -> None:
-        """Ends the connection and the reading of the journal. Units go on."""
+        """Closes the bus connection and the journal reader. Units keep running."""
         await self._lines.close()
         await self._watch.bus.close()
 
     # --- what systemd knows ---
 
-    async def _judge(
+    async def _resolve_run(
         self, unit_id: str, properties: Properties, before: Properties | None = None
     ) -> UnitProcess | None:
-        """The run as it is; an end is written down and the unit unloaded.
+        """Derives the run from its properties; an exit is recorded and the unit unloaded.
 
         ``before`` is what was last seen: a unit that somebody stopped with systemctl is not loaded any more.
         """
@@ -253,7 +253,7 @@ class SystemdBackend:
         if marker is None:
             if is_loaded(properties):
                 return None  # somebody else's
-            return await self._write_off(unit_id, before or {})
+            return await self._record_lost_run(unit_id, before or {})
         if not await self._watch.is_over(unit_id, properties):
             return process_of(unit_id, properties, marker)
         instance = instance_of(properties)
@@ -267,13 +267,13 @@ class SystemdBackend:
             await self._watch.unload(unit_id, keep_pinned=True)  # systemctl would call it active
         return ended
 
-    async def _write_off(self, unit_id: str, before: Properties) -> UnitProcess | None:
+    async def _record_lost_run(self, unit_id: str, before: Properties) -> UnitProcess | None:
         marker = marker_of(before, self._owner)
         last = self._records.ended(unit_id)
         if marker is None or not instance_of(before) or (last and last.instance == instance_of(before)):
             return last
         return await self._write_end(
-            unit_id, before, marker, 0, "systemd let go of it: it was stopped from outside (systemctl stop)"
+            unit_id, before, marker, 0, "systemd unloaded it: it was stopped from outside (systemctl stop)"
         )
 
     async def _write_end(
@@ -281,7 +281,7 @@ class SystemdBackend:
     ) -> UnitProcess:
         instance = instance_of(properties)
         requested = self._records.is_requested(unit_id, instance)
-        await journal.synchronize()  # its last words are there when somebody learns of the end
+        await journal.synchronize()  # its last output must be readable once the exit is reported
         self._lines.forget(instance)
         if not requested and not note:
             left = left or await _count_killed(instance)
@@ -302,7 +302,9 @@ class SystemdBackend:
             self._watch.clear_signal()
             process = await self.find(unit_id)
             if process is None:
-                raise UnitError(f"{unit_id} was taken away while it was stopped", code="unit.unknown")
+                raise UnitError(
+                    f"{unit_id} was removed from systemd while it was stopped", code="unit.unknown"
+                )
             if not process.running or process.instance != instance:
                 return process
             left = deadline - time.monotonic()
@@ -315,7 +317,7 @@ class SystemdBackend:
     async def _start_job(
         self, unit_id: str, service: str, marker: Marker, properties: builtins.list[tuple[str, Any]]
     ) -> str:
-        """Has systemd start it; the path of the job, empty when the answer was lost but the unit is there."""
+        """Submits the start job and returns its path; empty if the reply was lost but the unit exists."""
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
             now = await self._watch.read(unit_id)
@@ -327,7 +329,7 @@ class SystemdBackend:
             if mine is None and is_loaded(now):
                 raise foreign(service, now)
             if mine is not None:
-                await self._judge(unit_id, now)
+                await self._resolve_run(unit_id, now)
                 await self._watch.unload(unit_id)
             try:
                 (job,) = await self._watch.bus.manager(
@@ -347,7 +349,7 @@ class SystemdBackend:
             else:
                 return str(job)
             if time.monotonic() > deadline:
-                raise UnitError(f"systemd does not let go of an earlier {service}", code="unit.start")
+                raise UnitError(f"systemd does not unload an earlier {service}", code="unit.start")
             await asyncio.sleep(0.02)
 
     # --- signals, locks ---

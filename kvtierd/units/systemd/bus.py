@@ -1,7 +1,7 @@
-"""The D-Bus connection to systemd: calls with deadlines, signals from systemd only, and connected again by itself.
+"""The D-Bus connection to systemd, with call deadlines, sender checks on signals, and automatic reconnection.
 
 Units do not notice when the message bus goes away, and nor must the daemon: calls fail with ``unit.no-bus`` until the
-bus is back, and whoever listens is told then that it has missed something.
+bus is back, and the listener is then notified that it may have missed signals.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ MANAGER_PATH = "/org/freedesktop/systemd1"
 CONNECT_LIMIT_SECONDS = 3.0
 CALL_LIMIT_SECONDS = 10.0
 RETRY_SECONDS = 0.05
-FIRST_BACKOFF_SECONDS, LONGEST_BACKOFF_SECONDS = 0.1, 5.0
+FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 # systemd is being executed again, or has not come back to a bus that was restarted: soon it answers.
-_PASSING = frozenset(
+_TRANSIENT_ERRORS = frozenset(
     f"org.freedesktop.DBus.Error.{name}"
     for name in ("NoReply", "ServiceUnknown", "NameHasNoOwner", "Disconnected", "TimedOut", "Timeout")
 )
@@ -71,7 +71,7 @@ class SystemdBus:
 
     @property
     def connected(self) -> bool:
-        """Whether signals arrive just now."""
+        """Whether signals are currently being received."""
         return self._bus is not None and self._bus.connected and bool(self._owner)
 
     async def manager(self, member: str, signature: str = "", *body: Any, once: bool = False) -> list[Any]:
@@ -93,10 +93,10 @@ class SystemdBus:
         *,
         once: bool = False,
     ) -> list[Any]:
-        """One call, repeated while systemd is away for a moment unless ``once``.
+        """Calls a method, retrying transient errors unless ``once`` is set.
 
         Raises:
-            SystemdRefusedError: systemd's own no.
+            SystemdRefusedError: systemd rejected the call.
             LostCallError: With ``once``: it may have been carried out or not.
             UnitError: ``unit.no-bus``: neither the bus nor systemd answers.
         """
@@ -115,22 +115,22 @@ class SystemdBus:
                 async with asyncio.timeout(max(0.1, deadline - asyncio.get_running_loop().time())):
                     reply = await bus.call(message)
             except (TimeoutError, OSError, EOFError, DBusError) as error:
-                passing = f"{type(error).__name__}: {error}"
+                transient = f"{type(error).__name__}: {error}"
             else:
                 if reply.message_type is not MessageType.ERROR:
                     return list(unpack_variants(reply.body))
                 name, text = reply.error_name or "", str(reply.body[0]) if reply.body else ""
-                if name not in _PASSING:
+                if name not in _TRANSIENT_ERRORS:
                     raise SystemdRefusedError(name, text)
-                passing = text or name
+                transient = text or name
             if once:
-                raise LostCallError(passing)
+                raise LostCallError(transient)
             if asyncio.get_running_loop().time() > deadline:
-                raise _no_bus(f"systemd does not answer: {passing}")
+                raise _no_bus(f"systemd does not answer: {transient}")
             await asyncio.sleep(RETRY_SECONDS)
 
     async def watch(self, path: str) -> None:
-        """Asks for the property changes of this object, once a connection."""
+        """Subscribes to property changes of this object, once per connection."""
         if path in self._watched:
             return
         await self._add_match(
@@ -141,7 +141,6 @@ class SystemdBus:
         self._watched.add(path)
 
     async def close(self) -> None:
-        """Ends the connection."""
         self._closed = True
         if self._keeping is not None:
             self._keeping.cancel()
@@ -151,7 +150,7 @@ class SystemdBus:
     # --- the connection ---
 
     async def _connect(self) -> MessageBus:
-        """The connection, which is made by the first caller; later it is made again in the background only."""
+        """Returns the connection. The first caller opens it; reconnection happens only in the background."""
         if self._bus is not None and self._bus.connected:
             return self._bus
         if self._closed:
@@ -172,7 +171,7 @@ class SystemdBus:
         try:
             async with asyncio.timeout(CONNECT_LIMIT_SECONDS):
                 bus = await MessageBus(bus_type=BusType.SYSTEM).connect()
-                bus.add_message_handler(self._take)
+                bus.add_message_handler(self._on_message)
                 await self._add_match(
                     bus,
                     "type='signal',sender='org.freedesktop.DBus',interface='org.freedesktop.DBus',"
@@ -182,7 +181,7 @@ class SystemdBus:
                     await self._add_match(
                         bus, f"type='signal',sender='{SYSTEMD}',interface='{MANAGER}',member='{member}'"
                     )
-                await self._meet_systemd(bus)
+                await self._subscribe(bus)
         except (TimeoutError, OSError, EOFError, AuthError, DBusError, UnitError) as error:
             self._why = str(error) or type(error).__name__
             if bus is not None:
@@ -190,8 +189,8 @@ class SystemdBus:
             raise _no_bus(self._why) from error
         self._bus = bus
 
-    async def _meet_systemd(self, bus: MessageBus) -> None:
-        """Learns systemd's unique name and asks it for its signals. It may not be back on the bus yet: no error."""
+    async def _subscribe(self, bus: MessageBus) -> None:
+        """Resolves systemd's unique name and subscribes to its signals. It is no error if systemd is not on the bus yet."""
         reply = await bus.call(_to_bus("GetNameOwner", SYSTEMD))
         self._owner = str(reply.body[0]) if reply.message_type is not MessageType.ERROR else ""
         if self._owner:
@@ -207,7 +206,7 @@ class SystemdBus:
                 with contextlib.suppress(Exception):
                     await bus.wait_for_disconnect()  # type: ignore[no-untyped-call]
                 self._why = "the message bus ended the connection"
-                _log.warning("the message bus is away; units go on")
+                _log.warning("the message bus is disconnected; units keep running")
                 self._drop()
                 self._on_gap()
             try:
@@ -215,7 +214,7 @@ class SystemdBus:
                     await self._connect_now()
             except UnitError:
                 await asyncio.sleep(backoff)
-                backoff = min(2 * backoff, LONGEST_BACKOFF_SECONDS)
+                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
             else:
                 backoff = FIRST_BACKOFF_SECONDS
                 _log.info("the message bus is back")
@@ -237,7 +236,7 @@ class SystemdBus:
         if reply.message_type is MessageType.ERROR:
             raise _no_bus(f"the message bus refuses to pass on signals: {reply.body}")
 
-    def _take(self, message: Message) -> None:
+    def _on_message(self, message: Message) -> None:
         if message.message_type is not MessageType.SIGNAL:
             return
         if message.sender == "org.freedesktop.DBus" and message.member == "NameOwnerChanged":
@@ -253,7 +252,7 @@ class SystemdBus:
     async def _subscribe_again(self, bus: MessageBus) -> None:
         with contextlib.suppress(TimeoutError, OSError, EOFError, DBusError):
             async with asyncio.timeout(CALL_LIMIT_SECONDS):
-                await self._meet_systemd(bus)
+                await self._subscribe(bus)
         self._on_gap()
 
 

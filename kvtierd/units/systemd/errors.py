@@ -1,4 +1,4 @@
-"""What can go wrong with a service, as errors for the operator."""
+"""Builds the operator-facing errors of the systemd backend."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def foreign(service: str, properties: Mapping[str, Any]) -> UnitError:
 
 
 def refused(unit_id: str, error: SystemdRefusedError) -> UnitError:
-    """systemd's own no to a start."""
+    """The error for a start request that systemd rejected."""
     code = "unit.start"
     if error.name in _FATAL_REFUSALS:
         code = "unit.exec"
@@ -35,20 +35,20 @@ def refused(unit_id: str, error: SystemdRefusedError) -> UnitError:
 
 def not_started(spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None) -> UnitError:
     """The start failed: what ``setup_problem`` said, or else the result of the job."""
-    why, for_good = problem or (f"systemd's job ended as {result!r}", False)
+    why, permanent = problem or (f"systemd's job ended as {result!r}", False)
     who = f" as {spec.user}" if spec.user else ""
     return UnitError(
         f"cannot execute {program!r}{who} in {spec.cwd}",
         why=why,
         hint="Check that the program and the directory exist and that the user may use them."
-        if for_good
+        if permanent
         else "",
-        code="unit.exec" if for_good else "unit.start",
+        code="unit.exec" if permanent else "unit.start",
     )
 
 
 def journal_would_show_secrets(spec: UnitSpec) -> UnitError:
-    """Nobody stands between a service's output and the journal, so nothing can be masked there."""
+    """The error for a unit with secrets: a service writes directly to the journal, so they cannot be masked."""
     return UnitError(
         f"{spec.id} has a secret that it may print, and its output would go to the journal unmasked",
         why="secrets are masked in the output of units under shims only",
@@ -58,7 +58,7 @@ def journal_would_show_secrets(spec: UnitSpec) -> UnitError:
 
 
 def stuck(unit_id: str, left: Sequence[tuple[int, str]]) -> UnitError:
-    """What is left of a unit after SIGKILL: process ids and commands."""
+    """The error for processes that survive SIGKILL, given as pids and commands."""
     names = ", ".join(f"{pid} ({command[:60]})" for pid, command in left) or "its control group is not empty"
     return UnitError(
         f"{unit_id} does not end, not even by SIGKILL: {names}",

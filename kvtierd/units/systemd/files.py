@@ -1,4 +1,4 @@
-"""Which units of ours run under systemd, by its files alone: also without a message bus, and for those who only plan."""
+"""Finds our systemd services from transient unit files and cgroups, which needs neither D-Bus nor a daemon."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from kvtierd.units.systemd.properties import SLICE, SUFFIX, read_marker
 
 TRANSIENT = Path("/run/systemd/transient")
-# Where a control group is: cgroup2 alone, beside the older one (hybrid), or the older one alone.
+# Where a control group is: unified (v2), hybrid, or legacy (v1) hierarchy.
 CGROUPS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup/systemd"))
 
 
@@ -34,7 +34,7 @@ def pids_under_systemd(
 
 
 def is_in_service(pid: int, unit_id: str = "") -> bool:
-    """Whether a process is in the control group of this unit, or else of any, whichever daemon's it is."""
+    """Whether a process is in the cgroup of this unit; without ``unit_id``, of any unit of any kvtierd."""
     group = unit_id + SUFFIX if unit_id else "kvtier-"
     with contextlib.suppress(OSError):
         return f"/{SLICE}/{group}" in Path(f"/proc/{pid}/cgroup").read_text()

@@ -1,6 +1,6 @@
-"""Units' output from the journal, by ``journalctl --output=json`` as a child process with deadlines.
+"""Reads the output of units from the journal by running ``journalctl --output=json``, with deadlines.
 
-Only what a unit's processes wrote to their streams counts as output: neither systemd's own words about the unit nor
+Only what a unit's processes wrote to their streams counts as output: neither systemd's own messages about the unit nor
 what somebody else writes under its name, since journald itself sets the fields that begin with an underscore.
 """
 
@@ -24,21 +24,21 @@ from kvtierd.units.backend import UnitProcess
 READ_LIMIT_SECONDS = 10.0
 SYNC_LIMIT_SECONDS = 3.0
 END_LIMIT_SECONDS = 2.0
-LONGEST_ENTRY_BYTES = 4 << 20  # as JSON: a byte that is no text takes four or five
-LONGEST_LINE_CHARS = 64 * 1024
+MAX_ENTRY_BYTES = 4 << 20  # as JSON: a byte that is no text takes four or five
+MAX_LINE_CHARS = 64 * 1024
 KEPT_LINES = 64  # in memory, for each run
 KEPT_CHARS = 256 * 1024
 KEPT_RUNS = 256
 BACKOFF_SECONDS = 1.0
 OVERLAP_SECONDS = 2.0
-LONGEST_BACKOFF_SECONDS = 30.0
+MAX_BACKOFF_SECONDS = 30.0
 _FIELDS = "MESSAGE,_SYSTEMD_INVOCATION_ID,_STREAM_ID"
 
 _log = structlog.get_logger(__name__)
 
 
 class JournalEntry(NamedTuple):
-    """One line of output. ``cursor`` is journald's name for its place."""
+    """One line of output. ``cursor`` is its position in the journal."""
 
     cursor: str
     instance: str
@@ -72,7 +72,7 @@ def parse_entry(line: bytes) -> JournalEntry | None:
         return None
     if not isinstance(cursor, str) or not isinstance(instance, str):
         return None
-    return JournalEntry(cursor, instance, text[:LONGEST_LINE_CHARS], str(entry.get("_STREAM_ID", "")))
+    return JournalEntry(cursor, instance, text[:MAX_LINE_CHARS], str(entry.get("_STREAM_ID", "")))
 
 
 def _arguments(*more: str) -> list[str]:
@@ -102,14 +102,14 @@ def of_service(service: str) -> list[str]:
 
 @contextlib.asynccontextmanager
 async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
-    """The child; it is gone afterwards."""
+    """Runs a child process and makes sure that it has ended on exit."""
     try:
         process = await asyncio.create_subprocess_exec(
             *arguments,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
-            limit=LONGEST_ENTRY_BYTES,
+            limit=MAX_ENTRY_BYTES,
             env={"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C.UTF-8"},
             start_new_session=True,  # a Ctrl-C is for the daemon
         )
@@ -223,14 +223,14 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
 
 
 async def synchronize() -> None:
-    """Waits until journald has taken what was written so far; not for long, and no error when it does not."""
+    """Waits briefly for journald to store pending output. A timeout is not an error."""
     with contextlib.suppress(UnitError, TimeoutError):
         async with asyncio.timeout(SYNC_LIMIT_SECONDS), _running(["journalctl", "--sync"]) as process:
             await process.wait()
 
 
 class TextSearch:
-    """Looks for texts in the output of runs, each line once: what was read is not read again."""
+    """Searches the output of runs for texts incrementally, reading each line once."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[str, str], bool] = {}
@@ -283,7 +283,7 @@ class _Lines:
             self.cut = True
 
     def put_before(self, older: Sequence[JournalEntry]) -> None:
-        """What the journal had, before what has come since."""
+        """Prepends entries read from the journal to those received since."""
         newer = list(self.entries)
         self.entries.clear()
         self.chars, self.complete, self.cut = 0, True, len(older) >= KEPT_LINES
@@ -292,10 +292,10 @@ class _Lines:
 
 
 class LastLines:
-    """The last lines of all units, from memory: one journalctl follows the slice, so that nothing is started at rest.
+    """Caches the last lines of all units. One journalctl follows the slice, so an idle daemon spawns no processes.
 
     Args:
-        slice_name: Whose units.
+        slice_name: The slice that contains the units.
     """
 
     def __init__(self, slice_name: str) -> None:
@@ -317,11 +317,11 @@ class LastLines:
         return [entry.text for entry in run.entries][-count:]
 
     def forget(self, instance: str) -> None:
-        """This run has ended: whoever asks now gets what the journal has, to the last line."""
+        """Drops the cache of an ended run, so that later reads get its complete output from the journal."""
         self._runs.pop(instance, None)
 
     async def close(self) -> None:
-        """Ends the child."""
+        """Stops the journalctl that follows the slice."""
         if self._following is not None:
             self._following.cancel()
             await asyncio.gather(self._following, return_exceptions=True)
@@ -339,7 +339,7 @@ class LastLines:
         backoff = BACKOFF_SECONDS
         match = [f"_SYSTEMD_SLICE={self._slice}", "_TRANSPORT=stdout"]
         while True:
-            # From a little earlier: between its start and its first look nothing may be missed.
+            # From a little earlier: between its start and its first read nothing may be missed.
             since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
             try:
                 async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
@@ -353,4 +353,4 @@ class LastLines:
             for run in self._runs.values():
                 run.complete = False
             await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, LONGEST_BACKOFF_SECONDS)
+            backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)

@@ -1,4 +1,4 @@
-"""A specification as the properties of a transient systemd service, and such properties as a run. Pure.
+"""Converts a unit specification to transient service properties, and service properties to a run. Pure.
 
 Property names and types are those of ``org.freedesktop.systemd1.Unit`` and ``.Service`` (systemd 249 and later).
 """
@@ -19,13 +19,13 @@ from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.guard import OF_THE_GUARD, guarded_argv
+from kvtierd.units.guard import GUARD_VARIABLES, guarded_argv
 
 SLICE = "kvtierd.slice"
 SUFFIX = ".service"
 WATCHDOG_USEC = 10_000_000
 UNLIMITED = 2**64 - 1  # systemd's "infinity"
-LOG_BURST_LINES = 100_000  # in 30 s; journald's own 10,000 would tear holes into what a driver reads
+LOG_BURST_LINES = 100_000  # in 30 s; journald's own 10,000 would drop lines that a driver needs
 _UNIT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _MARKER = re.compile(r"kvtierd unit of (?P<owner>.+) \(spec (?P<digest>\S*), start (?P<token>[0-9a-f]+)\)")
 # What systemd adds to the environment of a service by itself, up to version 257.
@@ -38,7 +38,7 @@ _ADDED_VARIABLES = frozenset({
     "XDG_RUNTIME_DIR",
 })  # fmt: skip
 _CLD_EXITED = 1  # of waitid(2); 2 and 3: killed by a signal, without and with a core
-# EXIT STATUS of a service whose main process could not be set up (systemd.exec(5)); those that no retry can mend.
+# EXIT STATUS of a service whose main process could not be set up (systemd.exec(5)); those that no retry can fix.
 _SETUP_STATUS = {
     200: "the working directory cannot be entered",
     203: "the program cannot be executed",
@@ -50,7 +50,7 @@ _SETUP_STATUSES = range(200, 246)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Marker:
-    """How a unit of ours is told from anybody's: its description.
+    """Identifies a service as ours; stored in its description.
 
     ``owner`` is the daemon's runtime directory: two daemons on one host do not touch each other's units.
     ``token`` is new for each start.
@@ -97,7 +97,7 @@ def transient_properties(
     stop_signal: int,
     manager_variables: Collection[str] = (),
 ) -> list[tuple[str, Variant]]:
-    """What ``StartTransientUnit`` is given.
+    """The properties to pass to ``StartTransientUnit``.
 
     The environment can be read by every user of the host over D-Bus; a specification holds no secrets.
 
@@ -152,7 +152,7 @@ def transient_properties(
     else:
         properties += [
             ("NotifyAccess", Variant("s", "all")),  # the guard is not the main process
-            ("WatchdogUSec", Variant("t", WATCHDOG_USEC)),  # until the guard says its own
+            ("WatchdogUSec", Variant("t", WATCHDOG_USEC)),  # until the guard sets its own timeout
             ("WatchdogSignal", Variant("i", 9)),
         ]
     resources = spec.resources
@@ -168,7 +168,7 @@ def transient_properties(
 
 
 def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:
-    return frozenset(OF_THE_GUARD) if spec.guard_file is not None else frozenset()
+    return frozenset(GUARD_VARIABLES) if spec.guard_file is not None else frozenset()
 
 
 def cpu_mask(cpus: str) -> bytes:
@@ -181,7 +181,7 @@ def cpu_mask(cpus: str) -> bytes:
 
 
 def marker_of(properties: Mapping[str, Any], owner: str) -> Marker | None:
-    """The marker when this unit exists and is this daemon's; whether systemd still likes its settings is no matter."""
+    """The marker if the unit exists and belongs to this daemon, even if systemd now rejects its settings."""
     if not is_loaded(properties) or properties.get("Slice", SLICE) != SLICE:
         return None
     marker = read_marker(str(properties.get("Description", "")))
@@ -216,8 +216,8 @@ def process_of(
     exit_: ProcessExit | None = None,
     note: str = "",
 ) -> UnitProcess:
-    """A unit of ours as the rest of the daemon sees it; ``exit_`` when it has ended."""
-    if exit_ is None and not note and _unlimited_in_spite_of_a_limit(properties):
+    """Converts service properties to a ``UnitProcess``; pass ``exit_`` if it has ended."""
+    if exit_ is None and not note and _memory_limit_ignored(properties):
         note = "memory_max is not enforced: systemd has no memory controller on this host"
     return UnitProcess(
         unit_id=unit_id,
@@ -230,8 +230,8 @@ def process_of(
     )
 
 
-def _unlimited_in_spite_of_a_limit(properties: Mapping[str, Any]) -> bool:
-    """systemd takes MemoryMax also where there is no controller; then it cannot say what the unit uses either."""
+def _memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
+    """systemd accepts MemoryMax even without a memory controller, but then reports no usage."""
     limit, used = properties.get("MemoryMax", UNLIMITED), properties.get("MemoryCurrent")
     return limit != UNLIMITED and used == UNLIMITED
 
@@ -253,7 +253,7 @@ def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> Pr
 
 
 def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
-    """Why the main process was never there, and whether that is for good; ``None``: it was, or nobody knows."""
+    """Why the main process could not be set up, and whether that is permanent; ``None`` if it ran or this is unknown."""
     status = int(properties.get("ExecMainStatus", 0))
     if int(properties.get("ExecMainCode", 0)) != _CLD_EXITED or status not in _SETUP_STATUSES:
         return None

@@ -1,8 +1,8 @@
-"""What the systemd backend has to remember by itself, in small files: systemd forgets a unit that has been unloaded.
+"""Stores stop requests and exits of services in small files, since systemd keeps nothing about an unloaded unit.
 
 ``RUNTIME/systemd/<unit id>.json`` exists from the moment a stop is asked for or an end is seen until the next start:
 ``{version, instance, requested}`` and, once it has ended, ``{..., process: {...}}``.
-``RUNTIME/systemd/<unit id>.lock`` is held (flock) by whoever starts, unloads or writes off the unit.
+``RUNTIME/systemd/<unit id>.lock`` is held (flock) by whoever starts or unloads the unit, or records its exit.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class UnitRecords:
             return []
 
     def read(self, unit_id: str) -> dict[str, Any] | None:
-        """The record; ``None`` when there is none or it cannot be understood."""
-        return self._file(unit_id).load(_understood, None)
+        """The record; ``None`` if it is missing or invalid."""
+        return self._file(unit_id).load(_validated, None)
 
     def is_requested(self, unit_id: str, instance: str) -> bool:
         """Whether we asked this run to end."""
@@ -62,24 +62,23 @@ class UnitRecords:
         return None
 
     def write_request(self, unit_id: str, instance: str) -> None:
-        """A stop of this run has been asked for. Raises ``StateError``."""
+        """Records that a stop of this run was requested. Raises ``StateError``."""
         if self.ended(unit_id, instance) is None:
             self._file(unit_id).write({"instance": instance, "requested": True})
 
     def write_end(self, process: UnitProcess) -> None:
-        """This run has ended. Raises ``StateError``."""
+        """Records the exit of this run. Raises ``StateError``."""
         assert process.exit is not None
         record = {"instance": process.instance, "requested": process.exit.requested}
         self._file(process.unit_id).write(record | {"process": dataclasses.asdict(process)})
 
     def remove(self, unit_id: str) -> None:
-        """Forgets the unit."""
         with contextlib.suppress(OSError):
             (self._directory / f"{unit_id}.json").unlink(missing_ok=True)
 
     @contextlib.asynccontextmanager
     async def exclusive(self, unit_id: str, limit_seconds: float) -> AsyncIterator[None]:
-        """Keeps other daemons from changing this unit meanwhile.
+        """Locks the unit against changes by other daemons.
 
         Raises:
             UnitError: ``unit.busy`` when somebody else does so all the time, ``unit.runtime-dir``.
@@ -107,7 +106,7 @@ class UnitRecords:
         return StateFile(self._directory / f"{unit_id}.json", SYSTEMD_RECORD)
 
 
-def _understood(record: dict[str, Any]) -> dict[str, Any]:
+def _validated(record: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(record["instance"], str):
         raise TypeError("instance is no text")
     return record

@@ -1,4 +1,4 @@
-"""What systemd knows of the units of one daemon: read over D-Bus, and kept up to date by its signals."""
+"""Tracks the systemd state of one daemon's units: read over D-Bus and updated by signals."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ class ServiceWatch:
     """
 
     def __init__(self, owner: str) -> None:
-        self.bus = SystemdBus(self._take_signal, self._take_gap)
+        self.bus = SystemdBus(self._on_signal, self._on_gap)
         self.changed = asyncio.Event()
         self._owner = owner
-        self._seen: dict[str, Properties] = {}  # as last read, with what signals have told since
+        self._seen: dict[str, Properties] = {}  # as last read, updated by signals
         self._stale: set[str] = set()
         self._units_of_paths: dict[str, str] = {}
         self._job_results: dict[str, str] = {}
@@ -50,19 +50,19 @@ class ServiceWatch:
     # --- reading ---
 
     def last_seen(self, unit_id: str) -> Properties | None:
-        """As last read or told, perhaps no longer true; ``None``: never looked."""
+        """The cached properties, possibly stale; ``None`` if never read."""
         return self._seen.get(unit_id)
 
     def is_fresh(self, unit_id: str) -> bool:
-        """Whether ``last_seen`` is how things are: no signal has come since, and signals do come."""
+        """Whether ``last_seen`` is current: the bus is connected and no signal has arrived since the read."""
         return unit_id in self._seen and unit_id not in self._stale and self.bus.connected
 
     def forget(self, unit_id: str) -> None:
-        """Nothing is remembered of this unit."""
+        """Drops the cached properties of this unit."""
         self._seen.pop(unit_id, None)
 
     async def list_units(self) -> builtins.list[str]:
-        """Ids of all units of our kind of name, whoever's they are."""
+        """The ids of all ``kvtier-*`` services, including those of other daemons."""
         try:
             (units,) = await self.bus.manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
         except SystemdRefusedError as error:
@@ -72,7 +72,7 @@ class ServiceWatch:
     async def read(self, unit_id: str, *, load: bool = False) -> Properties:
         """The unit's properties, new from systemd, and kept up to date by signals; empty when it is not loaded.
 
-        ``load``: look for a unit file too. Not without need: systemd drops such a unit at once and tells everybody.
+        ``load``: look for a unit file too. Use sparingly: systemd unloads such a unit at once and broadcasts that.
         """
         path = object_path(service_name(unit_id))
         self._units_of_paths[path] = unit_id
@@ -105,7 +105,7 @@ class ServiceWatch:
         waits = properties.get("ActiveState") == "deactivating" and not properties.get("MainPID")
         if not waits or await self.processes(unit_id):
             return False
-        tell_of_empty_group(str(properties.get("ControlGroup", "")))
+        notify_empty_cgroup(str(properties.get("ControlGroup", "")))
         return True
 
     async def processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
@@ -128,7 +128,7 @@ class ServiceWatch:
             # else nothing is left that could be signalled
 
     async def kill_left_behind(self, unit_id: str) -> int:
-        """Kills what a main process left; how many there were."""
+        """Kills the processes that outlived the main process and returns their count."""
         left = await self.processes(unit_id)
         count = len(left)
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
@@ -143,7 +143,7 @@ class ServiceWatch:
     # --- starting and unloading ---
 
     async def wait_job(self, unit_id: str, job: str) -> str:
-        """The job's result (``done``, ``failed`` ...); empty when systemd's word on it was missed."""
+        """Waits for the job's result (``done``, ``failed`` ...); empty if its signal was missed."""
         deadline = time.monotonic() + START_LIMIT_SECONDS
         while True:
             self._signalled.clear()
@@ -187,7 +187,7 @@ class ServiceWatch:
                 elif now.get("SubState") == "exited":
                     await self.bus.manager("StopUnit", "ss", service, "replace")
             if time.monotonic() > deadline:
-                raise UnitError(f"systemd does not let go of {service}", code="unit.start")
+                raise UnitError(f"systemd does not unload {service}", code="unit.start")
             await asyncio.sleep(0.005 if has_ended(now) else 0.1)
 
     async def remove_definition(self, unit_id: str) -> None:
@@ -223,7 +223,7 @@ class ServiceWatch:
 
     # --- signals ---
 
-    def _take_signal(self, path: str, member: str, body: builtins.list[Any]) -> None:
+    def _on_signal(self, path: str, member: str, body: builtins.list[Any]) -> None:
         if member == "PropertiesChanged":
             unit_id = self._units_of_paths.get(path)
             if unit_id is None:
@@ -246,17 +246,17 @@ class ServiceWatch:
         self._signalled.set()
         self.changed.set()
 
-    def _take_gap(self) -> None:
+    def _on_gap(self) -> None:
         self._stale |= self._seen.keys()
         self._signalled.set()
         self.changed.set()
 
     def clear_signal(self) -> None:
-        """Before looking, so that what is told while one looks is not missed by ``wait_signal``."""
+        """Call before reading, so that ``wait_signal`` does not miss a signal that arrives during the read."""
         self._signalled.clear()
 
     async def wait_signal(self, seconds: float) -> bool:
-        """Waits for the next word of systemd; False on time-out."""
+        """Waits for the next signal from systemd; returns False on timeout."""
         try:
             async with asyncio.timeout(seconds):
                 await self._signalled.wait()
@@ -265,8 +265,8 @@ class ServiceWatch:
         return True
 
 
-def tell_of_empty_group(control_group: str, agent: Path = CGROUPS_AGENT) -> None:
-    """Says what ``systemd-cgroups-agent`` says when the kernel calls it; systemd looks for itself whether it is true.
+def notify_empty_cgroup(control_group: str, agent: Path = CGROUPS_AGENT) -> None:
+    """Notifies systemd of an empty cgroup as ``systemd-cgroups-agent`` does; systemd verifies it.
 
     There is no such socket where only control groups v2 are used.
     """

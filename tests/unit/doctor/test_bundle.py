@@ -104,7 +104,7 @@ def test_it_is_private_and_its_manifest_says_what_is_not_there(host):
 
 def test_its_size_is_bounded_and_what_matters_most_comes_first(host):
     (host / "logs" / "units" / "e.log").write_text("x" * 300_000)
-    bundle = bundle_of(host, most_bytes=100_000)
+    bundle = bundle_of(host, max_bytes=100_000)
     assert sum(part.size_bytes for part in bundle.parts) <= 100_000
     assert next(part for part in bundle.parts if part.name == "logs/units/e.log").problem.startswith(
         "left out"

@@ -1,6 +1,6 @@
 import pytest
 
-from kvtierd.doctor.known_issues import WORDS, known_issues, parse_issues, read_version, words_that_hold
+from kvtierd.doctor.known_issues import WORDS, evaluate_conditions, known_issues, parse_issues, read_version
 from kvtierd.errors import UsageError
 from kvtierd.settings import Settings
 
@@ -100,11 +100,11 @@ def test_words_by_the_settings():
     settings = Settings.model_validate(
         {"pool": {"dram": "1GiB"}, "meta": {"endpoint": "direct"}, "engine": [engine]}
     )
-    holds = words_that_hold(settings)
+    holds = evaluate_conditions(settings)
     assert {word for word, true in holds.items() if true} == {"pool", "pipeline", "recompute", "direct"}
     assert set(holds) <= set(WORDS)
     assert "hybrid-model" not in holds
-    assert words_that_hold(None) == {}
+    assert evaluate_conditions(None) == {}
 
 
 @pytest.mark.parametrize(

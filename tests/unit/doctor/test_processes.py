@@ -118,7 +118,7 @@ def test_the_container_of_a_process(tmp_path):
     process(tmp_path, 20, 1, "vllm", *SERVE, cgroup=f"0::/system.slice/docker-{identity}.scope\n")
     process(tmp_path, 21, 1, "vllm", *SERVE, cgroup="0::/user.slice/user-0.slice/session-1.scope\n")
     table = read_processes(HostView(tmp_path))
-    assert (table[20].box, table[21].box) == ("4f1c0de5a9b8", "")
+    assert (table[20].container, table[21].container) == ("4f1c0de5a9b8", "")
 
 
 def test_a_command_line_is_never_shown(tmp_path):

@@ -29,7 +29,7 @@ from kvtierd.plan.inventory import Inventory
 SMALL = Inventory(hostname="h", memory_total_bytes=1, memory_available_bytes=1)
 
 
-def patient_of(tmp_path, inventory=None):
+def context_of(tmp_path, inventory=None):
     async def small():
         return SMALL
 
@@ -70,7 +70,7 @@ def hangs_in_a_thread(_):
 )
 async def test_whatever_a_check_does_is_an_outcome(tmp_path, function, severity, found):
     well = check(lambda _: ok("fine"), "a.well")
-    one, other = await examine(patient_of(tmp_path), [check(function), well], all_seconds=0.5)
+    one, other = await examine(context_of(tmp_path), [check(function), well], all_seconds=0.5)
     assert one.severity == severity
     assert found in one.outcome.found
     assert other.outcome == ok("fine")
@@ -98,21 +98,21 @@ async def test_a_check_is_not_asked_where_it_does_not_apply(tmp_path, plain, unl
         return looks(context)
 
     group.check("b", title="t", why="w", fix="f", unless=unless)(looks if plain else looks_awaiting)
-    (one,) = await examine(patient_of(tmp_path), group.checks, all_seconds=0.4)
+    (one,) = await examine(context_of(tmp_path), group.checks, all_seconds=0.4)
     assert one.outcome == outcome
     assert bool(asked) == (outcome == ok("looked"))
 
 
 async def test_findings_have_no_secrets(tmp_path):
     hush = fail("--api-key hush hush-too --port 8000", "remove VAULT_PASS=hush")
-    (one,) = await examine(patient_of(tmp_path), [check(lambda _: hush)])
+    (one,) = await examine(context_of(tmp_path), [check(lambda _: hush)])
     assert one.outcome == fail("--api-key *** --port 8000", "remove VAULT_PASS=***")
 
 
 async def test_all_checks_together_stay_within_the_time(tmp_path):
     started = time.monotonic()
     results = await examine(
-        patient_of(tmp_path), [check(hangs_awaiting, f"a.b{n}") for n in range(20)], all_seconds=0.5
+        context_of(tmp_path), [check(hangs_awaiting, f"a.b{n}") for n in range(20)], all_seconds=0.5
     )
     assert time.monotonic() - started < 3
     assert {r.severity for r in results} == {"unknown"}
@@ -126,16 +126,16 @@ async def test_what_many_checks_ask_is_asked_once_and_a_late_one_does_not_spoil_
         await asyncio.sleep(0.3)
         return SMALL
 
-    context = patient_of(tmp_path, inventory)
+    context = context_of(tmp_path, inventory)
 
     async def impatient(p):
         async with asyncio.timeout(0.05):
             await p.inventory()
 
-    async def patient_one(p):
+    async def waits(p):
         return ok((await p.inventory()).hostname)
 
-    late, good = await examine(context, [check(impatient), check(patient_one, "a.c")])
+    late, good = await examine(context, [check(impatient), check(waits, "a.c")])
     assert late.severity == "unknown"
     assert good.outcome == ok("h")
     assert asked == [1]
@@ -148,7 +148,7 @@ async def test_an_inventory_that_cannot_be_had_is_unknown(tmp_path):
     async def asks(p):
         return ok(str(await p.inventory()))
 
-    (one,) = await examine(patient_of(tmp_path, none), [check(asks)])
+    (one,) = await examine(context_of(tmp_path, none), [check(asks)])
     assert one.outcome == unknown("there is no inventory: no /proc")
 
 
@@ -161,7 +161,7 @@ def test_the_worst_of_many():
 
 
 def test_the_documented_json(tmp_path):
-    (one,) = asyncio.run(examine(patient_of(tmp_path), [check(lambda _: warn("w", "do this"))]))
+    (one,) = asyncio.run(examine(context_of(tmp_path), [check(lambda _: warn("w", "do this"))]))
     assert one.as_dict() == {
         "id": "a.b", "group": "a", "severity": "warn", "title": "title", "found": "w", "why": "why", "fix": "do this",
         "doc": "docs/checks.md#ab",

@@ -12,18 +12,20 @@ class Lab:
     def __init__(self, tmp_path, *functions, blocks=("engine",)):
         self.at, self.told, self.runs = 100.0, [], 0
         checks = [
-            Check(f"x.c{n}", "t", "w", "mend it", function, frozenset(blocks))
+            Check(f"x.c{n}", "t", "w", "fix it", function, frozenset(blocks))
             for n, function in enumerate(functions)
         ]
 
         async def none():
             raise AssertionError("not asked")
 
-        def admit():
+        def make_context():
             self.runs += 1
             return CheckContext(HostView(tmp_path, DirectoryRunner(tmp_path)), inventory=none)
 
-        self.checks = StartChecks(checks, admit, lambda *event: self.told.append(event), now=lambda: self.at)
+        self.checks = StartChecks(
+            checks, make_context, lambda *event: self.told.append(event), now=lambda: self.at
+        )
 
     async def settle(self):
         await asyncio.sleep(0)
@@ -48,9 +50,9 @@ async def test_a_failed_check_holds_the_start_until_it_is_mended(tmp_path):
     lab = Lab(tmp_path, lambda _: state["outcome"])
     lab.checks.why_not("engine")
     await lab.settle()
-    assert lab.checks.why_not("engine") == "doctor x.c0: no driver (mend it)"
+    assert lab.checks.why_not("engine") == "doctor x.c0: no driver (fix it)"
     assert lab.checks.problems() == ["doctor x.c0: no driver"]
-    assert lab.told == [("error", "doctor.failed", "x.c0: no driver; engine not started. Do: mend it")]
+    assert lab.told == [("error", "doctor.failed", "x.c0: no driver; engine not started. Do: fix it")]
     lab.checks.why_not("engine")
     assert lab.runs == 1  # not in every round
     state["outcome"] = ok("there")
@@ -58,7 +60,7 @@ async def test_a_failed_check_holds_the_start_until_it_is_mended(tmp_path):
     assert lab.checks.why_not("engine") is not None
     await lab.settle()
     assert lab.checks.why_not("engine") is None
-    assert lab.told[1:] == [("info", "doctor.mended", "x.c0: mended")]
+    assert lab.told[1:] == [("info", "doctor.mended", "x.c0: passes again")]
     assert lab.checks.problems() == []
 
 

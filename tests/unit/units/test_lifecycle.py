@@ -207,7 +207,7 @@ def test_a_start_is_shown_by_its_own_last_words() -> None:
     story = Story()
     story.step()
     story.begin()
-    story.step(probe=BAD, telling_line="Loading weights: 40 %")
+    story.step(probe=BAD, informative_line="Loading weights: 40 %")
     assert story.status.reason == "Loading weights: 40 %"
     story.step(probe=BAD)
     assert story.status.reason == "no answer"
@@ -471,7 +471,7 @@ def test_probes_that_fail_for_the_liveness_time_restart_the_unit() -> None:
     story.end(0, requested=True)
     story.step()
     assert (story.state, story.status.failures) == (UnitState.BACKOFF, 1)
-    assert "no longer well for 10s: no answer" in story.status.reason
+    assert "unhealthy for 10s: no answer" in story.status.reason
 
 
 def test_a_hung_unit_with_nothing_to_put_in_order_is_killed_at_once() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitProcess
-from kvtierd.units.progress import GROWN_BYTES, Progress, telling_line
+from kvtierd.units.progress import GROWN_BYTES, Progress, informative_line
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from kvtierd.units.progress import GROWN_BYTES, Progress, telling_line
     ],
 )  # fmt: skip
 def test_the_newest_line_that_tells_something(lines: list[str], told: str) -> None:
-    assert telling_line(lines) == told
+    assert informative_line(lines) == told
 
 
 def test_only_new_words_are_progress_and_a_new_run_begins_anew() -> None:
@@ -45,7 +45,7 @@ async def test_processor_time_and_memory_are_progress(monkeypatch: pytest.Monkey
     progress.read("run-1", [], 0.0)
     seen = []
     for now in (4.0, 10.0, 20.0, 30.0, 40.0, 50.0):
-        await progress.look(process, now)
+        await progress.sample(process, now)
         seen.append(progress.at)
     never = float("-inf")
     assert seen == [never, never, never, 30.0, 40.0, 40.0]

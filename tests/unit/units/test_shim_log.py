@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.units.shim import log as shim_log
-from kvtierd.units.shim.log import LONGEST_LINE_BYTES, OutputLog
+from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 
 
 class Clock:
@@ -82,15 +82,15 @@ def test_no_line_is_longer_than_the_limit_and_nothing_is_lost(tmp_path_factory, 
     for chunk in chunks:
         log.write(chunk)
     content = path.read_bytes() if path.exists() else b""
-    assert all(len(line) <= LONGEST_LINE_BYTES for line in content.split(b"\n"))
+    assert all(len(line) <= MAX_LINE_BYTES for line in content.split(b"\n"))
     assert content.replace(b"\n", b"") == b"".join(chunks).replace(b"\n", b"")
 
 
 def test_a_line_of_exactly_the_limit_is_not_split(path: Path) -> None:
     log = OutputLog(str(path), 1 << 30, 1)
     log.write(b"x" * 65000)
-    log.write(b"x" * (LONGEST_LINE_BYTES - 65000) + b"\nnext\n")
-    assert path.read_bytes() == b"x" * LONGEST_LINE_BYTES + b"\nnext\n"
+    log.write(b"x" * (MAX_LINE_BYTES - 65000) + b"\nnext\n")
+    assert path.read_bytes() == b"x" * MAX_LINE_BYTES + b"\nnext\n"
 
 
 def test_watched_texts_are_seen_across_reads(path: Path) -> None:

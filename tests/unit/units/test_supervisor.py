@@ -274,7 +274,7 @@ async def test_a_slow_stop_holds_up_nobody(world: World) -> None:
 async def test_a_unit_that_cannot_be_looked_at_holds_up_nobody(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtierd.units.supervisor.LOOK_LIMIT_SECONDS", 0.01)
+    monkeypatch.setattr("kvtierd.units.supervisor.SAMPLE_LIMIT_SECONDS", 0.01)
     world.plan = [spec("a"), spec("b")]
     world.backend.hold["find", "kvtier-engine-a"] = asyncio.Event()
     await world.steps()

@@ -32,11 +32,11 @@ def signal(sender: str) -> Message:
 def test_signals_of_anybody_else_are_not_believed():
     seen = []
     bus = SystemdBus(lambda *signal: seen.append(signal), lambda: None)
-    bus._take(signal(":1.1"))
+    bus._on_message(signal(":1.1"))
     bus._owner = ":1.1"
-    bus._take(signal(":1.99"))
+    bus._on_message(signal(":1.99"))
     assert seen == []
-    bus._take(signal(":1.1"))
+    bus._on_message(signal(":1.1"))
     assert seen == [(PATH, "PropertiesChanged", ["i", {"MainPID": 7}, []])]
 
 

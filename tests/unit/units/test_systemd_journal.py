@@ -122,7 +122,7 @@ async def test_no_journalctl_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: 
 async def test_an_entry_that_is_too_long_is_left_out(
     journalctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(journal, "LONGEST_ENTRY_BYTES", 1000)
+    monkeypatch.setattr(journal, "MAX_ENTRY_BYTES", 1000)
     (tmp_path / "out").write_bytes(line(1, "first") + line(2, "x" * 9000) + line(3, "last"))
     journalctl(f"cat {tmp_path}/out")
     assert [e.text for e in await journal.read([])] == ["first", "last"]
