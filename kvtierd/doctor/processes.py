@@ -1,4 +1,4 @@
-"""The processes of the host that is looked at, by its ``/proc``: engines, their workers, and who started them.
+"""Reads the processes of the checked host from its ``/proc``, and identifies engines and their workers.
 
 Of an environment only the variables that are asked for are kept: the rest may hold secrets.
 """
@@ -11,13 +11,14 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvtierd.checks import CannotTellError
+from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
 from kvtierd.units.procfs import parse_stat
 
 MAX_PROCESSES: Final = 50_000
 SEED: Final = "PYTHONHASHSEED"
-WANTED: Final = (SEED, "ASCEND_HOME_PATH")
+CONF_VARIABLES: Final = {"MMC_META_CONFIG_PATH": "meta", "MMC_LOCAL_CONFIG_PATH": "local"}
+WANTED: Final = (SEED, "ASCEND_HOME_PATH", *CONF_VARIABLES)
 
 # What engines call their processes: setproctitle's names (with and without "VLLM::"), cut to 15 characters in comm.
 WORKER: Final = re.compile(
@@ -27,7 +28,7 @@ WORKER: Final = re.compile(
 SERVER: Final = re.compile(
     r"\bvllm(\s|\S*/vllm\s)+serve\b|/vllm\s+serve\b|vllm\.entrypoints|sglang\.launch_server|sglang\s+serve\b"
 )
-BOX: Final = re.compile(
+CONTAINER_ID: Final = re.compile(
     r"(?:docker|containerd|crio|libpod|kubepods)\S*?([0-9a-f]{12,64})", flags=re.IGNORECASE
 )
 REAPERS: Final = frozenset(
@@ -39,7 +40,7 @@ REAPERS: Final = frozenset(
 class Process:
     """One process. ``env`` is ``None`` where we may not read it, else the wanted variables that are set.
 
-    ``box`` names the container it is in, "" for the host itself.
+    ``container`` names the container it is in, "" for the host itself.
     """
 
     pid: int
@@ -47,11 +48,16 @@ class Process:
     name: str
     argv: tuple[str, ...]
     env: Mapping[str, str] | None
-    box: str = ""
+    container: str = ""
+
+    @property
+    def program(self) -> str:
+        """The base name of ``argv[0]``; unlike ``name``, the kernel does not cut it to 15 characters."""
+        return self.argv[0].rpartition("/")[2] if self.argv else self.name
 
     @property
     def command(self) -> str:
-        """The command line, for looking only: never show it."""
+        """The command line, for matching only: it may contain secrets."""
         return " ".join(self.argv)
 
     @property
@@ -62,34 +68,44 @@ class Process:
     @property
     def is_server(self) -> bool:
         """An engine's API server: the process that an operator starts."""
-        program = self.argv[0].rsplit("/", 1)[-1]
         # Not the shell, the sudo or the docker client that started it.
-        ran = re.fullmatch(r"python[\d.]*|vllm|sglang", program) is not None
+        ran = re.fullmatch(r"python[\d.]*|vllm|sglang", self.program) is not None
         return ran and not self.is_worker and SERVER.search(self.command) is not None
 
     @property
     def shown(self) -> str:
-        """Its name and number. The command line is not shown: it may hold a key."""
+        """Name and pid for messages, without the command line, which may contain secrets."""
         title = self.command.split(" ", 1)[0].rsplit("/", 1)[-1]
         return f"{title if self.is_worker and title else self.name} (pid {self.pid})"
 
 
 def read_processes(view: HostView) -> dict[int, Process]:
-    """All processes by id; those that end meanwhile, and zombies, are left out.
+    """All live processes, ordered by pid. Can block on a process in uninterruptible sleep: call it in a thread.
 
     Raises:
-        CannotTellError: there is no /proc, or too many processes in it.
+        CannotTellError: There are too many.
     """
-    ours = (
-        os.getpid() if view.live else None
-    )  # the engine's command line that doctor was given is part of its own
-    pids = [int(name) for name in view.names("/proc") if name.isascii() and name.isdigit()]
-    if not pids:
-        raise CannotTellError("/proc shows no processes")
+    pids = sorted(int(name) for name in view.names("/proc") if name.isascii() and name.isdigit())
     if len(pids) > MAX_PROCESSES:
         raise CannotTellError(f"/proc shows {len(pids)} processes: too many to look at")
-    found = (_read(view, pid) for pid in pids if pid != ours)
-    return {process.pid: process for process in found if process is not None}
+    return {pid: process for pid in pids if (process := _read(view, pid)) is not None}
+
+
+async def host_processes(context: CheckContext, *, required: bool = True) -> dict[int, Process]:
+    """``read_processes``, cached for all checks. Raises ``CannotTellError``, with ``required`` also when there are none."""
+
+    async def read() -> dict[int, Process]:
+        return await context.look("/proc", lambda: read_processes(context.view))
+
+    found: dict[int, Process] = await context.once("processes", read)
+    if required and not found:
+        raise CannotTellError("/proc shows no processes")
+    return found
+
+
+def user_processes(processes: Mapping[int, Process]) -> list[Process]:
+    """The processes that have a command line, which excludes kernel threads."""
+    return [process for process in processes.values() if process.argv]
 
 
 def engine_processes(processes: Mapping[int, Process]) -> tuple[Process, ...]:
@@ -98,15 +114,15 @@ def engine_processes(processes: Mapping[int, Process]) -> tuple[Process, ...]:
 
 
 def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
-    """Workers above which nobody is left who could end them.
+    """Workers that have lost their parent engine.
 
     A killed parent's children go to process 1 or to a subreaper (systemd --user, a container's shim). Process 1 of a
     container may be the API server itself, and a script that uses vLLM as a library is its workers' parent too.
     """
-    return tuple(p for _, p in sorted(processes.items()) if p.is_worker and _is_left(p, processes))
+    return tuple(p for _, p in sorted(processes.items()) if p.is_worker and _is_orphan(p, processes))
 
 
-def _is_left(process: Process, processes: Mapping[int, Process]) -> bool:
+def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
     top = next((a for a in _ancestors(process, processes) if not a.is_worker), None)
     if top is None:
         return True
@@ -134,22 +150,28 @@ def _ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[P
 
 
 def _read(view: HostView, pid: int) -> Process | None:
+    command = (view.text(f"/proc/{pid}/cmdline") or "").strip("\0")
+    argv = tuple(command.split("\0")) if command else ()
+    if view.live and pid == os.getpid():
+        argv = argv[:1]  # the engine command that doctor was asked to check is not a running engine
     try:
         stat = parse_stat(view.read(f"/proc/{pid}/stat").encode())
     except (OSError, ValueError, IndexError):
-        return None
-    if stat.ended:
-        return None
-    argv = tuple((view.text(f"/proc/{pid}/cmdline") or "").strip("\0").split("\0"))
-    # Only of engines: they are what it is asked of, and a host has thousands of others.
-    shell = Process(pid, stat.ppid, stat.comm, argv, None)
-    if shell.is_worker or shell.is_server:
-        return dataclasses.replace(shell, env=_environment(view, pid), box=_box(view, pid))
-    return shell
+        if view.live or not argv:
+            return None
+        ppid, name = 0, argv[0].rpartition("/")[2]  # a host recorded without stat files
+    else:
+        if stat.ended:
+            return None
+        ppid, name = stat.ppid, stat.comm
+    process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
+    if process.is_worker or process.is_server:
+        return dataclasses.replace(process, container=_container_id(view, pid))
+    return process
 
 
-def _box(view: HostView, pid: int) -> str:
-    match = BOX.search(view.text(f"/proc/{pid}/cgroup") or "")
+def _container_id(view: HostView, pid: int) -> str:
+    match = CONTAINER_ID.search(view.text(f"/proc/{pid}/cgroup") or "")
     return match[1][:12] if match else ""
 
 

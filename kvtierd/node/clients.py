@@ -1,4 +1,4 @@
-"""Finds this node's pool clients: by what the endpoint says of their processes, or without one by their own sockets."""
+"""Finds this node's pool clients and their connection state, from the endpoint's status or else from their sockets."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvtierd.cluster.client_recovery import PoolClient
-from kvtierd.host.containers import container_pid
 from kvtierd.host.links import links_to
 from kvtierd.node.state import Node
-from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan, NodePlan
-from kvtierd.units.procfs import descendants, process_table
+from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.procfs import process_table
 
 TAIL_LINES = 500
 _RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
 
 
 async def find_clients(node: Node, plan: NodePlan) -> dict[str, PoolClient]:
-    """By unit. Not those that are still starting, which have a deadline of their own, nor those whose L3 is detached."""
+    """The clients by unit id, except starting units, which have their own deadline, and those with a detached L3."""
     rows = node.endpoint_status["clients"] if node.endpoint_status is not None else None
     views = [
         v
@@ -34,11 +33,11 @@ async def find_clients(node: Node, plan: NodePlan) -> dict[str, PoolClient]:
         spec = plan.unit(view.id)
         if spec is None or node.detached.is_off(view.id, view.instance):
             continue
-        container = container_of(spec.argv)
-        pid = view.pid if container is None else await asyncio.to_thread(container_pid, *container)
+        pid = await asyncio.to_thread(root_pid, spec.argv, view.pid)
         client = PoolClient(view.id, view.instance, holder=view.kind == "pool")
         if pid is not None and rows is not None:
-            client = _by_endpoint(client, {pid, *(child.pid for child in descendants((pid,), table))}, rows)
+            processes = await asyncio.to_thread(unit_processes, view.id, pid, table)
+            client = _by_endpoint(client, {pid, *processes}, rows)
         elif pid is not None and plan.direct is not None:
             client = await _by_sockets(client, pid, plan.direct)
         if client.holder and not client.ranks:
@@ -70,7 +69,7 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
 
 
 async def _logged_rank(node: Node, holder: PoolClient) -> Mapping[int, bool]:
-    """As the pool holder printed it when it joined; a client keeps its rank when it reconnects."""
+    """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
     known = node.recovery.clients.get(holder.unit)
     if known is not None and known.instance == holder.instance:
         return known.ranks

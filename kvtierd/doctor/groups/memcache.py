@@ -1,4 +1,4 @@
-"""MemCache: what is installed, what its files say, and what already runs in its place."""
+"""MemCache checks: the installation, its configuration files, and conflicting processes."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ from urllib.parse import urlsplit
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
-from kvtierd.doctor.looking import (
-    Process,
-    all_processes,
+from kvtierd.doctor.host_files import (
     file_facts,
-    here,
+    local_path,
     mount_of,
     mounts,
     present,
@@ -20,15 +18,16 @@ from kvtierd.doctor.looking import (
 )
 from kvtierd.doctor.memcache_files import (
     ConfFile,
+    check_file,
     confs_of,
     is_link,
     is_memcache_file,
-    judge,
+    memcache_target,
+    merge_outcomes,
     named_confs,
-    reader_of,
-    summed,
     values,
 )
+from kvtierd.doctor.processes import Process, host_processes, user_processes
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.mmc_conf.rules import DRAM, METRICS_URL
@@ -115,11 +114,12 @@ async def confs(context: CheckContext) -> Outcome:
     files = named_confs(context)
     if not files:
         return absent("no --conf FILE is given")
-    version, a3 = await reader_of(context)
+    version, a3 = await memcache_target(context)
     found = await context.look(
-        "memcache.confs", lambda: [o for conf in files for o in judge(context.view, conf, version, a3=a3)]
+        "memcache.confs",
+        lambda: [o for conf in files for o in check_file(context.view, conf, version, a3=a3)],
     )
-    return summed(found, f"{len(files)} file(s) as MemCache {version} reads them")
+    return merge_outcomes(found, f"{len(files)} file(s) as MemCache {version} reads them")
 
 
 @GROUP.check(
@@ -149,14 +149,14 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
     except ValueError:
         return unknown(f"{place}: dram.size {text!r} is no size")
     total, memory = size * ranks, inventory.memory_total_bytes
-    told = f"{place}: {format_size(size)} x {ranks} rank(s) = {format_size(total)}"
+    detail = f"{place}: {format_size(size)} x {ranks} rank(s) = {format_size(total)}"
     if total > memory:
-        return fail(f"{told}, and the host has {format_size(memory)}")
+        return fail(f"{detail}, and the host has {format_size(memory)}")
     if total > inventory.memory_available_bytes + sum(
         p.free_pages * p.page_size_bytes for p in inventory.hugepages
     ):
-        return warn(f"{told}, more than is free")
-    return ok(told)
+        return warn(f"{detail}, more than is free")
+    return ok(detail)
 
 
 @GROUP.check(
@@ -168,13 +168,13 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
 )
 async def env_confs(context: CheckContext) -> Outcome:
     """/proc/PID/environ of every process we may read, and the files it names."""
-    version, a3 = await reader_of(context)
+    version, a3 = await memcache_target(context)
     view = context.view
-    listed = await all_processes(context)
+    listed = user_processes(await host_processes(context, required=False))
 
     def look() -> Outcome:
         named = confs_of(view, listed)
-        hidden = sum(p.environ is None for p in listed)
+        hidden = sum(p.env is None for p in listed)
         found = []
         for file in dict.fromkeys(conf for _, _, conf in named):
             pids = ", ".join(str(p.pid) for p, _, conf in named if conf == file)
@@ -183,13 +183,13 @@ async def env_confs(context: CheckContext) -> Outcome:
                 continue
             found += [
                 Outcome(o.severity, f"{o.found} (pid {pids})", o.fix)
-                for o in judge(view, file, version, a3=a3)
+                for o in check_file(view, file, version, a3=a3)
             ]
         if not named and hidden:
             return unknown(
                 f"the environment of {hidden} processes of other users cannot be read", "run it as root"
             )
-        return summed(found, f"{len({c for _, _, c in named})} file(s) named by running processes")
+        return merge_outcomes(found, f"{len({c for _, _, c in named})} file(s) named by running processes")
 
     return await context.look("memcache.env-confs", look)
 
@@ -204,12 +204,12 @@ async def env_confs(context: CheckContext) -> Outcome:
 )
 async def one_meta(context: CheckContext) -> Outcome:
     """Processes that run a MetaService which is not kvtierd's, and the owner of the lock file."""
-    found = await all_processes(context)
+    found = user_processes(await host_processes(context, required=False))
     foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
     if foreign:
-        told = ", ".join(f"{p.name} (pid {p.pid})" for p in foreign)
-        make = fail if any(_in_the_way(context, p) for p in foreign) else note
-        return make(f"a MetaService that is not kvtierd's runs: {told}")
+        detail = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
+        make = fail if any(_shares_lock(context, p) for p in foreign) else note
+        return make(f"a MetaService that is not kvtierd's runs: {detail}")
     if any(_is_meta(p) for p in found):
         return ok("kvtierd's own runs")
     facts = await file_facts(context, LOCK)
@@ -224,29 +224,29 @@ async def one_meta(context: CheckContext) -> Outcome:
     return ok(f"none runs; {LOCK} is left over and does no harm")
 
 
-def _in_the_way(context: CheckContext, process: Process) -> bool:
-    """Whether kvtierd's own would meet its lock: both on the host, not in a container or the emulation's own /tmp."""
+def _shares_lock(context: CheckContext, process: Process) -> bool:
+    """Whether kvtierd's MetaService would share its lock file: both on the host, neither in a container or the emulation."""
     settings = context.settings
     if settings is None or settings.meta.runner == "docker" or settings.node.series == "emulated":
         return False
     try:
-        theirs = here(context.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
-        return theirs == here(context.view, "/proc/1/ns").joinpath("mnt").readlink()
+        theirs = local_path(context.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
+        return theirs == local_path(context.view, "/proc/1/ns").joinpath("mnt").readlink()
     except OSError:  # a recorded host
         return not context.view.live
 
 
 def _is_meta(process: Process) -> bool:
     return any(_META_WORDS.search(word) for word in process.argv[1:4]) or bool(
-        _META_WORDS.search(process.name)
+        _META_WORDS.search(process.program)
     )
 
 
 def _is_ours(context: CheckContext, process: Process) -> bool:
-    """By its control group (systemd), by our wrapper, or by the files it was given."""
+    """Whether kvtierd started it, judging by its cgroup, our wrapper script, or the path of its configuration."""
     if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
-    given = (process.environ or {}).get("MMC_META_CONFIG_PATH", "")
+    given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
     settings = context.settings
     own = (settings.paths.state, settings.paths.runtime) if settings else ("/var/lib/kvtierd", "/run/kvtierd")
     return any("kvtierd" in word and "run_meta" in word for word in process.argv) or any(
@@ -283,7 +283,7 @@ async def log_dir(context: CheckContext) -> Outcome:
             wanted[written or OWN_LOG] = conf.place
     table = mounts(view)
     for path, why in wanted.items():
-        make = warn if path == FABRIC_LOG else fail  # that one it does without
+        make = warn if path == FABRIC_LOG else fail  # this one is optional
         if is_link(view, path):
             found.append(make(f"{path} ({why}) is a symbolic link"))
         elif (mount := mount_of(table, resolved(view, path))) is not None and mount.read_only:
@@ -334,7 +334,7 @@ async def _tls_problems(
                 found.append(
                     harm(f"{where}: {path} has mode {facts.mode:04o}; MemCache is known to take 0400")
                 )
-    ours = TlsSettings(**{n: str(here(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
+    ours = TlsSettings(**{n: str(local_path(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
     try:
         own = await context.look(cert, lambda: read_identity(ours))
     except ClusterError as error:
@@ -361,7 +361,7 @@ async def _tls_problems(
 )
 async def exposed(context: CheckContext) -> Outcome:
     """metrics_url in the files of --conf and in those that running processes name."""
-    listed = await all_processes(context)
+    listed = user_processes(await host_processes(context, required=False))
 
     def look() -> list[ConfFile]:
         named = [conf for _, _, conf in confs_of(context.view, listed)]

@@ -1,4 +1,4 @@
-"""Who can read keys, change what kvtierd runs, or reach what has no password."""
+"""Security checks: permissions of keys and programs, exposed secrets, and unauthenticated ports."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.looking import file_facts, processes
+from kvtierd.doctor.host_files import file_facts
+from kvtierd.doctor.processes import read_processes, user_processes
 from kvtierd.redact import secrets_in
 from kvtierd.secret_rules import means_secret
 from kvtierd.settings import Settings
@@ -44,7 +45,7 @@ async def keys(context: CheckContext) -> Outcome:
     for path, what in wanted.items():
         facts = await file_facts(context, path, follow=True)
         if facts is None:
-            continue  # that it is missing is another check's
+            continue  # another check reports a missing file
         if facts.mode & 0o007:
             found.append(
                 fail(
@@ -85,7 +86,7 @@ def _key_files(settings: Settings) -> dict[str, str]:
     "socket",
     title="Only root and the group kvtierd can use the control socket",
     why="Whoever can write to it can stop engines, empty the pool and move mastership.",
-    fix="systemctl restart kvtierd makes it anew with mode 0660; the group is root's when there is no group kvtierd",
+    fix="systemctl restart kvtierd recreates it with mode 0660; the group is root's when there is no group kvtierd",
 )
 async def socket(context: CheckContext) -> Outcome:
     """Mode and owner of kvtierd.sock."""
@@ -94,12 +95,12 @@ async def socket(context: CheckContext) -> Outcome:
     facts = await file_facts(context, path)
     if facts is None:
         return absent("kvtierd does not run")
-    told = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
+    detail = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
     if facts.mode & 0o002:
-        return fail(f"{told}: every user of this host can command kvtierd")
+        return fail(f"{detail}: every user of this host can command kvtierd")
     if facts.mode != SOCKET_MODE or facts.group not in {"kvtierd", "root"}:
-        return warn(f"{told}, not :kvtierd 0660")
-    return ok(told)
+        return warn(f"{detail}, not :kvtierd 0660")
+    return ok(detail)
 
 
 @GROUP.check(
@@ -194,7 +195,7 @@ async def listeners(context: CheckContext) -> Outcome:
 
 
 async def _ports(context: CheckContext) -> dict[int, str]:
-    """Port -> what it is for, of those that must stay on loopback."""
+    """Maps each port that must stay on loopback to its purpose."""
     settings = context.settings
     if settings is None:
         return {5000: "MetaService", 6000: "config store"}
@@ -262,10 +263,10 @@ def secrets(context: CheckContext) -> Outcome:
             if secrets_in({name: value})
         ]
     found += [warn(f"the given command has {flag}") for flag in secret_flags(context.engine_argv)]
-    listed = processes(context.view)
+    listed = user_processes(read_processes(context.view))
     for process in listed:
         found += [
-            warn(f"{process.name} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
+            warn(f"{process.program} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
         ]
     if not listed and not found and not context.view.names("/proc"):
         return unknown("/proc cannot be read")

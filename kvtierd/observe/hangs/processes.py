@@ -1,4 +1,4 @@
-"""The processes of a stalled engine: whether they compute, and a dump of their stacks. Blocking: call it in a thread."""
+"""Inspects the processes of a stalled engine: CPU activity and stack dumps. Blocking: call it in a thread."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ from kvtierd.accounts import runs_as
 from kvtierd.errors import KvtierError
 from kvtierd.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.files import write_atomic
-from kvtierd.host.containers import container_pid
 from kvtierd.observe.hangs.detector import Activity
-from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.readable import readable, readable_lines
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.units import procfs
+from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.progress import BUSY_SHARE
 
 DUMP_SECONDS: Final = 20.0  # for all processes together: the restart waits for it
@@ -32,16 +31,16 @@ MAX_DUMPS: Final = 5  # of one engine
 
 
 class EngineProcesses:
-    """Of one run of an engine, whose main process is ``pid``."""
+    """The processes of one run of an engine, whose main process is ``pid``."""
 
     def __init__(self, spec: UnitSpec, pid: int) -> None:
         self._spec = spec
-        self._container = container_of(spec.argv)
-        self._root = None if self._container else pid
+        self._main_pid = pid
+        self._root: int | None = None
         self._usage = (0.0, 0.0)  # when, processor seconds
 
     def activity(self) -> Activity:
-        """What they do now. A thread that waits for a processor or for a disk counts as busy, and so does the unknown."""
+        """Samples their activity. Runnable threads, disk waits and processes that cannot be found all count as busy."""
         processes = self._processes()
         now, used = time.monotonic(), sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
         (then, used_then), self._usage = self._usage, (now, used)
@@ -74,12 +73,8 @@ class EngineProcesses:
         return path
 
     def _processes(self) -> list[procfs.Stat]:
-        if self._root is None and self._container:
-            self._root = container_pid(*self._container)
-        table = procfs.process_table()
-        if self._root is None or self._root not in table:
-            return []
-        return procfs.process_tree(self._root, table)
+        self._root = self._root or root_pid(self._spec.argv, self._main_pid)
+        return list(unit_processes(self._spec.id, self._root, procfs.process_table()).values())
 
     def _python_stacks(self, pid: int, left_seconds: float) -> str:
         beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")

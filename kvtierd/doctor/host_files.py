@@ -1,6 +1,6 @@
-"""What several checks look at: a file's mode and owner, running processes, mounts; on this host and on recorded ones.
+"""File system helpers for the checks (modes, owners, paths, mounts), for live and recorded hosts.
 
-Modes, owners and room come from ``stat`` and ``df``, so that a recorded host answers like a live one.
+Modes, owners and free space come from ``stat`` and ``df``, so that a recorded host answers like a live one.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from typing import Final, NamedTuple
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
 
-MAX_PROCESSES: Final = 20_000
 CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
 
 
 class FileFacts(NamedTuple):
-    """What is at a path, a symbolic link not followed. ``mode`` has the twelve permission bits."""
+    """The type, mode and owner of a file. ``mode`` has the twelve permission bits."""
 
     kind: str
     mode: int
@@ -27,7 +26,6 @@ class FileFacts(NamedTuple):
 
     @property
     def is_link(self) -> bool:
-        """Whether it is a symbolic link."""
         return self.kind == "symbolic link"
 
 
@@ -44,7 +42,7 @@ async def file_facts(context: CheckContext, path: str, *, follow: bool = False) 
 
 
 def present(view: HostView, path: str) -> bool:
-    """Whether there is something at this path, if only a link that leads nowhere. Raises ``CannotTellError``."""
+    """Whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
     try:
         parent, _, name = path.rstrip("/").rpartition("/")
         (view.path(parent or "/") / name).lstat()
@@ -57,7 +55,7 @@ def present(view: HostView, path: str) -> bool:
 
 def resolved(view: HostView, path: str) -> str:
     """The path on that host with all links followed."""
-    real = here(view, path)
+    real = local_path(view, path)
     return os.path.realpath(real) if view.live else "/" + str(real.relative_to(view.root)).removeprefix(".")
 
 
@@ -68,57 +66,13 @@ def nearest(view: HostView, path: str) -> str:
     return path or "/"
 
 
-class Process(NamedTuple):
-    """A running process. ``environ`` is ``None`` where it may not be read (another user's)."""
-
-    pid: int
-    argv: tuple[str, ...]
-    environ: dict[str, str] | None
-
-    @property
-    def name(self) -> str:
-        """The program's name, without its directory."""
-        return self.argv[0].rpartition("/")[2] if self.argv else "?"
-
-
-def processes(view: HostView) -> list[Process]:
-    """Those with a command line, by pid. May wait for a process that the kernel holds: call it in a thread."""
-    found = []
-    pids = sorted(int(name) for name in view.names("/proc") if name.isdecimal())
-    for pid in pids[:MAX_PROCESSES]:
-        argv = _words(view, f"/proc/{pid}/cmdline")
-        if argv:
-            pairs = _words(view, f"/proc/{pid}/environ")
-            environ = None if pairs is None else dict(p.split("=", 1) for p in pairs if "=" in p)
-            found.append(Process(pid, argv, environ))
-    return found
-
-
-async def all_processes(context: CheckContext) -> list[Process]:
-    """``processes`` of the host, read once for all checks. Raises ``CannotTellError``."""
-
-    async def asking() -> list[Process]:
-        return await context.look("/proc", lambda: processes(context.view))
-
-    found: list[Process] = await context.once("command lines", asking)
-    return found
-
-
 def container_mark(view: HostView) -> str | None:
-    """The file by which docker or podman marks a container, when the host that is looked at is one."""
+    """The marker file of docker or podman, if the checked host is a container."""
     return next((mark for mark in CONTAINER_MARKS if view.exists(mark)), None)
 
 
-def _words(view: HostView, name: str) -> tuple[str, ...] | None:
-    try:
-        text = view.read(name)
-    except OSError:
-        return None
-    return tuple(text.removesuffix("\n").removesuffix("\0").split("\0")) if text.strip("\0\n ") else ()
-
-
 class Mount(NamedTuple):
-    """A line of /proc/mounts."""
+    """One parsed line of /proc/mounts."""
 
     device: str
     directory: str
@@ -127,7 +81,6 @@ class Mount(NamedTuple):
 
     @property
     def read_only(self) -> bool:
-        """Whether nothing can be written there."""
         return "ro" in self.options
 
 
@@ -152,12 +105,12 @@ def mount_of(found: list[Mount], path: str) -> Mount | None:
 
 
 def shown(view: HostView, text: str) -> str:
-    """Text of a reader that knows this machine's paths only, in paths of the host."""
+    """Rewrites local paths in a text as paths of the checked host."""
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
 def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
-    """This node's name, as the plan finds it: as written, by its address among the peers, else the host's."""
+    """This node's name, resolved as the planner does: from the settings, by peer address, or the host name."""
     settings = context.settings
     if settings is None:
         return hostname
@@ -167,8 +120,8 @@ def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) ->
     return next((p.name for p in settings.cluster.peers if p.address in mine), hostname)
 
 
-def here(view: HostView, path: str) -> Path:
-    """Where a file of the host is on this machine. Raises ``CannotTellError``."""
+def local_path(view: HostView, path: str) -> Path:
+    """The local path of a file of the checked host. Raises ``CannotTellError``."""
     try:
         return view.path(path)
     except OSError as error:
