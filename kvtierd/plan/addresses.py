@@ -20,7 +20,6 @@ def plan_addresses(
     pool: PoolPlan,
     *,
     scheme: str = "http",
-    has_meta: bool,
     node: str,
     master: str,
     alias: str = "",
@@ -33,7 +32,6 @@ def plan_addresses(
         ports: where the ports are claimed.
         pool: the pool, for the links between its ranks.
         scheme: of the MetaService's HTTP service.
-        has_meta: the MetaService is in this node's plan.
         node: this node, where its MetaService listens.
         master: the node whose MetaService clients talk to without an endpoint of their own.
         alias: the host name that stands for the master, where engines are given one.
@@ -48,28 +46,26 @@ def plan_addresses(
     written = {p for p in (meta.metrics_port, meta.backend_port, meta.backend_config_store_port) if p}
     links = _link_ports(meta, pool)
     written |= {meta.port, meta.config_store_port, *links, *engine_ports}
-    if relay or has_meta:
-        ports.claim(meta.port, owner, "MetaService for engines", address=bind, setting="[meta] port")
-        ports.claim(
-            meta.config_store_port, owner, "config store for engines", address=bind,
-            setting="[meta] config_store_port",
-        )  # fmt: skip
+    ports.claim(meta.port, owner, "MetaService for engines", address=bind, setting="[meta] port")
+    ports.claim(
+        meta.config_store_port, owner, "config store for engines", address=bind,
+        setting="[meta] config_store_port",
+    )  # fmt: skip
     server_port, server_store_port = meta.port, meta.config_store_port
     metrics_port = meta.metrics_port or DEFAULT_METRICS_PORT
-    if has_meta:
-        if relay:
-            server_port = _backend(ports, meta.backend_port, meta.port, "MetaService behind the endpoint",
-                                   "[meta] backend_port", written)  # fmt: skip
-            server_store_port = _backend(
-                ports, meta.backend_config_store_port, meta.config_store_port, "config store behind the endpoint",
-                "[meta] backend_config_store_port", written,
-            )  # fmt: skip
-        if meta.metrics_port:
-            ports.claim(metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port")
-        else:
-            metrics_port = ports.claim_default(
-                metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port", avoid=written
-            )
+    if relay:
+        server_port = _backend(ports, meta.backend_port, meta.port, "MetaService behind the endpoint",
+                               "[meta] backend_port", written)  # fmt: skip
+        server_store_port = _backend(
+            ports, meta.backend_config_store_port, meta.config_store_port, "config store behind the endpoint",
+            "[meta] backend_config_store_port", written,
+        )  # fmt: skip
+    if meta.metrics_port:
+        ports.claim(metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port")
+    else:
+        metrics_port = ports.claim_default(
+            metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port", avoid=written
+        )
     for port in links:
         ports.claim(port, "pool", "links between ranks", setting="[meta] hcom_port")
     return MetaAddress(

@@ -23,7 +23,7 @@ from kvtierd.mmc_conf.keyspec import V1_1_3, V1_2
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 from kvtierd.plan.addresses import bracketed
 from kvtierd.plan.inventory import Record
-from kvtierd.plan.model import DirectClient, DirectPlan, Means, NodePlan, UnitSpec
+from kvtierd.plan.model import DirectClient, DirectPlan, Means, UnitSpec
 from kvtierd.plan.remarks import Remarks
 from kvtierd.settings import Settings
 
@@ -193,7 +193,12 @@ def _is_loopback(address: str) -> bool:
 
 
 def plan_direct(
-    settings: Settings, version: str, master: str, units: Iterable[UnitSpec], follow: Mapping[str, bool]
+    settings: Settings,
+    version: str,
+    master: str,
+    units: Iterable[UnitSpec],
+    follow: Mapping[str, bool],
+    remarks: Remarks,
 ) -> DirectPlan | None:
     """How each client of this node follows; ``None`` when there is no change of master to follow without an endpoint.
 
@@ -204,9 +209,16 @@ def plan_direct(
         units: Those of the plan.
         follow: Engines' ids that use the pool -> whether their drivers say that all their clients are full ones and read
             mmc-local.conf.
+        remarks: Collects the notes.
     """
     if not is_direct_cluster(settings):
         return None
+    alias = alias_name(settings.cluster.name) if uses_alias(settings, version) else ""
+    if alias:
+        remarks.note(
+            "direct.alias",
+            f"kvtierd maps {alias} to the master in /etc/hosts and needs write access to that file",
+        )
     clients = []
     for unit in units:
         if unit.kind != "pool" and unit.id not in follow:
@@ -214,8 +226,10 @@ def plan_direct(
         kind: Kind = "pool" if unit.kind == "pool" else "full" if follow[unit.id] else "any"
         way = way_of(version, kind, alias=settings.meta.host_alias)
         clients.append(DirectClient(unit=unit.id, means=way.means, why=way.why))
+        if way.means == "restart":
+            remarks.note("direct.restart", f"{unit.id} is restarted with every change of master: {way.why}")
     return DirectPlan(
-        alias=alias_name(settings.cluster.name) if uses_alias(settings, version) else "",
+        alias=alias,
         master=master,
         addresses={p.name: p.address for p in settings.cluster.nodes},
         port=settings.meta.port,
@@ -224,66 +238,7 @@ def plan_direct(
     )
 
 
-def repointed(plan: NodePlan, master: str) -> NodePlan:
-    """The same plan for another master: the addresses that clients dial are exchanged, wherever they stand.
-
-    The MetaService's own file and kvtierd's client beside it keep theirs: they are this node's.
-    """
-    direct, meta = plan.direct, plan.meta
-    if direct is None or meta is None or master == direct.master or master not in direct.addresses:
-        return plan
-    before = _urls(direct, direct.master)
-    after = _urls(direct, master)
-
-    def exchanged(text: str) -> str:
-        for old, new in zip(before, after, strict=True):
-            text = re.sub(re.escape(old) + r"(?!\d)", new, text)
-        return text
-
-    files = tuple(
-        f if f.path.endswith(OWN_FILES) else f.model_copy(update={"content": exchanged(f.content)})
-        for f in plan.files
-    )
-    units = tuple(
-        u
-        if u.kind not in {"pool", "engine"}
-        else u.model_copy(
-            update={
-                "argv": tuple(map(exchanged, u.argv)),
-                "env": {name: exchanged(value) for name, value in u.env.items()},
-            }
-        )
-        for u in plan.units
-    )
-    return plan.model_copy(
-        update={
-            "master": master,
-            "files": files,
-            "units": units,
-            "direct": direct.model_copy(update={"master": master}),
-            "meta": meta.model_copy(
-                update={
-                    "client_meta_url": exchanged(meta.client_meta_url),
-                    "client_config_store_url": exchanged(meta.client_config_store_url),
-                }
-            ),
-        }
-    )
-
-
-OWN_FILES: Final = ("mmc-meta.conf", "mmc-local-admin.conf")
-MASTER_MARK: Final = "<master>"
-
-
-def without_master(text: str, direct: DirectPlan | None) -> str:
-    """A file's text with the master's addresses taken out: another master makes no other file of it."""
-    if direct is None:
-        return text
-    for url in _urls(direct, direct.master):
-        text = re.sub(re.escape(url) + r"(?!\d)", MASTER_MARK, text)
-    return text
-
-
-def _urls(direct: DirectPlan, node: str) -> tuple[str, str]:
-    host = bracketed(direct.addresses[node])
+def master_urls(direct: DirectPlan, master: str) -> tuple[str, str]:
+    """The URLs of the MetaService and the config store on this node."""
+    host = bracketed(direct.addresses[master])
     return f"tcp://{host}:{direct.port}", f"tcp://{host}:{direct.config_store_port}"

@@ -30,8 +30,7 @@ class MemcacheConf:
         pool: The pool.
         directory: Where the files are.
         node: This node.
-        master: The master, as far as it is known; "" where it does not matter.
-        pointed: The node that clients without an endpoint are told to dial.
+        master: The node that clients without an endpoint connect to.
         tls: MemCache's own TLS, where it is on.
         version: MemCache's.
         adjustments: What kvtierd's own actions have changed; its holders are those that this node can have.
@@ -43,7 +42,6 @@ class MemcacheConf:
     directory: str
     node: str
     master: str
-    pointed: str = ""
     tls: MemcacheTls | None = None
     version: str = ""
     adjustments: Adjustments = NOTHING
@@ -75,7 +73,7 @@ class MemcacheConf:
         """A pool holder's: it dials an address where engines have a name (see ``kvtierd.plan.direct``)."""
         if not is_direct_cluster(self.settings):
             return self.provider
-        host = bracketed(node_address(self.settings.cluster, self.pointed))
+        host = bracketed(node_address(self.settings.cluster, self.master))
         meta = self.settings.meta
         return self.provider.model_copy(
             update={
@@ -128,27 +126,26 @@ class MemcacheConf:
             return self.settings.node.address or LOOPBACK
         return node_address(cluster, cluster.master or cluster.nodes[0].name)
 
-    def files(self, version: str, remarks: Remarks, *, a3: bool, has_meta: bool) -> list[FileSpec]:
+    def files(self, remarks: Remarks, *, a3: bool) -> list[FileSpec]:
         """The files of this node; what MemCache would refuse becomes a refusal. Only the endpoint's without a version."""
+        version = self.version
         files: list[FileSpec] = []
         if self.settings.meta.endpoint == "relay":
             files.append(self._file("endpoint.json", self._endpoint_json()))
         if not version:
             return files
         try:
-            if has_meta:
-                # Whether it may listen beyond loopback, the planner has judged by then.
-                exposed = is_direct_cluster(self.settings)
-                text = render_meta(self.meta, version, allow_exposed=exposed)
-                files.append(self._file("mmc-meta.conf", text))
+            # Whether it may listen beyond loopback, the planner has judged by then.
+            exposed = is_direct_cluster(self.settings)
+            text = render_meta(self.meta, version, allow_exposed=exposed)
+            files.append(self._file("mmc-meta.conf", text))
             for name, dram_bytes in {
                 h.file: h.dram_bytes for h in pool_holders(self.pool, self.adjustments)
             }.items():
                 conf = self.holder.model_copy(update={"dram_size_bytes": dram_bytes})
                 files.append(self._file(name, render_local(conf, version, a3=a3)))
             files.append(FileSpec(path=self.engine_path, content=render_local(self.engine, version, a3=a3)))
-            if has_meta:
-                files.append(self._file("mmc-local-admin.conf", render_local(self.admin, version, a3=a3)))
+            files.append(self._file("mmc-local-admin.conf", render_local(self.admin, version, a3=a3)))
         except ConfError as error:
             remarks.refuse(error.stable_code, error.message, error.hint)
         return files
@@ -195,4 +192,4 @@ class MemcacheConf:
 
 
 def _host_port(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{bracketed(host)}:{port}"

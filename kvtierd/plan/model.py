@@ -370,6 +370,17 @@ class NodePlan(Record):
     tls: MemcacheTls | None = None
     dies: int = 0  # of this node's NPUs
     left_out: dict[str, str] = Field(default_factory=dict)  # engines of this node that are not planned -> why
+    # With ``direct``: the plan for each possible master. Neither shown nor stored.
+    failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)
+
+    def for_master(self, master: str) -> NodePlan:
+        """This plan with its clients connecting to ``master``; unchanged if that node cannot be the master."""
+        if self.direct is None or master == self.direct.master or master not in self.direct.addresses:
+            return self
+        other = self.failover_plans[master]
+        return self.model_copy(
+            update={name: getattr(other, name) for name in ("master", "meta", "files", "units", "direct")}
+        )
 
     def unit(self, unit_id: str) -> UnitSpec | None:
         """The specification with this id, if the plan has it."""

@@ -17,6 +17,7 @@ from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger
 from kvtierd.openat import hand_over, make_directory, way_to
 from kvtierd.plan.model import SECRET_MARK, FileSpec, HugepagePlan, NodePlan
+from kvtierd.provision.stored_plan import restore_plan
 from kvtierd.provision.write_as import write_as
 from kvtierd.secret_files import kept_secret, new_secret
 from kvtierd.settings import Settings
@@ -141,7 +142,7 @@ def save_plan(settings: Settings, plan: NodePlan) -> None:
 
 def last_plan(settings: Settings, say: Callable[[str], object]) -> NodePlan | None:
     """The plan an earlier daemon worked to, if it can still be read; ``say`` hears why not."""
-    return _plan_file(settings, say).load(NodePlan.from_stored, None)
+    return _plan_file(settings, say).load(restore_plan, None)
 
 
 def _plan_file(settings: Settings, say: Callable[[str], object]) -> StateFile:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
@@ -26,22 +25,19 @@ async def plan_this_host(
     adjustments: Adjustments | None = None,
     running: PoolPlan | None = None,
     resize: bool = False,
-    on_inventory: Callable[[Inventory], object] = lambda _: None,
-) -> NodePlan:
-    """Looks at this host and plans for it. Changes nothing.
+) -> tuple[NodePlan, Inventory]:
+    """Takes this host's inventory and plans for it; returns both. Changes nothing.
 
     Args:
         settings: The settings.
         plugins: With the engines' drivers.
         node, master, running, resize: As in ``make_plan``.
         adjustments: What actions have changed; default: what is kept in the state directory.
-        on_inventory: Is given the inventory that the plan is made from.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
     inventory = await inventory_of_this_host(settings, plugins)
-    on_inventory(inventory)
     pids, pages = await owned_here(settings, inventory)
-    return await asyncio.to_thread(
+    plan = await asyncio.to_thread(
         lambda: plan_for(
             settings,
             inventory,
@@ -55,6 +51,7 @@ async def plan_this_host(
             resize=resize,
         )
     )
+    return plan, inventory
 
 
 async def owned_here(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:

@@ -3,8 +3,9 @@
 import pytest
 from plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
-from kvtierd.plan.direct import check_direct, repointed, way_of
+from kvtierd.plan.direct import check_direct, way_of
 from kvtierd.plan.remarks import Remarks
+from kvtierd.provision.stored_plan import restore_plan
 
 PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]
 
@@ -79,7 +80,7 @@ def test_engines_get_the_name_and_pool_holders_the_address():
 def test_another_master_exchanges_the_addresses_and_changes_no_unit_that_follows_by_itself():
     settings = direct(pool={"dram": 64 * GIB, "placement": "standalone"}, engine=[engine()])
     first = plan(settings, host("a3-16dies"), node="a", master="a")
-    second = repointed(first, "c")
+    second = first.for_master("c")
     assert "tcp://10.0.0.3:5000" in file(second, "mmc-local-pool.conf")
     assert "tcp://10.0.0.3:6000" in file(second, "mmc-local-pool.conf")
     assert file(second, "mmc-meta.conf") == file(first, "mmc-meta.conf")
@@ -88,8 +89,8 @@ def test_another_master_exchanges_the_addresses_and_changes_no_unit_that_follows
     assert [u.digest for u in second.units] == [u.digest for u in first.units]
     # As if it had been planned so: a later reload finds nothing changed.
     assert second == plan(settings, host("a3-16dies"), node="a", master="c")
-    assert repointed(second, "a") == first
-    assert repointed(first, "nobody") is first
+    assert second.for_master("a") == first
+    assert first.for_master("nobody") is first
 
 
 def test_an_address_in_the_command_line_makes_another_unit_of_it():
@@ -105,7 +106,8 @@ def test_an_address_in_the_command_line_makes_another_unit_of_it():
     first = plan(settings, host("a2-2cards"), drivers={"fake": Dialler()}, node="b", master="a")
     assert {c.unit: c.means for c in first.direct.clients} == {"kvtier-engine-e": "restart"}
     assert "direct.restart" in codes(first.notes)
-    second = repointed(first, "b")
+    assert restore_plan(first.model_dump(mode="json")) == first
+    second = first.for_master("b")
     assert second.unit("kvtier-engine-e").argv[-2:] == ("tcp://10.0.0.2:5000", "tcp://10.0.0.1:50009")
     assert second.unit("kvtier-engine-e").digest != first.unit("kvtier-engine-e").digest
 
@@ -219,3 +221,33 @@ def test_the_operator_cannot_turn_a_block_of_tls_off_by_a_further_key():
     settings = direct(meta={"tls": True, "local_conf": {"ock.mmc.tls.enable": "false"}})
     made = plan(settings, host("a2-2cards"), node="a", master="a")
     assert "ock.mmc.tls.enable = true" in file(made, "mmc-local.conf")
+
+
+@pytest.mark.parametrize("alias", [True, False])
+def test_a_stored_plan_fails_over_like_a_new_one(alias):
+    settings = direct(meta={"host_alias": alias}, engine=[engine()])
+    made = plan(settings, host("a3-16dies"), node="a", master="a")
+    stored = made.model_dump(mode="json")
+    assert "failover_plans" not in stored
+    assert restore_plan(stored).for_master("c") == made.for_master("c") != made
+
+
+def test_a_failover_keeps_a_fixed_address_that_equals_the_old_master_s():
+    drivers = {"fake": FakeDriver(env={"FIXED": "tcp://10.0.0.1:5000"})}
+    made = plan(direct(engine=[engine()]), host("a2-2cards"), drivers, node="a", master="a")
+    assert made.for_master("b").unit("kvtier-engine-e") == made.unit("kvtier-engine-e")
+
+
+def test_a_failover_neither_drops_nor_adds_an_engine():
+    class FailsForC(FakeDriver):
+        def launch(self, context):
+            if "10.0.0.3" in context.meta_service_url:
+                raise ValueError("broken")
+            return super().launch(context)
+
+    settings = direct(meta={"host_alias": False}, engine=[engine()])
+    plans = {m: plan(settings, host("a2-2cards"), {"fake": FailsForC()}, node="a", master=m) for m in "ac"}
+    assert codes(plans["a"].refusals) == ["direct.failover"]
+    assert plans["c"].refusals == ()
+    assert plans["c"].for_master("a").unit("kvtier-engine-e") is None
+    assert list(plans["c"].for_master("a").left_out) == ["e"]

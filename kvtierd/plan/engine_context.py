@@ -1,0 +1,95 @@
+"""Builds the ``EngineContext`` that an engine's driver is called with."""
+
+from __future__ import annotations
+
+from kvtierd.plan.docker import IMAGE_ASCEND
+from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile
+from kvtierd.plan.environment import memcache_env, merge_env
+from kvtierd.plan.memcache_files import MemcacheConf
+from kvtierd.plan.node_context import NodeContext
+from kvtierd.settings import EngineSettings
+
+
+def engine_context(
+    node: NodeContext, engine: EngineSettings, driver: EngineDriver, memcache: MemcacheConf
+) -> EngineContext:
+    peers = node.settings.cluster.peers
+    nodes = engine.nodes or tuple(p.name for p in peers) or (node.name,)
+    version = engine.version or _engine_version(node, driver, engine)
+    return EngineContext(
+        name=engine.name,
+        node=node.name,
+        series=node.series,
+        model=engine.model,
+        devices=engine.devices,
+        host=engine.host,
+        port=engine.port or driver.default_port,
+        python=_engine_python(node, engine),
+        args=engine.args,
+        env=engine.env,
+        memcache_env=_engine_env(node, engine, memcache.pool.protocol),
+        local_conf_path=memcache.engine_path,
+        local_conf=memcache.engine,
+        meta_conf=memcache.meta,
+        meta_service_url=memcache.address.client_meta_url,
+        config_store_url=memcache.address.client_config_store_url,
+        pool_placement=memcache.pool.placement,
+        pool=memcache.pool,
+        work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
+        inventory=node.inventory,
+        version=version,
+        index=node.engines.index(engine),
+        nodes=nodes,
+        node_index=nodes.index(node.name) if node.name in nodes else 0,
+        addresses={p.name: p.address for p in peers},
+        nic=node.settings.node.nic or _nic_of_this_node(node),
+        role=engine.role,
+        l2_bytes=engine.l2,
+        runner=engine.runner,
+        l3_switch=engine.l3_switch,
+        profile=_profile(node, driver, engine, version),
+    )
+
+
+def _engine_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:
+    """As installed in the engine's interpreter; an image's is not known."""
+    if engine.runner == "docker":
+        return None
+    install = node.inventory.install_in(_engine_python(node, engine))
+    return install.packages.get(driver.package) if install is not None and driver.package else None
+
+
+def _profile(
+    node: NodeContext, driver: EngineDriver, engine: EngineSettings, version: str | None
+) -> EngineProfile:
+    """What the engine itself says of its options, else what the plugin has recorded of the nearest version."""
+    place = engine.image if engine.runner == "docker" else _engine_python(node, engine)
+    asked = node.inventory.profile_in(place or "", driver.package)
+    if asked is not None and asked.options:
+        return asked
+    source = getattr(driver, "profile", None)
+    return source(version).recorded if source is not None else EngineProfile()
+
+
+def _engine_python(node: NodeContext, engine: EngineSettings) -> str:
+    """Its own, else [meta] python where that is one of the same kind of place, else the host's."""
+    named = node.settings.meta.python if engine.runner == "docker" or not node.meta_in_container else None
+    return engine.python or named or node.python
+
+
+def _nic_of_this_node(node: NodeContext) -> str | None:
+    """The interface that carries this node's address among the peers."""
+    peers = {p.name: p.address for p in node.settings.cluster.peers}
+    address = peers.get(node.name) or node.settings.node.address
+    return next((n.name for n in node.inventory.nics if address in n.addresses), None)
+
+
+def _engine_env(node: NodeContext, engine: EngineSettings, protocol: str) -> dict[str, str]:
+    """What MemCache needs in an engine. An image has a CANN and a wheel of its own."""
+    inventory, install = node.inventory, node.install
+    if engine.runner == "docker" and not node.emulated:
+        inventory = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
+        if node.settings.meta.runtime == "wheel":
+            install = None
+    env = memcache_env(node.toolchain, node.series, protocol, inventory, install)
+    return merge_env(node.toolchain.base_env, env)
