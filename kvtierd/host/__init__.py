@@ -1,1 +1,1 @@
-"""What the host has and gives: inventory, hugepages, ports. Reads freely; only ``hugepages`` changes anything."""
+"""Reads the host's inventory, and manages its hugepages, the /etc/hosts alias and MemCache's TLS files."""

@@ -1,4 +1,4 @@
-"""Where the Ascend driver and CANN are, and which versions. Reads files only.
+"""Finds the Ascend driver and CANN and their versions. Only reads files.
 
 MemCache looks for the driver the same way (``/etc/ascend_install.info``, then ``driver/version.info``) and
 refuses to start when it finds none. CANN up to 8.3 lives in ``ascend-toolkit/latest``, from 8.5 in ``cann``.
@@ -17,7 +17,7 @@ _TOOLKIT_INFO = "ascend_toolkit_install.info"
 
 
 class AscendFindings(Record):
-    """The install as found, with what is missing or odd as sentences."""
+    """The installation that was found, and any problems with it."""
 
     install: AscendInstall
     problems: tuple[str, ...] = ()
@@ -112,7 +112,7 @@ def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple
 
 
 def _cann_candidates(view: HostView, driver_home: str | None) -> list[str]:
-    """Homes to look at, the steady names (links to the current version) before the versioned ones."""
+    """Candidate directories: stable names (links to the current version) before versioned ones."""
     homes = []
     for base in dict.fromkeys([driver_home or DEFAULT_HOME, DEFAULT_HOME]):
         versioned = [f"{base}/{name}" for name in view.names(base) if re.fullmatch(r"cann-\d.*", name)]

@@ -1,10 +1,10 @@
-"""Asks an installed engine for its command line: run in the engine's own interpreter, as the engine's user.
+"""Script that lists an installed engine's options. Runs in the engine's interpreter, as the engine's user.
 
-    PYTHON -c THIS_TEXT '{"start": ["-m", "sglang.launch_server"], "tables": {"OPTION": "PACKAGE/FILE.py"}}'
+Usage: ``PYTHON -c THIS_TEXT '{"start": ["-m", "sglang.launch_server"], "tables": {"OPTION": "PACKAGE/FILE.py"}}'``
 
-The engine's own program is begun, and stopped where it would read its arguments: by then its parser knows every option, and
-no card, port or model has been touched. What stands only in its source, such as the keys of a JSON option, is read there
-without running it. One line of JSON comes out: the fields of ``EngineProfile``. Plain Python 3.8, standard library only.
+The engine is started and interrupted when it parses its arguments: by then its parser has every option, and no card,
+port or model has been touched. The keys of JSON options are read from its source without running it. Prints one line of
+JSON with the fields of ``EngineProfile``. Needs only Python 3.8 and the standard library.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "obje
 
 
 def accepted_by(action: argparse.Action) -> list[str]:
-    """Which forms of value an option takes: tried, since types are functions of the engine."""
+    """The forms of value that an option accepts, found by calling its type function with samples."""
     kind: Any = action.type
     if kind is None or action.choices is not None:
         return ["word"]
@@ -41,8 +41,8 @@ def accepted_by(action: argparse.Action) -> list[str]:
     return found or ["word"]
 
 
-def described(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
-    """One option."""
+def describe_option(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
+    """The ``EngineOption`` fields of an argparse action."""
     option: dict[str, Any] = {"names": names}
     if action.nargs != 0:
         option["accepts"] = accepted_by(action)
@@ -70,7 +70,7 @@ def parser_of(parser: argparse.ArgumentParser, words: list[str]) -> argparse.Arg
 
 
 def options_of(start: list[str]) -> list[dict[str, Any]]:
-    """Every option of the program that begins like this."""
+    """Runs the program up to its argument parsing and returns its options."""
     found: list[dict[str, Any]] = []
 
     class ReachedError(BaseException):
@@ -84,7 +84,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         old = getattr(parser, "_deprecated", ())
         for action in {id(a): a for a in parser._option_string_actions.values()}.values():
             is_old = action in old or bool(getattr(action, "deprecated", False))
-            found.append(described(action, names[id(action)], is_old))
+            found.append(describe_option(action, names[id(action)], is_old))
         raise ReachedError
 
     setattr(argparse.ArgumentParser, "parse_known_args", caught)  # noqa: B010 - mypy refuses the plain way
@@ -122,17 +122,19 @@ def keys_in(paths: str) -> dict[str, Any]:
             nodes = list(ast.walk(ast.parse(stream.read())))
         forbids = any(forbids_others(node) for node in nodes)
         strict = strict or forbids
-        # What is refused only beside another key stands in that one's branch.
+        # Skip nested conditions: they reject a key only in combination with another.
         inner = {id(n) for o in nodes if isinstance(o, ast.If) for part in o.body for n in ast.walk(part)}
         for node in nodes:
-            keys.update(name for name in looked_up(node) if isinstance(name, str) and name.isidentifier())
+            keys.update(name for name in lookup_keys(node) if isinstance(name, str) and name.isidentifier())
             if forbids and isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
                 keys.add(node.target.id)
-            elif isinstance(node, ast.If) and id(node) not in inner and (reason := texts_of(node.body[0])):
+            elif (
+                isinstance(node, ast.If) and id(node) not in inner and (reason := raise_message(node.body[0]))
+            ):
                 either = isinstance(node.test, ast.BoolOp) and isinstance(node.test.op, ast.Or)
                 test = node.test.values[0] if either else node.test  # type: ignore[attr-defined]
                 if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.In):
-                    refused.update({name: reason for name in looked_up(test) if isinstance(name, str)})
+                    refused.update({name: reason for name in lookup_keys(test) if isinstance(name, str)})
     return {"keys": sorted(keys - set(refused)), "refused": refused, "strict": strict}
 
 
@@ -145,8 +147,8 @@ def forbids_others(node: ast.AST) -> bool:
     )
 
 
-def looked_up(node: ast.AST) -> list[Any]:
-    """The constants that this part of a source looks up in a table, or keeps by a name to do so."""
+def lookup_keys(node: ast.AST) -> list[Any]:
+    """The constants in this AST node that are, or may later be, used as dictionary keys."""
     found: list[ast.AST] = []
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith(("get", "pop")):
         found = list(node.args[:1])
@@ -161,8 +163,8 @@ def looked_up(node: ast.AST) -> list[Any]:
     return [getattr(one, "value", None) for one in found if isinstance(one, ast.Constant)]
 
 
-def texts_of(statement: ast.stmt) -> str:
-    """What a ``raise`` says; "" for any other statement."""
+def raise_message(statement: ast.stmt) -> str:
+    """The message of a ``raise``; "" for any other statement."""
     if not isinstance(statement, ast.Raise):
         return ""
     found = (getattr(node, "value", None) for node in ast.walk(statement) if isinstance(node, ast.Constant))
@@ -170,7 +172,7 @@ def texts_of(statement: ast.stmt) -> str:
 
 
 def main() -> None:
-    """Answers on the real stdout, whatever the engine prints meanwhile."""
+    """Prints the result on stdout; the engine's own output is redirected to stderr."""
     request = json.loads(sys.argv[1])
     answer = os.dup(1)
     os.dup2(2, 1)
@@ -182,7 +184,7 @@ def main() -> None:
     except BaseException as error:
         result["problem"] = f"{type(error).__name__}: {error}"
     os.write(answer, f"\n{MARK}{json.dumps(result)}\n".encode())
-    os._exit(0)  # threads of the engine's libraries would keep it
+    os._exit(0)  # threads of the engine's libraries would block a normal exit
 
 
 if __name__ == "__main__":

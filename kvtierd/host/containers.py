@@ -1,4 +1,4 @@
-"""What docker knows of a unit's container: its first process, which is no child of the unit, and its hosts file."""
+"""Asks docker for a container's init process (which is not a child of the unit) and its hosts file."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvtierd.accounts import runs_as
 
-LOOK_SECONDS = 5.0
+INSPECT_TIMEOUT_SECONDS = 5.0
 
 
 def container_pid(name: str, docker: str = "docker") -> int | None:
@@ -33,12 +33,12 @@ def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
 
 
 def _inspect(name: str, docker: str, form: str) -> str:
-    """One answer of docker; "" for none."""
+    """The output of ``docker inspect`` with this format; "" on failure."""
     account = runs_as(docker)
     try:
         result = subprocess.run(
             [docker, "inspect", "--type", "container", "--format", form, name],
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LOOK_SECONDS, check=False,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=INSPECT_TIMEOUT_SECONDS, check=False,
             **(account.process if account else {}),
         )  # fmt: skip
     except (OSError, ValueError, subprocess.TimeoutExpired):

@@ -1,4 +1,4 @@
-"""Asking installed engines for their command line (``ask_engine``), once for each installation."""
+"""Queries installed engines for their options (see ``ask_engine``) and caches the result per installation."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import ENGINE_PROFILES
 
-ASK_SECONDS = 120.0  # an engine imports thousands of files, perhaps for the first time
-ASK_AGAIN_SECONDS = 600.0  # one that could not be asked
-MAX_KEPT = 16
+QUERY_TIMEOUT_SECONDS = 120.0  # an engine imports thousands of files, perhaps for the first time
+ASK_AGAIN_SECONDS = 600.0  # after a failed query
+MAX_CACHED = 16
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Installation:
-    """An engine to ask.
+    """An installed engine whose options can be queried.
 
     Attributes:
         package, version: The distribution and its version.
         python: The interpreter that has it; in an image, the one there.
         source: How it is asked.
-        user: Whose unit it is.
+        user: The user of its unit.
         image: The image that it is in, "" for this host.
         docker: The program that runs images.
     """
@@ -52,12 +52,12 @@ async def ask_engines(
     installations: list[Installation],
     cache: Path,
     *,
-    seconds: float = ASK_SECONDS,
+    seconds: float = QUERY_TIMEOUT_SECONDS,
     failed: dict[str, tuple[float, dict[str, Any]]] | None = None,
 ) -> tuple[EngineProfile, ...]:
-    """The profile of each. What an engine has said before is in ``cache``; one that cannot be asked has a ``problem``.
+    """Returns each installation's profile, cached in ``cache``. A failed query gives a profile with a ``problem``.
 
-    ``failed`` is kept by a caller that asks often: an engine that could not be asked is then left alone for a while.
+    A frequent caller passes the same ``failed`` each time, so that failed queries are not retried at once.
     """
     failed = {} if failed is None else failed
     file = StateFile(cache / ENGINE_PROFILES.name, ENGINE_PROFILES)
@@ -74,8 +74,8 @@ async def ask_engines(
     found |= dict(zip(asked, answers, strict=True))
     failed |= {key: (time.monotonic(), found[key]) for key in asked if "problem" in found[key]}
     if new := {key: answer for key, answer in found.items() if "problem" not in answer}:
-        with contextlib.suppress(KvtierError):  # no room: asked again the next time
-            await asyncio.to_thread(file.write, dict([*known.items(), *new.items()][-MAX_KEPT:]))
+        with contextlib.suppress(KvtierError):  # disk full: queried again next time
+            await asyncio.to_thread(file.write, dict([*known.items(), *new.items()][-MAX_CACHED:]))
     return tuple(
         EngineProfile.from_stored(
             (known.get(key) or found[key])
@@ -86,7 +86,7 @@ async def ask_engines(
 
 
 def _key(one: Installation) -> str:
-    """Changes with whatever pip does to the interpreter's packages."""
+    """The cache key. It changes whenever pip changes the interpreter's packages."""
     place = Path(one.python).parent.parent
     times = [str(p.stat().st_mtime_ns) for p in sorted(place.glob("lib/python3*/site-packages"))]
     words = (
@@ -107,8 +107,8 @@ async def _ask(view: HostView, one: Installation, seconds: float) -> dict[str, A
     request = json.dumps({"start": start, "tables": one.source.tables})
     argv = [one.python, "-c", program, request]
     if one.image:
-        box = [one.docker, "run", "--rm", "--pull=never", "--network=none", "--entrypoint", one.python]
-        argv = [*box, one.image, *argv[1:]]
+        docker_run = [one.docker, "run", "--rm", "--pull=never", "--network=none", "--entrypoint", one.python]
+        argv = [*docker_run, one.image, *argv[1:]]
     # No card is visible to it, and nothing of the operator's shell.
     env = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.UTF-8", "ASCEND_RT_VISIBLE_DEVICES": ""}
     result = await view.runner.run(argv, timeout_seconds=seconds, env=env, user=one.user)

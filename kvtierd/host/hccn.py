@@ -1,7 +1,7 @@
 """Reads ``/etc/hccn.conf`` and what ``hccn_tool`` prints about the cards' own network ports. Pure: text in, values out.
 
 A card's port has an address of its own, which no ``ip addr`` of the host shows. The file says which address the driver
-gave it at boot; the tool asks the card. Odd text gives no value, never an exception.
+gave it at boot; the tool asks the card. Malformed text gives no value, never an exception.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import re
 
+from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.plan.inventory import Record
 
 CONF: str = "/etc/hccn.conf"
@@ -49,14 +50,14 @@ def parse_conf(text: str) -> dict[int, CardAddress]:
     return {
         device: CardAddress(device=device, address=address, netmask=values.get(("netmask", device), ""))
         for (key, device), address in values.items()
-        if key == "address" and is_address(address)
+        if key == "address" and is_ip_address(address)
     }
 
 
 def parse_address(text: str, device: int) -> CardAddress | None:
     """``hccn_tool -i N -ip -g``: ``ipaddr:29.17.1.2`` and ``netmask:255.255.0.0``."""
     address, netmask = _value(text, "ipaddr"), _value(text, "netmask")
-    if address is None or not is_address(address):
+    if address is None or not is_ip_address(address):
         return None
     return CardAddress(device=device, address=address, netmask=netmask or "")
 
@@ -105,15 +106,6 @@ def parse_ports(text: str) -> tuple[CardPort, ...]:
 def is_busy(text: str) -> bool:
     """Whether the tool declined because another call of it is running."""
     return "is busy" in text.lower()
-
-
-def is_address(text: str) -> bool:
-    """Whether it is an IP address."""
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _value(text: str, name: str) -> str | None:

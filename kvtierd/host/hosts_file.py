@@ -1,6 +1,6 @@
-"""One marked line in a hosts file that leads a name to an address. Everything else in the file stays byte for byte.
+"""Maintains one marked line in a hosts file that maps a name to an address. All other bytes are preserved.
 
-The C library reads the file anew for every look-up, so a client that dials again finds the new address. A container has
+The C library rereads the file for every lookup, so a client that reconnects finds the new address. A container has
 a file of its own, mounted from the host: that is written in place, since a file renamed over it would not be seen inside.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import ipaddress
 import os
 import re
 import stat
@@ -17,29 +16,30 @@ from typing import Final
 
 from kvtierd.errors import HostError, StateError
 from kvtierd.files import write_atomic
+from kvtierd.mmc_conf.urls import is_ip_address
 
 HOSTS_FILE: Final = Path("/etc/hosts")
 MARK: Final = b"# kvtierd writes this line: the master's MetaService"
 MAX_BYTES: Final = 4 * 1024 * 1024
 _NAME = re.compile(r"[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*", re.ASCII)
-# Not to be had in the file's directory, or not over this file: it is mounted, or its directory is read-only for us.
+# Errors that rule out an atomic rename: the file is a mount point, or its directory is not writable.
 _NO_RENAME = frozenset({errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM, errno.EXDEV})
 
 
 def with_alias(data: bytes, name: str, address: str | None) -> bytes:
-    """The content with our line for ``name`` saying ``address`` (``None``: without our line). PURE.
+    """The content with our line mapping ``name`` to ``address`` (``None``: without our line). Pure.
 
-    Our first line keeps its place; further ones of ours for the same name go.
+    Our first line keeps its place; duplicates of it are removed.
 
     Raises:
-        HostError: ``hosts.foreign-line``: somebody else's line has the name; ``hosts.name``: it cannot stand there.
+        HostError: ``hosts.foreign-line``: somebody else's line has the name; ``hosts.name``: invalid name or address.
     """
-    if not _NAME.fullmatch(name) or (address is not None and not _is_address(address)):
+    if not _NAME.fullmatch(name) or (address is not None and not is_ip_address(address)):
         raise HostError(f"{name!r} at {address!r} cannot be a line of a hosts file", code="hosts.name")
     kept: list[bytes] = []
     place: int | None = None
     for line in _lines(data):
-        if not _names(line, name):
+        if not _has_name(line, name):
             kept.append(line)
         elif MARK not in line:
             raise HostError(
@@ -61,40 +61,32 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
 
 
 def address_of(data: bytes, name: str) -> str | None:
-    """What our line says of the name; ``None``: there is none."""
+    """The address in our line for this name, or ``None``."""
     for line in _lines(data):
-        if MARK in line and _names(line, name):
+        if MARK in line and _has_name(line, name):
             return line.split()[0].decode(errors="replace")
     return None
 
 
 def _lines(data: bytes) -> list[bytes]:
-    """Cut at line feeds alone: nothing else ends a line for the C library."""
+    """Splits at line feeds only, as the C library does."""
     pieces = data.split(b"\n")
     return [p + b"\n" for p in pieces[:-1]] + ([pieces[-1]] if pieces[-1] else [])
 
 
-def _names(line: bytes, name: str) -> bool:
+def _has_name(line: bytes, name: str) -> bool:
     words = line.partition(b"#")[0].lower().split()
     return name.encode() in words[1:]
 
 
-def _is_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
-
-
 def point_alias(name: str, address: str | None, *, path: Path = HOSTS_FILE, in_place: bool = False) -> bool:
-    """Makes the file lead ``name`` to ``address`` (``None``: takes our line out). Whether anything was written.
+    """Maps ``name`` to ``address`` in the file (``None``: removes our line). Returns whether the file changed.
 
     Args:
-        name: The host name, in small letters.
-        address: A number.
+        name: The host name, in lower case.
+        address: An IP address.
         path: The file; a link is followed.
-        in_place: It is mounted somewhere else: no other file may take its place.
+        in_place: Keep the inode, because the file is bind-mounted elsewhere.
 
     Raises:
         HostError: as in :func:`with_alias`; ``hosts.unreadable``; ``hosts.read-only``: it cannot be written, and is as
@@ -140,7 +132,7 @@ def _read(path: Path) -> bytes:
 
 
 def _replace(path: Path, before: bytes, after: bytes) -> None:
-    """By another file with the same mode, owner and attributes; in place where that cannot be."""
+    """Replaces the file atomically, keeping mode, owner and attributes; falls back to writing in place."""
     status = path.stat()
     try:
         write_atomic(
@@ -159,7 +151,7 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
 
 
 def _attributes(path: Path) -> dict[str, bytes]:
-    """SELinux keeps its label in one."""
+    """The extended attributes, which include the SELinux label."""
     found = {}
     for name in os.listxattr(path):
         with contextlib.suppress(OSError):
@@ -168,7 +160,7 @@ def _attributes(path: Path) -> dict[str, bytes]:
 
 
 def _write_in_place(path: Path, before: bytes, after: bytes) -> None:
-    """From the first byte that differs on. What was there is put back when it does not work (a full disk)."""
+    """Writes from the first differing byte on, and restores the old content on failure (a full disk)."""
     shorter = min(len(before), len(after))
     start = next((i for i in range(shorter) if before[i] != after[i]), shorter)
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -198,7 +190,7 @@ def _unreadable(path: Path, error: OSError) -> HostError:
 def _read_only(path: Path, error: OSError) -> HostError:
     return HostError(
         f"{path} cannot be written: {error.strerror or error}",
-        why="the alias of the master stands there; kvtierd.service sees /etc read-only unless told otherwise",
+        why="it holds the master's alias; kvtierd.service sees /etc read-only unless told otherwise",
         hint=f"systemctl edit kvtierd: [Service] ReadWritePaths={path}; or write [meta] host_alias = false",
         code="hosts.read-only",
     )

@@ -1,4 +1,4 @@
-"""The kernel's hugepage files: reading pools, writing counts, freeing memory. A thin shell around sysfs and /proc.
+"""Reads and writes the kernel's hugepage counts in sysfs, and compacts memory through /proc.
 
 Errors come out as ``HugepageError`` with the reason an operator can act on.
 """
@@ -54,7 +54,6 @@ class HugepageFiles:
         return tuple(sorted(int(digit) * KIB for digit in digits if digit.isdecimal()))
 
     def nodes(self) -> tuple[int, ...]:
-        """The NUMA nodes."""
         names = self._view.names(NODES)
         return tuple(
             sorted(int(name[4:]) for name in names if name.startswith("node") and name[4:].isdecimal())
@@ -83,7 +82,7 @@ class HugepageFiles:
         )
 
     def write(self, page_size_bytes: int, node: int | None, pages: int) -> None:
-        """Asks the kernel for this many persistent pages. It may grant fewer without a word: read back.
+        """Asks the kernel for this many persistent pages. It may silently grant fewer: read back.
 
         Raises:
             HugepageError: the kernel refuses; the code says why.
@@ -100,7 +99,7 @@ class HugepageFiles:
         Returns:
             What could not be done; empty when all was. It never fails: it only improves the odds.
         """
-        # sync waits for every file system, also for a dead network mount: not without a limit.
+        # sync waits for every file system, also for a dead network mount: it needs a timeout.
         syncing = threading.Thread(target=self._sync, daemon=True, name="hugepages-sync")
         syncing.start()
         syncing.join(timeout_seconds)
@@ -113,7 +112,7 @@ class HugepageFiles:
         return "; ".join(missed)
 
     def _put(self, path: Path, value: str) -> None:
-        """One write to one existing file. Tests put their kernel here."""
+        """One write to one existing file. Tests override it to simulate the kernel."""
         handle = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
         try:
             os.write(handle, value.encode())

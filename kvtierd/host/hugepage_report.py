@@ -1,4 +1,4 @@
-"""What came of reserving or releasing hugepages, as values and as text."""
+"""The results of reserving or releasing hugepages, and their text form."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ class PoolReport(Record):
 
     @property
     def short_pages(self) -> int:
-        """Pages that are missing."""
         return self.asked_pages - self.got_pages
 
 
 class ReserveReport(Record):
-    """What was asked for, what the kernel gave, and what is missing."""
+    """Requested, granted and missing pages over all pools."""
 
     page_size_bytes: int
     pools: tuple[PoolReport, ...] = ()
@@ -47,17 +46,14 @@ class ReserveReport(Record):
 
     @property
     def short_pages(self) -> int:
-        """Pages that are missing."""
         return self.asked_pages - self.got_pages
 
     @property
     def got_bytes(self) -> int:
-        """``got_pages`` in bytes."""
         return self.got_pages * self.page_size_bytes
 
     @property
     def short_bytes(self) -> int:
-        """``short_pages`` in bytes."""
         return self.short_pages * self.page_size_bytes
 
     @property
@@ -77,7 +73,7 @@ class ReserveReport(Record):
         return sum(pool.got_pages // pages_per_rank for pool in self.pools)
 
     def text(self, bytes_per_rank: int | None = None) -> str:
-        """For people: one line when all is there, else also what is missing, where, and why."""
+        """A one-line summary, followed by the reason for each pool that is short."""
         size = format_size(self.page_size_bytes)
         head = f"hugepages of {size}: asked {self.asked_pages}, got {self.got_pages} ({format_size(self.got_bytes)})"
         if self.complete:
@@ -98,13 +94,12 @@ class ReserveReport(Record):
 
 
 class ReleaseReport(Record):
-    """What was given back to the host, and what had to stay because it is in use."""
+    """The bytes released, and those kept because they are in use."""
 
     given_back_bytes: int = 0
     still_in_use_bytes: int = 0
 
     def text(self) -> str:
-        """For people, one line."""
         line = f"gave back {format_size(self.given_back_bytes)} of hugepages"
         if self.still_in_use_bytes:
             line += f"; {format_size(self.still_in_use_bytes)} are still in use, release again when that has ended"

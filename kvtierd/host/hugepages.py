@@ -1,11 +1,10 @@
-"""Reserves hugepages for the plan and gives them back, beside others who use hugepages too.
+"""Reserves and releases the plan's hugepages without disturbing other users of hugepages.
 
-The pool of a host belongs to everybody. So kvtierd computes what must exist in all: the pages its plan wants plus
-the pages others hold (in use or promised). It only ever raises a count to that, reads back what the kernel really
-gave, and notes in the ledger how much of the count is its own. Only that is given back, and never below
-what is in use. Reserving the same plan twice changes nothing.
+The kernel's pool is shared, so the target count is the plan's pages plus those that others use or have reserved.
+kvtierd raises the count to that, reads back what the kernel granted, and records its own share in the ledger. Only that
+share is released, and never below what is in use. Reserving is idempotent.
 
-The calls block, each within its deadline plus one step of the kernel; run them in a thread from asyncio.
+The calls block for up to their deadline plus one kernel write; run them in a thread from asyncio.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from kvtierd.plan.model import HugepagePlan
 from kvtierd.quantities import GIB
 
 # One write can hold the kernel for a while (it clears every page), and cannot be interrupted: the deadline is
-# looked at between steps of this size.
+# checked between steps of this size.
 STEP_BYTES = 8 * GIB
-# A count that was verified fine has starved hosts before; the last of the memory is not ours to take.
+# Even a validated count has starved hosts before, so this much memory is always left available.
 DEFAULT_KEEP_AVAILABLE_BYTES = 2 * GIB
-_ROUNDS_WITHOUT_PROGRESS = 2
+_MAX_STALLED_ROUNDS = 2
 _PAUSE_SECONDS = 0.1
 
 OwnUse = Mapping[int | None, int]
@@ -93,12 +92,12 @@ class Hugepages:
         deadline = started + limit
         reports: list[PoolReport] = []
         with self._ledger.locked():
-            # All pools are looked at before the first is changed: an unknown node must not leave half a plan.
+            # All pools are read first, so that an unknown node does not leave the plan partially applied.
             for size, node in wanted:
                 self._files.read(size, node)
             for entry in self._ledger.entries():
                 if entry.key not in wanted:
-                    self._give_back(entry)
+                    self._release_pool(entry)
             for (size, node), pages in wanted.items():
                 own = None if own_use_pages is None else own_use_pages.get(node, 0)
                 reports.append(self._reserve_pool(size, node, pages, own, deadline))
@@ -107,7 +106,7 @@ class Hugepages:
         )
 
     def release(self) -> ReleaseReport:
-        """Gives back what the ledger says kvtierd raised, never below what is in use.
+        """Releases the pages that the ledger records as kvtierd's, never below what is in use.
 
         Pages that are still in use stay in the ledger: release again when their users have ended.
 
@@ -117,13 +116,13 @@ class Hugepages:
         given = kept = 0
         with self._ledger.locked():
             for entry in self._ledger.entries():
-                pool_given, pool_kept = self._give_back(entry)
+                pool_given, pool_kept = self._release_pool(entry)
                 given += pool_given * entry.page_size_bytes
                 kept += pool_kept * entry.page_size_bytes
         return ReleaseReport(given_back_bytes=given, still_in_use_bytes=kept)
 
     def raised(self) -> tuple[LedgerEntry, ...]:
-        """What the ledger says, brought in line with the kernel; nothing is changed.
+        """The ledger's entries, reconciled with the kernel's counts. Changes nothing.
 
         Raises:
             HugepageError, StateError: as ``reserve``.
@@ -164,9 +163,9 @@ class Hugepages:
         others = _others(entry, counts, own_use)
         # A smaller plan: the difference to the last plan goes back, as far as it is ours and not in use. What cannot
         # go back yet stays in asked_pages, so that the next call tries again.
-        surrender = min(entry.raised_pages, max(0, entry.asked_pages - pages))
-        floor = max(counts.committed, others + pages, counts.persistent - surrender)
-        kept = max(0, surrender - max(0, counts.persistent - floor))
+        excess = min(entry.raised_pages, max(0, entry.asked_pages - pages))
+        floor = max(counts.committed, others + pages, counts.persistent - excess)
+        kept = max(0, excess - max(0, counts.persistent - floor))
         entry = entry.model_copy(
             update={
                 "asked_pages": pages + kept,
@@ -202,40 +201,40 @@ class Hugepages:
 
     def _grow_by_steps(self, size: int, node: int | None, target: int, deadline: float) -> str:
         step = max(1, STEP_BYTES // size)
-        fruitless = 0
+        stalled_rounds = 0
         missed = ""
         while True:
             before = self._read(size, node)
             if before.total >= target:
                 return ""
-            room = self._room_pages(size)
-            if room <= 0:
+            available = self._available_pages(size)
+            if available <= 0:
                 keep = self._keep_available_bytes // (1024 * 1024)
                 return f"taking more would leave the host less than {keep} MiB of available memory"
             # Surplus pages become persistent first, so the step counts from the total.
-            goal = min(target, before.total + min(step, room))
+            goal = min(target, before.total + min(step, available))
             self._files.write(size, node, goal)
             after = self._read(size, node)
             if after.total >= goal:
-                fruitless = 0
+                stalled_rounds = 0
             elif after.total > before.total:
                 step = max(1, step // 2)
-                fruitless = 0
+                stalled_rounds = 0
             else:
-                fruitless += 1
+                stalled_rounds += 1
                 step = max(1, step // 8)
             if self._clock() >= deadline:
                 why = "free memory is too fragmented, or there is too little of it"
                 return f"time was up; {why}" + (f" ({missed})" if missed else "")
             if after.total >= goal:
                 continue
-            if fruitless > _ROUNDS_WITHOUT_PROGRESS:
+            if stalled_rounds > _MAX_STALLED_ROUNDS:
                 why = "the kernel finds no more free memory in one piece, also after compacting"
                 return why + (f" ({missed})" if missed else "")
             missed = self._files.make_room(max(0.0, min(5.0, deadline - self._clock())))
             self._sleep(max(0.0, min(_PAUSE_SECONDS, deadline - self._clock())))
 
-    def _give_back(self, entry: LedgerEntry) -> tuple[int, int]:
+    def _release_pool(self, entry: LedgerEntry) -> tuple[int, int]:
         """Lowers one pool by what is ours. Returns (pages given back, pages kept because they are in use)."""
         size, node = entry.key
         try:
@@ -263,7 +262,7 @@ class Hugepages:
     def _with_intent(
         self, entry: LedgerEntry, current: int, target: int, change: Callable[[], _Result]
     ) -> tuple[LedgerEntry, _Result]:
-        """A change with its intent noted before and its outcome after. Returns the settled entry too."""
+        """Records the intent, runs ``change`` and records the outcome. Returns the new entry and the result."""
         intended = entry.model_copy(update={"intent": Intent(from_pages=current, to_pages=target)})
         self._ledger.put(intended)
         try:
@@ -281,11 +280,11 @@ class Hugepages:
             return counts
         nodes = self._files.nodes()
         reserved = self._files.read(size, None).reserved
-        share, rest = divmod(reserved, max(1, len(nodes)))
-        extra = 1 if node in nodes[:rest] else 0
+        share, remainder = divmod(reserved, max(1, len(nodes)))
+        extra = 1 if node in nodes[:remainder] else 0
         return counts.model_copy(update={"reserved": min(counts.free, share + extra)})
 
-    def _room_pages(self, size: int) -> int:
+    def _available_pages(self, size: int) -> int:
         available = self._files.available_bytes()
         if available is None:
             return STEP_BYTES // size + 1

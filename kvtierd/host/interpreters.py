@@ -1,6 +1,6 @@
-"""Which MemCache a host offers: the wheel in an interpreter, or the run package in a directory.
+"""Finds MemCache on a host: the wheel in an interpreter, or the run package in a directory.
 
-The wheel is asked about in a child of that interpreter, by its metadata only: importing the native modules
+The wheel is probed in a child of that interpreter, by its metadata only: importing the native modules
 needs the driver and can hang. The run package is read as files; its ``set_env.sh`` is never executed.
 """
 
@@ -72,7 +72,7 @@ async def probe_interpreter(
     if not result.ok:
         why = result.describe().removeprefix(f"{python} -I -c: ")
         return MemcacheInstall(runtime="wheel", python=python, problem=f"the interpreter {python} {why}")
-    answer = _answer(result.stdout)
+    answer = _parse_probe(result.stdout)
     if answer is None:
         return MemcacheInstall(
             runtime="wheel", python=python, problem=f"{python} does not behave like a Python interpreter"
@@ -164,8 +164,8 @@ def _expand(text: str, values: Mapping[str, str]) -> str:
     return "" if unknown else expanded
 
 
-def _answer(stdout: str) -> tuple[dict[str, str], tuple[str, ...], str, dict[str, str]] | None:
-    """The probe's own line; site customisation may print others around it."""
+def _parse_probe(stdout: str) -> tuple[dict[str, str], tuple[str, ...], str, dict[str, str]] | None:
+    """Parses the probe's result line; site customisation may print other lines around it."""
     line = next((line for line in reversed(stdout.splitlines()) if line.startswith(_MARK)), None)
     if line is None:
         return None

@@ -1,4 +1,4 @@
-"""Takes the whole inventory of a host at once: everything concurrent, everything with a deadline."""
+"""Takes a host's inventory. All sources are read concurrently, each with a deadline."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ async def take_inventory(
     npu_smi_timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS,
     python_timeout_seconds: float = 5.0,
 ) -> Inventory:
-    """What this host has.
+    """Collects the host's memory, NPUs, network, driver and MemCache installations.
 
     Args:
         view: The host.
         packages: Distributions whose version is asked of each interpreter (engines).
         python: Interpreters to ask for MemCache's wheel, absolute paths.
         users: Interpreter -> the user of the unit that it belongs to.
-        binary_homes: Directories where the run package may be; one that does not exist is passed over.
+        binary_homes: Directories where the run package may be; one that does not exist is skipped.
         npu_smi_timeout_seconds: How long a hung ``npu-smi`` may hold up the inventory.
         python_timeout_seconds: The same for each interpreter.
 
@@ -114,7 +114,7 @@ async def take_inventory(
 async def read_npus(
     view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS
 ) -> tuple[tuple[Npu, ...], tuple[str, ...], tuple[NpuProcess, ...]]:
-    """The dies, what is wrong with the answer, and who holds them, from ``npu-smi info``, ``-m`` and, at worst, ``-l``.
+    """Returns (dies, problems, processes) from ``npu-smi info``, ``-m`` and, as a fallback, ``-l``.
 
     All three run at once, so that a driver that hangs costs one time limit and not three.
     """
@@ -150,7 +150,7 @@ async def read_npus(
 
 
 def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
-    """Where npu-smi prints no physical ids, /dev tells them: logical ids count the dies in physical order."""
+    """Where npu-smi prints no physical ids, they are taken from /dev: logical ids count the dies in physical order."""
     numbers = sorted(int(m[1]) for name in view.names("/dev") if (m := re.fullmatch(r"davinci(\d+)", name)))
     if len(numbers) != len(npus) or any(npu.physical_id is not None for npu in npus):
         return npus
@@ -172,7 +172,7 @@ def _run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheInstall
 
 
 async def _read(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
-    """A blocking reader, bounded: files of a dead mount or a broken driver may never answer."""
+    """Runs a blocking reader with a timeout: reads from a dead mount or a broken driver may never return."""
     try:
         return await asyncio.wait_for(asyncio.to_thread(read), FILES_TIMEOUT_SECONDS)
     except TimeoutError:

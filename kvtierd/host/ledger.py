@@ -1,4 +1,4 @@
-"""What kvtierd raised of the kernel's hugepage counts, so that it never gives back what others own.
+"""Records how many hugepages kvtierd added to each pool, so that it never releases those of others.
 
 One JSON file in the state directory. Before the kernel is written to, the intent (from, to) goes to disk; after a
 crash the next run compares it with the kernel and knows what was really raised. The kernel forgets hugepages
@@ -23,7 +23,7 @@ from kvtierd.state_formats import HUGEPAGES
 
 
 class Intent(Record):
-    """A change of the persistent page count that was begun."""
+    """A write-ahead record of a change to the persistent page count."""
 
     from_pages: int
     to_pages: int
@@ -51,17 +51,17 @@ class LedgerEntry(Record):
         return self.page_size_bytes, self.node
 
 
-class _File(Record):
+class _StoredLedger(Record):
     boot_id: str
     entries: tuple[LedgerEntry, ...]
 
 
 def settle(entry: LedgerEntry, persistent_pages: int) -> LedgerEntry:
-    """The entry brought in line with the kernel's count. Pure.
+    """Reconciles the entry with the kernel's count. Pure.
 
     An intent that was never closed (a crash) is resolved: of the wanted change, what the kernel shows was done.
     If somebody lowered the count below what kvtierd raised, kvtierd owns that much less.
-    A count that somebody else changed between the crash and now cannot be told from a partial grant.
+    A count that somebody else changed between the crash and now cannot be distinguished from a partial grant.
     """
     raised = entry.raised_pages
     if entry.intent is not None:
@@ -74,17 +74,17 @@ def settle(entry: LedgerEntry, persistent_pages: int) -> LedgerEntry:
 
 
 class Ledger:
-    """The file. Use it inside ``locked()``: the daemon and the boot-time service may both want it.
+    """The ledger file. Use it inside ``locked()``: the daemon and the boot-time service share it.
 
     Args:
         path: The file; its directory must exist.
         boot_id: The kernel's ``/proc/sys/kernel/random/boot_id``.
-        say: Hears that the file is damaged, and what follows.
+        warn: Called with a message if the file is damaged.
     """
 
-    def __init__(self, path: Path, boot_id: str, say: Callable[[str], object] = lambda _: None) -> None:
+    def __init__(self, path: Path, boot_id: str, warn: Callable[[str], object] = lambda _: None) -> None:
         self.path = path
-        self._file = StateFile(path, HUGEPAGES, say)
+        self._file = StateFile(path, HUGEPAGES, warn)
         self.boot_id = boot_id
         self._entries: dict[tuple[int, int | None], LedgerEntry] = {}
 
@@ -93,7 +93,7 @@ class Ledger:
         """Holds the lock file and has the entries loaded.
 
         Raises:
-            HugepageError: ``hugepages.busy``: another kvtierd is at it and does not finish in time.
+            HugepageError: ``hugepages.busy``: another kvtierd holds the lock for too long.
             StateError: the ledger cannot be read. A damaged one counts as empty.
         """
         lock_file = self.path.with_suffix(".lock")
@@ -112,7 +112,7 @@ class Ledger:
             raise StateError(
                 f"the hugepage ledger {self.path} cannot be used",
                 why=error.strerror or str(error),
-                hint="hugepages are not touched without it; make room in, or fix the rights of, the state directory",
+                hint="hugepages are not touched without it; free space in, or fix the permissions of, the state directory",
                 code="state.ledger",
             ) from error
         try:
@@ -141,14 +141,16 @@ class Ledger:
         self._store({**self._entries, entry.key: entry})
 
     def remove(self, entry: LedgerEntry) -> None:
-        """Forgets a pool. Raises ``StateError`` as ``put`` does."""
+        """Deletes an entry. Raises ``StateError`` as ``put`` does."""
         self._store({key: value for key, value in self._entries.items() if key != entry.key})
 
     def _load(self) -> None:
-        stored = self._file.load(_File.from_stored, None)
+        stored = self._file.load(_StoredLedger.from_stored, None)
         of_this_boot = stored is not None and stored.boot_id == self.boot_id
         self._entries = {entry.key: entry for entry in stored.entries} if stored and of_this_boot else {}
 
     def _store(self, entries: dict[tuple[int, int | None], LedgerEntry]) -> None:
-        self._file.write(_File(boot_id=self.boot_id, entries=tuple(entries.values())).model_dump(mode="json"))
+        self._file.write(
+            _StoredLedger(boot_id=self.boot_id, entries=tuple(entries.values())).model_dump(mode="json")
+        )
         self._entries = entries

@@ -1,4 +1,4 @@
-"""Which TCP connections a process and its children have, from /proc."""
+"""Finds the established TCP connections of a process and its children."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Address = tuple[str, int]
 def links_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] | None:
     """Those of the targets that the process, or a child of it, has an established connection with.
 
-    ``None``: it cannot be told, since a process belongs to another user. One that has ended has none.
+    ``None``: unknown, because a process belongs to another user. One that has ended has none.
     """
     wanted = frozenset(targets)
     try:

@@ -1,7 +1,7 @@
-"""Copies of certificate, key and OpenSSL that MemCache's own TLS accepts: real files, mode 0400 and 0500, one owner.
+"""Copies certificate, key and OpenSSL libraries into the form that MemCache's TLS accepts.
 
 MemCache refuses links, a key that others can read, and libraries with a mode above 0500. They are copies in the runtime
-directory, so that the originals keep the modes and links that whoever renews them likes. The copies belong to MemCache's
+directory, so that the originals keep whatever modes and links the renewal tool uses. The copies belong to MemCache's
 user, their directories to kvtierd.
 """
 
@@ -26,11 +26,11 @@ SYSTEM_DIRECTORIES: Final = ("/usr/lib64", "/usr/lib", "/lib64", "/usr/local/lib
 def prepare_tls(
     tls: MemcacheTls, owner: tuple[int, int] | None, *, directories: Iterable[str] | None = None
 ) -> list[str]:
-    """Makes the copies that differ from their originals; the paths written.
+    """Updates the copies that differ from their originals, and returns the paths written.
 
     Args:
-        tls: What goes where.
-        owner: Numbers of the user and group that MemCache runs as; ``None``: ours.
+        tls: The source files and the target directory.
+        owner: The uid and gid that MemCache runs as; ``None``: ours.
         directories: Where to look for OpenSSL; default: the settings' directory, else the system's.
 
     Raises:
@@ -58,14 +58,14 @@ def find_openssl(directories: Iterable[str]) -> tuple[Path, Path]:
     Raises:
         HostError: ``tls.no-openssl``.
     """
-    looked = list(directories)
-    for directory in looked:
+    searched = list(directories)
+    for directory in searched:
         for version in VERSIONS:
             ssl, crypto = (Path(directory) / f"{name}{version}" for name in LIBRARIES)
             if ssl.is_file() and crypto.is_file():
                 return ssl, crypto
     raise HostError(
-        f"libssl.so.3 and libcrypto.so.3 are not in {', '.join(looked)}",
+        f"libssl.so.3 and libcrypto.so.3 are not in {', '.join(searched)}",
         why="MemCache's TLS loads OpenSSL from a directory of its own",
         hint="install OpenSSL 3's libraries, or name where they are: [meta] openssl",
         code="tls.no-openssl",
@@ -88,7 +88,7 @@ def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) 
             code="tls.unreadable",
         ) from error
     if len(data) > MAX_BYTES:
-        raise HostError(f"{source} is too long for what it should be", code="tls.unreadable")
+        raise HostError(f"{source} is too large for a certificate, key or library", code="tls.unreadable")
     if holds(target, data, mode=mode, owner=owner):
         return False
     write_atomic(target, data, mode=mode, owner=owner)

@@ -34,7 +34,7 @@ class MemoryFindings(Record):
 
 
 def read_memory(view: HostView) -> MemoryFindings:
-    """The host's memory.
+    """Reads memory totals, hugepage pools and NUMA nodes.
 
     Raises:
         HostError: ``/proc/meminfo`` cannot be read or has no total: without it no plan can be made.

@@ -1,6 +1,6 @@
-"""Network interfaces with their addresses, and the TCP ports that are listened on.
+"""Lists network interfaces and listening TCP ports.
 
-On this host psutil answers. Under another root only what files tell is known: no addresses, no port owners.
+The live host is read with psutil. Under another root only files are available: no addresses, no port owners.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def read_nics(view: HostView) -> tuple[Nic, ...]:
 
 
 def read_ports(view: HostView) -> tuple[PortOwner, ...]:
-    """The listening TCP sockets, sorted by port. The owner is ``None`` where we may not look (not root).
+    """The listening TCP sockets, sorted by port. The owner is ``None`` without permission (not root).
 
     Raises:
         OSError: the kernel does not answer.
@@ -75,11 +75,11 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
             owners[key] = PortOwner(
                 address=connection.laddr.ip, port=connection.laddr.port, pid=connection.pid
             )
-    return tuple(_named(owners[key]) for key in sorted(owners))
+    return tuple(_with_process_name(owners[key]) for key in sorted(owners))
 
 
 def process_name(pid: int) -> str | None:
-    """The name of a process, ``None`` when it has gone or may not be looked at."""
+    """The name of a process, ``None`` when it has exited or access is denied."""
     try:
         return psutil.Process(pid).name()
     except (psutil.Error, OSError):
@@ -87,7 +87,7 @@ def process_name(pid: int) -> str | None:
 
 
 def parse_listeners(text: str) -> list[tuple[str, int]]:
-    """(address, port) of the listening sockets in ``/proc/net/tcp`` or ``tcp6``; odd lines are skipped."""
+    """(address, port) of the listening sockets in ``/proc/net/tcp`` or ``tcp6``; malformed lines are skipped."""
     found = []
     for line in text.splitlines()[1:]:
         fields = line.split()
@@ -105,7 +105,7 @@ def _address(digits: str) -> str:
     return str(ipaddress.ip_address(struct.pack(f"<{len(words)}I", *words)))
 
 
-def _named(owner: PortOwner) -> PortOwner:
+def _with_process_name(owner: PortOwner) -> PortOwner:
     if owner.pid is None:
         return owner
     return owner.model_copy(update={"process": process_name(owner.pid)})

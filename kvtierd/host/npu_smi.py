@@ -1,4 +1,4 @@
-"""Reads what ``npu-smi`` prints. Pure: text in, values out, never an exception on odd text.
+"""Parses the output of ``npu-smi``. Pure, and never raises on malformed text.
 
 The layout differs by chip and release (910B, two dies on A3 with ``Phy-ID``, 310P with ``Device``, 950PR
 without a chip column, wider tables since 26.x), so values are found by the names in the header rows, not by
@@ -27,7 +27,7 @@ _BUS_ID = re.compile(r"[0-9A-Fa-f]{4}:[0-9A-Fa-f]{2}:[0-9A-Fa-f]{2}\.[0-7]")
 
 
 class NpuReport(Record):
-    """What one ``npu-smi info`` said. ``problems`` are sentences for an operator."""
+    """The parsed output of ``npu-smi info``. ``problems`` are messages for the operator."""
 
     version: str | None = None
     npus: tuple[Npu, ...] = ()
@@ -150,7 +150,7 @@ def apply_mapping(npus: Iterable[Npu], mapping: Iterable[ChipMapping]) -> tuple[
 
 
 def from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
-    """Dies from ``-m`` alone, when the main table could not be had: no health, no memory."""
+    """Dies from ``-m`` alone, when the main table is unavailable: no health, no memory."""
     return tuple(
         Npu(
             device=next(number for number in (row.logic_id, row.phy_id, index) if number is not None),
@@ -194,7 +194,7 @@ def _row_values(headers: list[list[str]], cells: list[str]) -> dict[str, str]:
         if len(words) == len(names):
             values.update(zip(names, words, strict=True))
             continue
-        # A value is missing: usages can be told by their slash, the others come in order.
+        # A value is missing: usages are recognised by their slash, the others come in order.
         usages = [word for word in words if "/" in word]
         usage_names = [name for name in names if name.endswith("usage")]
         if usages:

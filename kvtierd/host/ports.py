@@ -1,4 +1,4 @@
-"""Whether TCP ports can be bound, and who has those that cannot.
+"""Checks whether TCP ports can be bound, and finds the processes that hold them.
 
 The kernel is asked by binding, since a list of sockets misses other network namespaces' rules, reserved
 ranges and addresses this host does not have. The owner is looked up only for ports that are taken.
@@ -55,7 +55,7 @@ def listeners_on(ports: Collection[int]) -> list[Listener]:
 
 
 def socket_inodes(pid: int) -> frozenset[int] | None:
-    """The sockets that a process has open, none when it has ended; ``None`` when this user may not look."""
+    """The sockets that a process has open, none when it has ended; ``None`` when access is denied."""
     found = set()
     try:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
@@ -71,7 +71,7 @@ def socket_inodes(pid: int) -> frozenset[int] | None:
 
 
 def check_ports(wanted: Iterable[tuple[str, int]]) -> tuple[PortCheck, ...]:
-    """Tries to bind each (address, port) for an instant, without listening, so that no client strays in. Never raises.
+    """Tries to bind each (address, port) for an instant, without listening, so that no client connects. Never raises.
 
     Works without root: then the owner of another user's port is unknown, and the reason says so.
     """
@@ -111,7 +111,7 @@ def find_owner(address: str, port: int, listeners: Iterable[PortOwner]) -> PortO
 
 
 def _try_bind(address: str, port: int) -> int:
-    """0 when the port can be had, else the errno."""
+    """0 when the port can be bound, else the errno."""
     try:
         family = socket.AF_INET6 if ipaddress.ip_address(address).version == 6 else socket.AF_INET
     except ValueError:

@@ -1,7 +1,7 @@
-"""How the host room looks at a machine: files under a movable root, commands through a replaceable runner.
+"""Access to a host: files under a configurable root, commands through a replaceable runner.
 
 With the default root and runner a ``HostView`` is this host. With a fixture tree and recorded commands it is
-any host, so that every reader in this room can be tested for hardware that is not at hand.
+any host, so that every reader in this package can be tested for hardware that is not at hand.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ OUTPUT_LIMIT_BYTES = 1024 * 1024
 # A process in uninterruptible sleep (a broken driver does that) cannot be killed; it is left behind after this.
 _REAP_SECONDS = 1.0
 _MAX_SYMLINKS = 40
-_PASSED_ON = ("PATH", "LD_LIBRARY_PATH", "LANG", "LC_ALL")
+_INHERITED_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "LANG", "LC_ALL")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CommandResult:
-    """What a command did. ``code`` is ``None`` when it never ended by itself or never started.
+    """The outcome of a command. ``code`` is ``None`` when it never ended by itself or never started.
 
     ``error`` says why it could not be started. Output is text with undecodable bytes replaced.
     """
@@ -63,9 +63,9 @@ class CommandResult:
             return f"{name}: no answer within {self.seconds:.1f} s, killed"
         if self.truncated:
             return f"{name}: more output than {OUTPUT_LIMIT_BYTES} bytes, killed"
-        said = (self.stderr.strip() or self.stdout.strip()).splitlines()
+        output = (self.stderr.strip() or self.stdout.strip()).splitlines()
         how = f"signal {-self.code}" if self.code is not None and self.code < 0 else f"exit {self.code}"
-        return f"{name}: {how}" + (f": {said[-1].strip()[:200]}" if said else "")
+        return f"{name}: {how}" + (f": {output[-1].strip()[:200]}" if output else "")
 
 
 class CommandRunner(Protocol):
@@ -105,8 +105,10 @@ class SystemRunner:
             account = await asyncio.to_thread(runs_as, words[0], user)
             if account is not None:
                 who = f" as {account.name}"
-                # Root's own environment is none of that user's business.
-                env = {n: v for n, v in os.environ.items() if n in _PASSED_ON} if env is None else env
+                # Do not leak root's environment to that user.
+                env = (
+                    {n: v for n, v in os.environ.items() if n in _INHERITED_VARIABLES} if env is None else env
+                )
             transport, collector = await asyncio.get_running_loop().subprocess_exec(
                 _Collector,
                 *words,
@@ -132,7 +134,7 @@ class SystemRunner:
         except TimeoutError:
             timed_out = True
         finally:
-            # The whole session, also what an ended leader left behind.
+            # The whole session, including orphans of a leader that has exited.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(transport.get_pid(), signal.SIGKILL)
             with contextlib.suppress(TimeoutError):
@@ -152,7 +154,7 @@ class SystemRunner:
 class _Collector(asyncio.SubprocessProtocol):
     """Keeps the first ``OUTPUT_LIMIT_BYTES`` of each stream.
 
-    ``finished`` is set when the process has ended and its output is complete, or when it said too much (``full``).
+    ``finished`` is set when the process has ended and its output is complete, or when it exceeds the limit (``full``).
     """
 
     def __init__(self) -> None:
@@ -163,9 +165,9 @@ class _Collector(asyncio.SubprocessProtocol):
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         kept = self._data[fd]
-        room = OUTPUT_LIMIT_BYTES - len(kept)
-        kept += data[:room]
-        if len(data) > room:
+        free_bytes = OUTPUT_LIMIT_BYTES - len(kept)
+        kept += data[:free_bytes]
+        if len(data) > free_bytes:
             self.full = True
             self.finished.set()
 
@@ -180,7 +182,7 @@ class _Collector(asyncio.SubprocessProtocol):
 
 
 class RecordedRunner:
-    """Answers from recordings: for tests and for looking at a support bundle.
+    """Replays recorded commands, for tests and for inspecting a support bundle.
 
     A command without a recording answers like one that is not installed. A recording with ``timed_out``
     answers at once, as if the limit had passed.
@@ -231,7 +233,7 @@ class RecordedRunner:
 
 
 class HostView:
-    """One host as this room sees it.
+    """Reads files and runs commands on a live or recorded host.
 
     Args:
         root: Where its ``/`` is. Symbolic links below it are followed as if it were ``/``.
@@ -295,8 +297,8 @@ class HostView:
             OSError: it cannot be read.
         """
         # In the kernel's own file systems no user can put a link.
-        safely = opener if self.live and not name.startswith(("/proc/", "/sys/")) else None
-        with open(self.path(name), "rb", opener=safely) as file:
+        safe_opener = opener if self.live and not name.startswith(("/proc/", "/sys/")) else None
+        with open(self.path(name), "rb", opener=safe_opener) as file:
             return file.read(READ_LIMIT_BYTES).decode("utf-8", "replace")
 
     def text(self, name: str) -> str | None:

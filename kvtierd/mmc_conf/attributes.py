@@ -141,7 +141,7 @@ STORAGE_ATTRIBUTES: Mapping[str, Attribute] = {
 
 
 def class_defaults(kind: FileKind, version: MmcVersion) -> Mapping[str, str]:
-    """What a ``LocalConfig`` begins with where a conf file has no default, by conf key."""
+    """The defaults of ``LocalConfig`` that a conf file does not have, by conf key."""
     if kind == "meta":
         return {}
     return {

@@ -1,7 +1,7 @@
-"""The validator for configuration files that people wrote.
+"""Validates mmc-meta.conf and mmc-local.conf.
 
 It reports what MemCache refuses (it then exits with status 0 and a line on stderr) and, more important, what it
-takes otherwise than written: misspelt prefixes, dropped lines, comments that become values. Pure: bytes in,
+silently misreads: misspelt prefixes, dropped lines, comments that become values. Pure: bytes in,
 problems out; it never raises on any input and takes bounded time.
 """
 
@@ -14,7 +14,6 @@ from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
 from kvtierd.mmc_conf.rules import (
     LOCAL_STORE_URL,
     META_STORE_URL,
-    META_URL,
     ConfView,
     check_local_rules,
     check_meta_rules,
@@ -37,7 +36,7 @@ def check_meta(
         data: The file's bytes.
         version: The MemCache that will read it.
         path_info: Looks a path up (symbolic links, missing files); None: paths are judged by their text alone.
-        allow_exposed: An HTTP service or port that strangers can reach is only a warning.
+        allow_exposed: An HTTP service or port that other hosts can reach is only a warning.
         assume_version: The known version whose keys to use when ``version`` is unknown.
 
     Raises:
@@ -69,58 +68,6 @@ def check_local(
     return in_order(problems)
 
 
-def check_pair(
-    meta: bytes, local: bytes, version: str | MmcVersion, *, assume_version: str | None = None
-) -> tuple[ConfProblem, ...]:
-    """What does not fit between the two files; lines are those of the local file.
-
-    Only for nodes whose clients speak to the MetaService directly: behind kvtierd's endpoint the addresses differ.
-    """
-    known = resolve_version(version, assume=assume_version)
-    meta_view, _ = _read(meta, "meta", known, None)
-    local_view, _ = _read(local, "local", known, None)
-    if meta_view is None or local_view is None:
-        return ()
-    for meta_key, local_key in ((META_URL, META_URL), (META_STORE_URL, LOCAL_STORE_URL)):
-        _check_same_url(meta_view, local_view, meta_key, local_key)
-    for prefix in ("ock.mmc.tls", "ock.mmc.config_store.tls"):
-        name = f"{prefix}.enable"
-        if meta_view.flag(name) != local_view.flag(name):
-            on, off = ("meta", "local") if meta_view.flag(name) else ("local", "meta")
-            local_view.report(
-                name,
-                "pair-mismatch",
-                f"TLS is on in the {on} file and off in the {off} file; they cannot talk",
-                f"set {name} to the same value in both files",
-            )
-    return in_order(local_view.problems)
-
-
-def _check_same_url(meta: ConfView, local: ConfView, meta_key: str, local_key: str) -> None:
-    served, dialled = meta.url(meta_key), local.url(local_key)
-    if served is None or dialled is None or dialled.scheme == "etcd" or served.same_endpoint(dialled):
-        return
-    if served.port == dialled.port and served.reach == "any":
-        return
-    if "name" in {served.reach, dialled.reach} and served.port == dialled.port:
-        local.report(
-            local_key,
-            "pair-unknown",
-            f"{dialled} and {served} have the same port, but whether the names mean the same host cannot be told here",
-            "make sure that they do",
-            "warning",
-        )
-        return
-    local.report(
-        local_key,
-        "pair-mismatch",
-        f"clients dial {dialled}, but the MetaService serves {meta_key} at {served}",
-        f"set {local_key} = {served}"
-        if served.reach != "any"
-        else f"use port {served.port} and the master's address",
-    )
-
-
 def _read(
     data: bytes, kind: FileKind, version: MmcVersion, path_info: PathLookup | None
 ) -> tuple[ConfView | None, list[ConfProblem]]:
@@ -134,7 +81,7 @@ def _read(
         if len(problems) >= MAX_PROBLEMS:
             problems.append(_too_many(entry))
             break
-        spec = _judge_key(entry, kind, version, problems)
+        spec = _check_key(entry, kind, version, problems)
         if entry.key in seen:
             problems.append(_duplicate(seen[entry.key], entry))
             continue
@@ -168,7 +115,7 @@ def _duplicate(first: ConfEntry, second: ConfEntry) -> ConfProblem:
     )
 
 
-def _judge_key(
+def _check_key(
     entry: ConfEntry, kind: FileKind, version: MmcVersion, problems: list[ConfProblem]
 ) -> KeySpec | None:
     """The key's specification when this release knows it in this file; else a problem is added."""
@@ -225,9 +172,11 @@ def _unknown_key(entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version
             "error" if refused else "warning",
         )
     if not has_known_prefix(entry.key):
-        fate = "drops the line without a word and uses its default" if version >= V1_2 else "refuses the file"
+        effect = "silently drops the line and uses its default" if version >= V1_2 else "refuses the file"
         return problem(
-            "unknown-prefix", f"{entry.shown} does not begin with 'ock.mmc.'; MemCache {version} {fate}", hint
+            "unknown-prefix",
+            f"{entry.shown} does not begin with 'ock.mmc.'; MemCache {version} {effect}",
+            hint,
         )
     if entry.key.startswith("ubsio."):
         return problem(
@@ -245,16 +194,16 @@ def _span(spec: KeySpec) -> str:
 def _wrong_file(entry: ConfEntry, kind: FileKind) -> ConfProblem:
     other = KIND_NAMES[OTHER_KIND[kind]]
     if entry.key == META_STORE_URL:
-        fate, hint = "it is dropped here", f"write {LOCAL_STORE_URL}"
+        effect, hint = "it is dropped here", f"write {LOCAL_STORE_URL}"
     elif entry.key.startswith("ubsio."):
-        fate, hint = "it does nothing here", f"move the line to {other}"
+        effect, hint = "it does nothing here", f"move the line to {other}"
     else:
-        fate, hint = "MemCache refuses the file", f"move the line to {other}"
+        effect, hint = "MemCache refuses the file", f"move the line to {other}"
     return ConfProblem(
         entry.line,
         entry.shown,
         "wrong-file",
-        f"{printable(entry.key)} belongs into {other}, not into {KIND_NAMES[kind]}; {fate}",
+        f"{printable(entry.key)} belongs into {other}, not into {KIND_NAMES[kind]}; {effect}",
         hint,
         column=entry.column,
     )

@@ -1,4 +1,4 @@
-"""Reads a flat JSON object with the line and column of every key, and says well why text is not JSON.
+"""Parses a flat JSON object with the line and column of every key, and explains syntax errors.
 
 ``json`` keeps no positions and silently drops the first of two equal keys, so the outer object is taken apart here
 and only the values are left to it.

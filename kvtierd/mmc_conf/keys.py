@@ -11,7 +11,7 @@ Where the facts come from:
 * hot reload: measured on 1.3.0. That 1.1.3 to 1.2.1 reload the addresses of the local file is inferred from their
   ``dynamic_config`` keys;
 * ``ubsio.*``: the names are those in libbio_server.so of 1.2.0 and 1.3.0, types and ranges are those of UBS IO's
-  configuration reference. MemCache accepts any ``ubsio.*`` key unseen, also in the meta file, where it does nothing;
+  configuration reference. MemCache accepts any ``ubsio.*`` key unchecked, also in the meta file, where it does nothing;
 * ``ock.mmc.rewarm.dram_watermark`` exists in 1.2.0 only. No other ``ock.mmc.rewarm.*`` key was ever released.
 """
 
@@ -282,7 +282,7 @@ _LOCAL_KEYS = (
         defaults=((V1_0, "16"), (V1_1, "256")),
         low=1,
         high=1024,
-        note="the most ranks ever; a change needs a restart of the MetaService",
+        note="the maximum number of ranks; a change needs a restart of the MetaService",
     ),
     KeySpec(
         "ock.mmc.local_service.protocol",

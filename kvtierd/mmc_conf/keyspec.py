@@ -1,4 +1,4 @@
-"""What the key table says of a key: its files, type, range, defaults and the releases that know it."""
+"""The type of a key table entry: a key's files, type, range, defaults and the releases that support it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class ValueType(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class KeySpec:
-    """One key.
+    """The specification of one configuration key.
 
     Attributes:
         name: The key as it is written.
@@ -54,11 +54,11 @@ class KeySpec:
         type: How its value is read.
         since: The first release that knows it.
         until: The last one, or None.
-        defaults: What holds when it is not set, from a release on, oldest first. None: no default.
+        defaults: (first release, default value) pairs, oldest first. None: no default.
         low, high: The range of an integer, both included.
-        choices: What a choice may be, from a release on, oldest first.
+        choices: (first release, allowed values) pairs, oldest first.
         required: The releases in which MemCache refuses a file without it: from, to (None: still).
-        hot_since: From which release on a running process takes a change of it, by file.
+        hot_since: The first release that reloads it without a restart, by file.
         secret: The value itself must not be shown.
         max_bytes: The longest value.
         min_port: For addresses.
@@ -86,11 +86,9 @@ class KeySpec:
         return self.since <= version and (self.until is None or version <= self.until)
 
     def default_in(self, version: MmcVersion) -> str | None:
-        """What holds in this release when the key is not set."""
         return _at(self.defaults, version, None)
 
     def choices_in(self, version: MmcVersion) -> tuple[str, ...]:
-        """What a choice may be in this release."""
         return _at(self.choices, version, ())
 
     def required_in(self, version: MmcVersion) -> bool:
@@ -101,7 +99,7 @@ class KeySpec:
         return first <= version and (last is None or version <= last)
 
     def hot_in(self, kind: FileKind, version: MmcVersion) -> bool:
-        """Whether a running process of this release takes a change of the key in this file."""
+        """Whether this release reloads the key from this file without a restart."""
         first = (self.hot_since or {}).get(kind)
         return first is not None and first <= version
 

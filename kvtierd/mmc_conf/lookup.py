@@ -1,4 +1,4 @@
-"""Finding keys in the table, and the known key that a wrong one was meant to be."""
+"""Looks up keys in the key table and suggests the nearest one for a misspelt key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvtierd.mmc_conf.keyspec import PREFIX, UBSIO_PREFIX, FileKind, KeySpec
 from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 from kvtierd.mmc_conf.versions import MmcVersion
 
-_LONGEST_COMPARED_CHARS = 200
+_MAX_COMPARED_CHARS = 200
 # Letters of other scripts that look like Latin ones and occur in keys.
 _LOOKALIKES = str.maketrans("аеорсухкмтвіѕԁɡοαερκνιυ", "aeopcyxkmtbisdgoaepkviu")
 _TABLE = {(kind, spec.name): spec for spec in (*KEYS, *UBSIO_KEYS) for kind in spec.kinds}
@@ -30,7 +30,7 @@ def keys_of(kind: FileKind, version: MmcVersion) -> tuple[KeySpec, ...]:
 
 
 def has_known_prefix(name: str) -> bool:
-    """Whether MemCache from 1.2 on looks at the key at all; it drops every other one without a word."""
+    """Whether MemCache 1.2 and later parse the key at all; they silently drop keys with other prefixes."""
     return name.startswith((PREFIX, UBSIO_PREFIX))
 
 
@@ -45,21 +45,21 @@ def nearest_key(name: str, kind: FileKind, version: MmcVersion) -> str | None:
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
     """The name of ``known`` that is most like ``name``, or None when none is much like it."""
-    wanted = _plain(name)
+    wanted = _normalise(name)
     if not wanted:
         return None
     by_plain: dict[str, str] = {}
     for candidate in known:
-        by_plain.setdefault(_plain(candidate), candidate)
+        by_plain.setdefault(_normalise(candidate), candidate)
     if wanted in by_plain:
         return by_plain[wanted]
     close = difflib.get_close_matches(wanted, by_plain, n=1, cutoff=0.72)
     return by_plain[close[0]] if close else None
 
 
-def _plain(name: str) -> str:
-    """What remains of a key when everything that people get wrong is taken away."""
-    words = unicodedata.normalize("NFKC", name[:_LONGEST_COMPARED_CHARS]).split()
+def _normalise(name: str) -> str:
+    """Normalises a key for comparison by removing common typing mistakes."""
+    words = unicodedata.normalize("NFKC", name[:_MAX_COMPARED_CHARS]).split()
     text = words[-1].lower().translate(_LOOKALIKES) if words else ""  # the last word: "export KEY"
     text = "".join(c for c in text.replace("-", "_") if c.isalnum() or c in "._")
     for prefix in (PREFIX, "ock.", "mmc."):

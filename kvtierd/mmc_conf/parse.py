@@ -1,7 +1,7 @@
-"""The text of a conf file to entries, the way MemCache splits it, with what is wrong with the text itself.
+"""Parses a conf file as MemCache does, and reports syntax and encoding problems.
 
 MemCache reads bytes: it splits at newlines, takes blanks, tabs and carriage returns off both ends, skips empty
-lines and lines that begin with ``#``, drops lines without ``=`` without a word, and splits the rest at the first
+lines and lines that begin with ``#``, silently drops lines without ``=``, and splits the rest at the first
 ``=``. It knows no encoding: a byte order mark or a no-break space becomes part of the key.
 """
 
@@ -18,7 +18,7 @@ MAX_FILE_BYTES = 10 * 1024 * 1024
 MAX_LINE_BYTES = 4096
 """MemCache refuses a file with a longer line that is not a comment."""
 MAX_PROBLEMS = 200
-"""More problems than anybody reads; checking stops there, so that hostile input costs bounded time and memory."""
+"""Checking stops after this many problems, so that hostile input costs bounded time and memory."""
 
 _BLANKS = b" \t\r\n"
 _UTF8_BOM = b"\xef\xbb\xbf"
@@ -38,7 +38,7 @@ class ConfEntry:
 
 @dataclass(frozen=True, slots=True)
 class ParsedConf:
-    """What a file holds. ``readable`` is False when nothing of it can be told apart (UTF-16, too big)."""
+    """A file's entries and problems. ``readable`` is False if it cannot be parsed at all (UTF-16, too big)."""
 
     entries: tuple[ConfEntry, ...]
     problems: tuple[ConfProblem, ...]
@@ -155,7 +155,7 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
 
 
 def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
-    """The line as text, or None when what it says cannot be told."""
+    """The line as text, or None if it cannot be decoded."""
     if b"\x00" in line:
         problems.append(
             ConfProblem(
@@ -216,7 +216,7 @@ def _no_equals(number: int, text: str) -> ConfProblem:
         number,
         None,
         "no-equals",
-        f"{shown!r} has no '='; MemCache drops the line without a word",
+        f"{shown!r} has no '='; MemCache silently drops the line",
         f"write '{printable(guess)}', or begin the line with # to make it a comment",
     )
 

@@ -1,4 +1,4 @@
-"""What the checker reports, and what it may ask about a path."""
+"""The validator's result type, and its interface for looking up paths."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class ConfProblem:
         key: The key as the file has it, or the key that is missing.
         code: Stable, for scripts: "inline-comment", "unknown-key", ...
         message: What is wrong and what MemCache does with it.
-        hint: What would be right.
-        severity: "error": MemCache refuses it, or takes something else than what is written. "warning": it works,
+        hint: How to fix it.
+        severity: "error": MemCache refuses it, or misreads it. "warning": it works,
             but not as well or as safely as it could.
         column: For JSON, counted from 1.
     """
@@ -34,15 +34,8 @@ class ConfProblem:
 
     def as_dict(self) -> dict[str, Any]:
         """The documented JSON: line, column, key, code, message, hint, severity."""
-        return {
-            "line": self.line,
-            "column": self.column,
-            "key": self.key,
-            "code": self.code,
-            "message": self.message,
-            "hint": self.hint,
-            "severity": self.severity,
-        }
+        names = ("line", "column", "key", "code", "message", "hint", "severity")
+        return {name: getattr(self, name) for name in names}
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +54,6 @@ def in_order(problems: Iterable[ConfProblem]) -> tuple[ConfProblem, ...]:
     """Problems by line, those without a line last; each only once."""
     unique = dict.fromkeys(problems)
     return tuple(sorted(unique, key=lambda p: (p.line is None, p.line or 0, p.column or 0)))
-
-
-def has_errors(problems: Iterable[ConfProblem]) -> bool:
-    """Whether any of the problems is more than a warning."""
-    return any(p.severity == "error" for p in problems)
 
 
 def check_conf_path(path: str, path_info: PathLookup) -> tuple[ConfProblem, ...]:

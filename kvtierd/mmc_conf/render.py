@@ -1,7 +1,7 @@
-"""Typed models to the text of mmc-meta.conf and mmc-local.conf, and back.
+"""Renders typed models as mmc-meta.conf and mmc-local.conf.
 
-What is rendered is checked like a file that a person wrote, so that nothing is ever written that MemCache refuses
-or reads otherwise. Only keys that the release knows are written, since it ends on any other.
+The output goes through the validator, so nothing is written that MemCache refuses or misreads. Only keys that the
+release supports are written, since it exits on any other.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from kvtierd.mmc_conf.check import check_local, check_meta
 from kvtierd.mmc_conf.keyspec import KIND_NAMES, FileKind
 from kvtierd.mmc_conf.lookup import find_key
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
-from kvtierd.mmc_conf.parse import parse_conf, printable
+from kvtierd.mmc_conf.parse import printable
 from kvtierd.mmc_conf.problems import ConfProblem
 from kvtierd.mmc_conf.rules import (
     DRAM,
@@ -28,7 +28,7 @@ from kvtierd.mmc_conf.rules import (
     METRICS_URL,
     PROTOCOL,
 )
-from kvtierd.mmc_conf.sizes import format_mmc_size, parse_mmc_size
+from kvtierd.mmc_conf.sizes import format_mmc_size
 from kvtierd.mmc_conf.values import BARE_METRICS_VERSION, LOG_PATH
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 
@@ -36,7 +36,7 @@ LEASE_TTL = "ock.mmc.meta.lease_ttl_ms"
 LOG_LEVEL = "ock.mmc.log_level"
 WORLD_SIZE = "ock.mmc.local_service.world_size"
 _HTTP = "http://"
-# Warnings about a file that a person wrote are reasons not to write one ourselves.
+# These are warnings in an operator's file, but errors in a generated one.
 _ALSO_REFUSED = frozenset(
     {"size-unaligned", "url-form", "url-old-form", "url-trailing", "odd-character", "path-form"}
 )
@@ -111,52 +111,6 @@ def render_local(
     return text
 
 
-def read_meta(data: bytes, version: str | MmcVersion, *, allow_exposed: bool = False) -> MetaConf:
-    """The model of an mmc-meta.conf: what ``render_meta`` gave, or a person's file without errors.
-
-    Raises:
-        ConfError: ``conf.<code>`` for the file's first error.
-    """
-    known = resolve_version(version)
-    _refuse("meta", check_meta(data, known, allow_exposed=allow_exposed), strict=False)
-    values = _values("meta", data)
-    defaults = MetaConf()
-    metrics_url = values.pop(METRICS_URL, defaults.metrics_url)
-    lease = values.pop(LEASE_TTL, None)
-    return MetaConf(
-        meta_service_url=values.pop(META_URL, defaults.meta_service_url),
-        config_store_url=values.pop(META_STORE_URL, defaults.config_store_url),
-        metrics_url=metrics_url if "://" in metrics_url else _HTTP + metrics_url,
-        log_level=values.pop(LOG_LEVEL, defaults.log_level).lower(),
-        log_path=values.pop(LOG_PATH, _default("meta", LOG_PATH, known)),
-        evict_threshold_high=int(values.pop(HIGH, _default("meta", HIGH, known))),
-        evict_threshold_low=int(values.pop(LOW, _default("meta", LOW, known))),
-        lease_ttl_ms=None if lease is None else int(lease),
-        extra=values,
-    )
-
-
-def read_local(data: bytes, version: str | MmcVersion) -> LocalConf:
-    """The model of an mmc-local.conf; see ``read_meta``."""
-    known = resolve_version(version)
-    _refuse("local", check_local(data, known), strict=False)
-    values = _values("local", data)
-    defaults = LocalConf(protocol="", dram_size_bytes=0)
-    limit = values.pop(MAX_OF[DRAM], None)
-    return LocalConf(
-        meta_service_url=values.pop(META_URL, defaults.meta_service_url),
-        config_store_url=values.pop(LOCAL_STORE_URL, defaults.config_store_url),
-        world_size=int(values.pop(WORLD_SIZE, _default("local", WORLD_SIZE, known))),
-        protocol=values.pop(PROTOCOL).lower(),
-        hcom_url=values.pop(HCOM_URL, defaults.hcom_url),
-        dram_size_bytes=parse_mmc_size(values.pop(DRAM)),
-        max_dram_size_bytes=None if limit is None else parse_mmc_size(limit),
-        hbm_size_bytes=parse_mmc_size(values.pop(HBM, "0")),
-        log_level=values.pop(LOG_LEVEL, defaults.log_level).lower(),
-        extra=values,
-    )
-
-
 def _render(
     kind: FileKind, version: MmcVersion, settings: Mapping[str, str | None], extra: Mapping[str, str]
 ) -> str:
@@ -195,7 +149,7 @@ def _line(name: str, value: str) -> str:
             )
             raise ConfError(
                 f"{shown}: {about} cannot be written to MemCache's files",
-                why="'#', line ends, control characters and blanks at the ends have no spelling there",
+                why="'#', line ends, control characters and blanks at the ends cannot be escaped there",
                 hint=f"choose another {what}",
                 code="conf.unwritable",
             )
@@ -210,21 +164,12 @@ def _size(name: str, size_bytes: int) -> str:
     return format_mmc_size(size_bytes)
 
 
-def _refuse(kind: FileKind, problems: Iterable[ConfProblem], *, strict: bool = True) -> None:
+def _refuse(kind: FileKind, problems: Iterable[ConfProblem]) -> None:
     for problem in problems:
-        if problem.severity == "error" or (strict and problem.code in _ALSO_REFUSED):
+        if problem.severity == "error" or problem.code in _ALSO_REFUSED:
             where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
             raise ConfError(
                 f"{KIND_NAMES[kind]}: {where}{problem.message}",
                 hint=problem.hint,
                 code=f"conf.{problem.code}",
             )
-
-
-def _values(kind: FileKind, data: bytes) -> dict[str, str]:
-    return {e.key: e.value for e in parse_conf(data).entries if find_key(kind, e.key) is not None}
-
-
-def _default(kind: FileKind, name: str, version: MmcVersion) -> str:
-    spec = find_key(kind, name)
-    return (spec.default_in(version) if spec else None) or ""

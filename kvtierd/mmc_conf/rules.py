@@ -1,6 +1,6 @@
 """Rules over several keys of one file: ports, thresholds, memory, TLS, exposure.
 
-A rule speaks only when the values it needs are readable; unreadable ones have been reported already. Values that
+A rule applies only when the values it needs are readable; unreadable ones have been reported already. Values that
 a file does not set take part with their defaults, since MemCache uses them: a port may collide with a default one.
 """
 
@@ -220,7 +220,7 @@ def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
 
 
 def _check_tls(view: ConfView) -> None:
-    """A block that is off is not looked at, by MemCache neither."""
+    """Checks the enabled TLS blocks; like MemCache, ignores the disabled ones."""
     for prefix in TLS_PREFIXES:
         if not view.flag(f"{prefix}.enable"):
             continue

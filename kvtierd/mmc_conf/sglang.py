@@ -1,4 +1,4 @@
-"""SGLang's two pieces of JSON: the MetaService's file and the storage backend's extra configuration.
+"""Renders SGLang's JSON for MemCache: the MetaService's file and the storage backend's extra configuration.
 
 ``python -m sglang.srt.mem_cache.storage.npu_memcache.start_meta_service --config_path FILE`` sets each key of FILE as
 an attribute of ``memcache_hybrid.MetaConfig``; ``--hicache-storage-backend-extra-config JSON`` does so with

@@ -177,7 +177,7 @@ def _article(name: str) -> str:
 
 
 def _renamed(problems: list[ConfProblem], attributes: Mapping[str, Attribute]) -> list[ConfProblem]:
-    """The conf files' rules speak of ``ock.mmc.*`` keys; say them in the names of this file."""
+    """Translates the ``ock.mmc.*`` keys in the problems to their JSON names."""
     names = {a.spec.name: a.name for a in attributes.values() if a.spec is not None}
     longest_first = sorted(names, key=len, reverse=True)
 

@@ -1,8 +1,8 @@
-"""MemCache's sizes: its grammar to bytes and back, and how it rounds them.
+"""Parses, formats and aligns sizes as MemCache does.
 
 The grammar was read from runs of 1.1.0 and 1.3.0: a decimal number, blanks, then one of b, k, kb, m, mb, g, gb,
 t, tb in any case; no unit means bytes. All units are powers of 1024: ``1GB`` is 1,073,741,824 bytes. ``GiB`` is
-refused. Two points make ``1.2.3GB`` into 1.2 GB without a word, so this module refuses it.
+refused. MemCache silently reads ``1.2.3GB`` as 1.2 GB, so this module refuses it.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def format_mmc_size(size_bytes: int) -> str:
 def alignment_bytes(protocol: str, *, a3: bool = False) -> int:
     """What a size must be a multiple of: 1 GB for ``device_*`` and for every protocol on A3, 2 MB for ``host_*``.
 
-    MemCache rounds up to it without a word, so an unaligned size takes more memory than it says.
+    MemCache silently rounds up to it, so an unaligned size takes more memory than it says.
     """
     return GIB if a3 or protocol.lower().startswith("device_") else 2 * MIB
 

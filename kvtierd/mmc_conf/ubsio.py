@@ -1,8 +1,8 @@
-"""The ``ubsio.*`` keys of the SSD tier, which MemCache hands to UBS IO unseen.
+"""The ``ubsio.*`` keys of the SSD tier, which MemCache hands to UBS IO unchecked.
 
 The names are those of libbio_server.so in the wheels 1.2.0 and 1.3.0 (releases before 1.2 refuse them); types, ranges
 and defaults are those of UBS IO's configuration reference for one host. A key that UBS IO does not know is dropped
-without a word, so an unknown one is an error here.
+silently, so an unknown one is an error here.
 """
 
 from __future__ import annotations

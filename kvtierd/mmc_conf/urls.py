@@ -1,4 +1,4 @@
-"""MemCache's addresses: ``tcp://host:port``, and the HTTP service's two forms.
+"""Parses MemCache's addresses: ``tcp://host:port``, and the two forms of the HTTP address.
 
 MemCache reads addresses loosely: it stops at the first character of the port that is not a digit, takes a scheme
 it does not know as part of a host name, and resolves names once at the start. This module takes the documented
@@ -42,7 +42,7 @@ class MmcUrl(NamedTuple):
 
     @property
     def reach(self) -> Reach:
-        """From where the address can be reached, as far as the text tells."""
+        """From where the address can be reached, without resolving names."""
         if self.host.rstrip(".").lower() == "localhost":
             return "loopback"
         try:
@@ -55,9 +55,13 @@ class MmcUrl(NamedTuple):
             return "any"
         return "public" if address.is_global else "private"
 
-    def same_endpoint(self, other: MmcUrl) -> bool:
-        """Whether both name the same host and port; ``localhost`` is 127.0.0.1."""
-        return self.port == other.port and _canonical(self.host) == _canonical(other.host)
+
+def is_ip_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) -> MmcUrl:
@@ -114,16 +118,6 @@ def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
             ) from None
     elif not _HOST_NAME.fullmatch(host) or len(host) > 253:
         raise UrlError("url-host", f"{text!r}: {host!r} is not a host name or address", f"write {example}")
-
-
-def _canonical(host: str) -> str:
-    host = host.rstrip(".").lower()
-    if host == "localhost":
-        return "127.0.0.1"
-    try:
-        return str(ipaddress.ip_address(host))
-    except ValueError:
-        return host
 
 
 def _example(schemes: tuple[str, ...]) -> str:

@@ -1,7 +1,7 @@
-"""Judges one value against the key table: what MemCache refuses and what it reads otherwise than written.
+"""Validates one value against the key table, reporting what MemCache refuses or misreads.
 
 The rules are those of the real parser (measured on 1.3.0): booleans are true, false, 1 or 0 in any case; an
-integer has an optional sign and nothing else; choices do not care for case; a text value runs to the end of the
+integer has an optional sign and nothing else; choices are case-insensitive; a text value runs to the end of the
 line, comment and all.
 """
 
@@ -137,7 +137,7 @@ class _ValueCheck:
             self.report(
                 "empty-value",
                 f"the value is empty; MemCache refuses that for {_article(self.spec.type)}",
-                f"write {self._right()}{keep}",
+                f"write {self._expected()}{keep}",
             )
 
     def _inline_comment(self) -> bool:
@@ -194,7 +194,7 @@ class _ValueCheck:
             self.report(
                 "bad-int",
                 f"{self.shown} is not a whole number; MemCache refuses the file",
-                f"write {self._right()}",
+                f"write {self._expected()}",
             )
             return
         number = int(self.value)
@@ -202,8 +202,8 @@ class _ValueCheck:
             self.report(
                 "out-of-range",
                 f"{number} is out of range; MemCache takes {low} to {high}",
-                f"write {self._right()}"
-                + (" (99 is the most)" if self.spec.name == "ock.mmc.evict_threshold_high" else ""),
+                f"write {self._expected()}"
+                + (" (99 is the maximum)" if self.spec.name == "ock.mmc.evict_threshold_high" else ""),
             )
 
     def _check_choice(self) -> None:
@@ -223,7 +223,7 @@ class _ValueCheck:
             size_bytes = parse_mmc_size(self.value)
         except ValueError as error:
             code = "bad-size-unit" if re.search(r"(?i)[kmgt]ib$", self.value) else "bad-size"
-            self.report(code, str(error), f"write {self._right()}")
+            self.report(code, str(error), f"write {self._expected()}")
             return
         if size_bytes > MAX_SIZE_BYTES:
             self.report(
@@ -252,7 +252,7 @@ class _ValueCheck:
         self._check_canonical(url)
 
     def _check_canonical(self, url: MmcUrl) -> None:
-        """MemCache changes its mind between releases about anything but the plain form."""
+        """Warns about non-canonical URLs, which releases interpret differently."""
         if self.value != str(url):
             self.report("url-form", f"{self.shown} is an unusual form of {url}", f"write {url}", "warning")
 
@@ -327,7 +327,7 @@ class _ValueCheck:
         if any(c < " " for c in self.value):
             self.report("odd-character", "the value contains a control character", "type the value again")
 
-    def _right(self) -> str:
+    def _expected(self) -> str:
         spec = self.spec
         match spec.type:
             case ValueType.INT if spec.low is not None and spec.high is not None:

@@ -1,4 +1,4 @@
-"""Which releases of MemCache the key table knows, and how a written version is read."""
+"""Lists the supported MemCache releases and resolves a version string to one of them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
     """The known release that stands for ``text``.
 
     "1.3" means the newest known patch of 1.3, and so does a patch newer than the newest known one. A minor
-    version that is not known is refused, since MemCache ends on a key it does not know; the caller may name
+    version that is not known is refused, since MemCache exits on a key it does not know; the caller may name
     the known release to use in its place.
 
     Args:

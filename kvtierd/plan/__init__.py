@@ -1,5 +1,5 @@
-"""PURE: settings + inventory -> NodePlan. No I/O, no clock.
+"""Computes a NodePlan from settings and inventory. Pure: no I/O, no clock.
 
-``model`` owns the types that the rest of the house fills in (``host`` the inventory) or carries out
-(``units`` the unit specifications).
+Start at ``planner``. Its input (``inventory``) is collected by ``kvtierd.host``; its output (``model``) is applied by
+``kvtierd.provision`` and ``kvtierd.units``.
 """

@@ -1,4 +1,4 @@
-"""Where the MetaService and its config store listen, and which ports that takes."""
+"""Chooses the addresses of the MetaService and its config store, and claims their ports."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def plan_addresses(
     alias: str = "",
     engine_ports: AbstractSet[int],
 ) -> MetaAddress:
-    """Claims this node's ports for the MetaService and the endpoint before it.
+    """Claims this node's ports for the MetaService and the endpoint in front of it.
 
     Args:
         settings: the settings.
@@ -35,17 +35,17 @@ def plan_addresses(
         node: this node, where its MetaService listens.
         master: the node whose MetaService clients talk to without an endpoint of their own.
         alias: the host name that stands for the master, where engines are given one.
-        engine_ports: ports that engines will claim; defaults give way to them.
+        engine_ports: ports that engines will claim; default ports avoid them.
     """
     meta = settings.meta
     relay = meta.endpoint == "relay"
-    alone = settings.cluster.mode == "standalone"
-    bind = LOOPBACK if relay or alone else node_address(settings.cluster, node)
-    dial = alias or (LOOPBACK if relay or alone else node_address(settings.cluster, master))
+    standalone = settings.cluster.mode == "standalone"
+    bind = LOOPBACK if relay or standalone else node_address(settings.cluster, node)
+    dial = alias or (LOOPBACK if relay or standalone else node_address(settings.cluster, master))
     owner = ENDPOINT_ID if relay else META_ID
-    written = {p for p in (meta.metrics_port, meta.backend_port, meta.backend_config_store_port) if p}
+    configured = {p for p in (meta.metrics_port, meta.backend_port, meta.backend_config_store_port) if p}
     links = _link_ports(meta, pool)
-    written |= {meta.port, meta.config_store_port, *links, *engine_ports}
+    configured |= {meta.port, meta.config_store_port, *links, *engine_ports}
     ports.claim(meta.port, owner, "MetaService for engines", address=bind, setting="[meta] port")
     ports.claim(
         meta.config_store_port, owner, "config store for engines", address=bind,
@@ -55,16 +55,16 @@ def plan_addresses(
     metrics_port = meta.metrics_port or DEFAULT_METRICS_PORT
     if relay:
         server_port = _backend(ports, meta.backend_port, meta.port, "MetaService behind the endpoint",
-                               "[meta] backend_port", written)  # fmt: skip
+                               "[meta] backend_port", configured)  # fmt: skip
         server_store_port = _backend(
             ports, meta.backend_config_store_port, meta.config_store_port, "config store behind the endpoint",
-            "[meta] backend_config_store_port", written,
+            "[meta] backend_config_store_port", configured,
         )  # fmt: skip
     if meta.metrics_port:
         ports.claim(metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port")
     else:
         metrics_port = ports.claim_default(
-            metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port", avoid=written
+            metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port", avoid=configured
         )
     for port in links:
         ports.claim(port, "pool", "links between ranks", setting="[meta] hcom_port")
@@ -78,7 +78,7 @@ def plan_addresses(
 
 
 def bracketed(host: str) -> str:
-    """A host as it stands before a port."""
+    """The host part of ``host:port``: an IPv6 address gets brackets."""
     return f"[{host}]" if ":" in host else host
 
 
@@ -88,14 +88,14 @@ def node_address(cluster: ClusterSettings, node: str) -> str:
 
 
 def _backend(
-    ports: PortPlan, wanted: int | None, beside: int, purpose: str, setting: str, written: set[int]
+    ports: PortPlan, wanted: int | None, front_port: int, purpose: str, setting: str, configured: set[int]
 ) -> int:
     if wanted:
         return ports.claim(wanted, META_ID, purpose, setting=setting)
-    return ports.claim_default(beside + 1, META_ID, purpose, setting=setting, avoid=written)
+    return ports.claim_default(front_port + 1, META_ID, purpose, setting=setting, avoid=configured)
 
 
 def _link_ports(meta: MetaSettings, pool: PoolPlan) -> range:
-    """One for each rank, from [meta] hcom_port on, for the protocols that need them."""
+    """One port per rank, starting at [meta] hcom_port, for the protocols that need them."""
     ranks = pool.providers + len(pool.extra_holders) + pool.clients if uses_hcom(pool.protocol) else 0
     return range(meta.hcom_port, meta.hcom_port + ranks)

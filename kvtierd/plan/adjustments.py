@@ -1,7 +1,7 @@
-"""PURE: what kvtierd's own actions have changed beside the settings: thresholds, and pool holders that were added.
+"""Changes that the policy made on top of the settings: eviction thresholds and added pool holders.
 
-An input of the plan like settings and inventory, so that there is one plan and one loop that makes it true. It is kept
-in the state directory and outlives the daemon; ``kvtierctl policy reset`` takes it all back.
+They are an input of the plan, like settings and inventory, so that there is one plan and one reconcile loop. They are
+stored in the state directory and survive a restart; ``kvtierctl policy reset`` reverts them.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class AddedHolder(Record):
 
     @property
     def name(self) -> str:
-        """Of its unit, without ``kvtier-pool-``."""
+        """The unit name, without ``kvtier-pool-``."""
         return f"{ADDED}{self.index}"
 
 
 class Adjustments(Record):
-    """Everything that was changed. ``None``: as the settings say."""
+    """All current policy changes. ``None``: the configured value applies."""
 
     evict_high: Annotated[int, Field(ge=1, le=99)] | None = None
     evict_low: Annotated[int, Field(ge=1, le=98)] | None = None
@@ -42,11 +42,10 @@ class Adjustments(Record):
 
     @property
     def added_bytes(self) -> int:
-        """Memory of all added holders."""
         return sum(h.dram_bytes for h in self.holders)
 
     def with_holder(self, dram_bytes: int) -> tuple[Adjustments, AddedHolder]:
-        """One more, under the lowest free number. Raises ``PlanError``: there is none."""
+        """Adds a holder with the lowest free index. Raises ``PlanError`` if none is free."""
         used = {h.index for h in self.holders}
         index = next((i for i in range(MAX_HOLDERS) if i not in used), None)
         if index is None:
@@ -55,12 +54,11 @@ class Adjustments(Record):
         return self.model_copy(update={"holders": (*self.holders, holder)}), holder
 
     def without_holder(self, name: str) -> Adjustments:
-        """All but the one of this name."""
         return self.model_copy(update={"holders": tuple(h for h in self.holders if h.name != name)})
 
     @property
     def thresholds(self) -> tuple[int, int] | None:
-        """Both or none: half a pair says nothing."""
+        """(high, low) if both are set and consistent, else ``None``."""
         if self.evict_high is None or self.evict_low is None or self.evict_low >= self.evict_high:
             return None
         return self.evict_high, self.evict_low
@@ -81,10 +79,10 @@ def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
 def check_holders(
     holders: Iterable[AddedHolder], pool: PoolPlan, devices: int | None, remarks: Remarks
 ) -> tuple[AddedHolder, ...]:
-    """Those that this plan can have; the others are left out and named.
+    """Returns the added holders that fit this plan, and adds a note for each of the others.
 
     Args:
-        holders: That were added.
+        holders: The added holders.
         pool: The plan without them.
         devices: Dies of this node; ``None``: any number, as in emulation.
         remarks: Where the notes go.
@@ -101,7 +99,7 @@ def check_holders(
         if why:
             remarks.note("pool.added-left-out", f"the added pool holder {holder.name} is left out: {why}")
             continue
-        # MemCache wants max.dram.size alike on all ranks, and no rank may bring more.
+        # MemCache needs the same max.dram.size on all ranks, and no rank may exceed it.
         fits = align_down(min(holder.dram_bytes, pool.dram_bytes_per_provider), pool.alignment_bytes or 1)
         kept.append(holder.model_copy(update={"dram_bytes": fits}))
     return tuple(kept)
@@ -124,7 +122,7 @@ def room_for_holder(
         added: Holders that were added already.
         available_bytes: Memory of the host that is available now.
         keep_free_bytes: What must be left of it.
-        shm_free_bytes: Room in /dev/shm, where the pool's memory goes there; ``None``: it does not.
+        shm_free_bytes: Free space in /dev/shm; ``None`` if the pool does not use it.
     """
     holders = pool.providers + len(pool.extra_holders) + added
     if pool.placement != "standalone" or (devices is not None and holders >= devices):

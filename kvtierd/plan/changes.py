@@ -1,4 +1,4 @@
-"""PURE: what going from one plan to the next does to units and to cached blocks."""
+"""Compares two plans: which units change, and whether cached blocks survive."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class Changes:
 def compare_plans(
     before: NodePlan | None, after: NodePlan, running: Mapping[str, str], *, purge_on_unclean: bool
 ) -> Changes:
-    """What ``after`` costs once its stale units have restarted.
+    """The effect of applying ``after`` and restarting its stale units.
 
     Args:
-        before: The plan in force, if there is one.
+        before: The current plan, if there is one.
         after: The new plan.
         running: Unit id -> the digest that its process was started with.
         purge_on_unclean: The setting of that name.
@@ -41,15 +41,15 @@ def compare_plans(
     new = {u.id: u.digest for u in after.units}
     stale = [unit for unit, digest in new.items() if running.get(unit, digest) != digest]
     removed = [unit for unit in old if unit not in new]
-    in_force = before or after
-    holding = [u.id for u in in_force.units if u.id in running and _holds_memory(in_force, u)]
-    ending = [unit for unit in holding if unit in stale or unit in removed]
+    current = before or after
+    holding = [u.id for u in current.units if u.id in running and _holds_memory(current, u)]
+    stopping = [unit for unit in holding if unit in stale or unit in removed]
     quiesced = ENDPOINT_ID in running and ENDPOINT_ID not in (*stale, *removed)
     blocks: Blocks = "kept"
     why = ""
-    if ending:
-        blocks = "lost" if ending == holding else "partly_lost"
-        why = f"they are in the memory of {', '.join(ending)}"
+    if stopping:
+        blocks = "lost" if stopping == holding else "partly_lost"
+        why = f"they are in the memory of {', '.join(stopping)}"
     if blocks != "lost" and META_ID in stale and purge_on_unclean and not quiesced:
         blocks, why = "lost", "the MetaService restarts with no endpoint holding requests back meanwhile"
     return Changes(

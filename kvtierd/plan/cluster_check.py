@@ -1,4 +1,4 @@
-"""What the settings say of the cluster, held against this node."""
+"""Validates the cluster settings for this node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvtierd.settings import Settings
 
 
 def check_cluster(settings: Settings, node: str, remarks: Remarks) -> None:
-    """Refuses what cannot work, or is open to anybody, on this node of the cluster."""
+    """Refuses cluster settings that cannot work on this node, or are insecure."""
     cluster, meta = settings.cluster, settings.meta
     if any(p.witness and p.name == node for p in cluster.peers):
         remarks.refuse(
@@ -16,11 +16,11 @@ def check_cluster(settings: Settings, node: str, remarks: Remarks) -> None:
             f"this node ({node}) is a witness: it only votes and runs nothing",
             "restart kvtierd there, which then only votes, or take witness = true out",
         )
-    beyond = [e for e in cluster.etcd.endpoints if not _is_local(e)]
-    if cluster.mode == "etcd" and cluster.etcd.tls is None and beyond and not cluster.insecure:
+    remote = [e for e in cluster.etcd.endpoints if not _is_local(e)]
+    if cluster.mode == "etcd" and cluster.etcd.tls is None and remote and not cluster.insecure:
         remarks.refuse(
             "cluster.etcd-plain",
-            f"etcd at {beyond[0]} would be talked to without TLS: anybody in the network could name the master",
+            f"etcd at {remote[0]} would be talked to without TLS: anybody in the network could name the master",
             "write [cluster.etcd] tls = { ca, cert, key }, or [cluster] insecure = true",
         )
     if cluster.mode in {"lease", "etcd"} and meta.runner == "docker":

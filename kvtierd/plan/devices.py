@@ -1,4 +1,4 @@
-"""The dies that engines are given: each to one engine, there at all, and held by nobody else."""
+"""Checks that each engine's devices exist, are not shared and are not held by another process."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ def check_devices(
 ) -> None:
     """Refuses dies that two engines want, and dies that are not there."""
     devices = [d for e in engines for d in e.devices]
-    doubled = sorted({d for d in devices if devices.count(d) > 1})
-    if doubled:
-        users = ", ".join(e.name for e in engines if doubled[0] in e.devices)
-        remarks.refuse("engine.device-shared", f"device {doubled[0]} is given to several engines: {users}")
+    duplicates = sorted({d for d in devices if devices.count(d) > 1})
+    if duplicates:
+        users = ", ".join(e.name for e in engines if duplicates[0] in e.devices)
+        remarks.refuse("engine.device-shared", f"device {duplicates[0]} is given to several engines: {users}")
     known = {npu.device for npu in inventory.npus}
     absent = sorted(set(devices) - known)
     if absent and not emulated:
@@ -30,7 +30,7 @@ def check_devices(
 
 
 def held_card(engine: EngineSettings, inventory: Inventory, owned_pids: AbstractSet[int]) -> str | None:
-    """A process of somebody else on one of the engine's cards: it would fail minutes later for want of memory."""
+    """Describes a foreign process on the engine's devices, which would make it run out of memory minutes later."""
     places = {(n.card, n.chip): n.device for n in inventory.npus if n.device in engine.devices}
     for process in inventory.npu_processes:
         device = places.get((process.card, process.chip))

@@ -1,4 +1,7 @@
-"""Whether what a unit was started with is still what it would be started with: a digest of its files."""
+"""Hashes a unit's files to detect that it needs a restart.
+
+Running units are compared by this digest after an upgrade, so its input must stay the same across releases.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""PURE: how clients without a local endpoint come to another master (``[meta] endpoint = "direct"`` in a cluster).
+"""Plans how clients without a local endpoint follow a failover (``[meta] endpoint = "direct"`` in a cluster).
 
-A client of MemCache leaves a MetaService only when its link breaks. Then it dials what its configuration says, and that
-must have changed by then. There are three ways, and which of them works is a matter of release and kind of client:
+A MemCache client leaves a MetaService only when its connection breaks. It reconnects to the configured address, which
+must have changed by then. There are three methods; which one works depends on the release and the kind of client:
 
-- *conf*: the addresses in its mmc-local.conf are rewritten while it runs. Clients with memory access take that (measured on
+- *conf*: the addresses in its mmc-local.conf are rewritten while it runs. Clients with memory access reload it (measured on
   1.3.0: dialled at the next reconnect, about 11 s; since 1.1.3 by that release's ``dynamic_config`` keys). One that only
   looks up (``init_bm=False``: vLLM's scheduler) still dials the old address a minute later (measured).
-- *alias*: the addresses have a host name, and what /etc/hosts says of it is changed. All kinds of clients follow (measured
+- *alias*: the addresses use a host name, whose entry in /etc/hosts is changed. All kinds of clients follow (measured
   on 1.3.0: 7.2 to 7.4 s). Releases before 1.2 resolve a name once, at the start.
-- *restart*: what nothing else reaches is started anew, one at a time.
+- *restart*: all other clients are restarted, one at a time.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Final, Literal
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.keyspec import V1_1_3, V1_2
+from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 from kvtierd.plan.addresses import bracketed
 from kvtierd.plan.inventory import Record
@@ -29,64 +30,68 @@ from kvtierd.settings import Settings
 
 CONF_SINCE: Final = V1_1_3
 NAMES_SINCE: Final = V1_2
-Kind = Literal["pool", "full", "any"]
+ClientKind = Literal["pool", "full", "any"]
 """``pool``: a pool holder; ``full``: an engine all of whose clients have memory access and read mmc-local.conf; ``any``: one
 that has others, or does not say."""
 
 _LABEL = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 
 
-class Way(Record):
-    """How one kind of client follows, and why this way."""
+class FailoverMethod(Record):
+    """How one kind of client follows a failover, and the reason."""
 
     means: Means
     why: str
 
 
-def way_of(version: str, kind: Kind, *, alias: bool) -> Way:
-    """The way for one kind of client.
+def failover_method(version: str, kind: ClientKind, *, alias: bool) -> FailoverMethod:
+    """Chooses the failover method for one kind of client.
 
     Args:
-        version: MemCache's; "" or one that is not known: nothing is taken for granted.
-        kind: What the client is.
+        version: The MemCache version; if empty or unknown, the client is restarted.
+        kind: The kind of client.
         alias: Whether a line in /etc/hosts is allowed.
     """
-    known = _known(version)
+    known = _known_version(version)
     if known is None:
-        return Way(
+        return FailoverMethod(
             means="restart",
             why=f"MemCache {version or 'of an unknown version'} is not known to follow a change",
         )
     rewritten = f"MemCache {known} takes new addresses from its file while it runs"
     if kind == "pool":
-        # Its file is its own, and no file of the host is touched for it.
+        # A holder has its own conf file, so /etc/hosts is not needed.
         if known >= CONF_SINCE:
-            return Way(means="conf", why=f"{rewritten}, and a pool holder is a full client")
-        return Way(means="restart", why=f"MemCache {known} reads its file once, at the start")
+            return FailoverMethod(means="conf", why=f"{rewritten}, and a pool holder is a full client")
+        return FailoverMethod(means="restart", why=f"MemCache {known} reads its file once, at the start")
     if alias and known >= NAMES_SINCE:
-        return Way(
+        return FailoverMethod(
             means="alias",
             why=f"MemCache {known} looks the name up again when it reconnects, whatever the client",
         )
     no_name = f"MemCache {known} looks a name up once" if known < NAMES_SINCE else "[meta] host_alias is off"
     if kind == "full" and known >= CONF_SINCE:
-        return Way(means="conf", why=f"{rewritten}, and all clients of this engine are full ones; {no_name}")
+        return FailoverMethod(
+            means="conf", why=f"{rewritten}, and all clients of this engine are full ones; {no_name}"
+        )
     if known < CONF_SINCE:
-        return Way(means="restart", why=f"MemCache {known} reads its file once, at the start; {no_name}")
-    return Way(
+        return FailoverMethod(
+            means="restart", why=f"MemCache {known} reads its file once, at the start; {no_name}"
+        )
+    return FailoverMethod(
         means="restart",
         why="a rewritten file does not reach clients without memory access, and this engine may have such; "
         + no_name,
     )
 
 
-def names_work(version: str) -> bool:
+def resolves_names_again(version: str) -> bool:
     """Whether clients of this release look a host name up again when they reconnect."""
-    known = _known(version)
+    known = _known_version(version)
     return known is not None and known >= NAMES_SINCE
 
 
-def _known(version: str) -> MmcVersion | None:
+def _known_version(version: str) -> MmcVersion | None:
     try:
         return resolve_version(version) if version else None
     except ConfError:
@@ -105,11 +110,11 @@ def is_direct_cluster(settings: Settings) -> bool:
 
 def uses_alias(settings: Settings, version: str) -> bool:
     """Whether engines are given the host name instead of an address."""
-    return is_direct_cluster(settings) and settings.meta.host_alias and names_work(version)
+    return is_direct_cluster(settings) and settings.meta.host_alias and resolves_names_again(version)
 
 
 def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
-    """What must not be done without the endpoint becomes a refusal."""
+    """Refuses settings that are unsafe or cannot work without the endpoint."""
     cluster, meta = settings.cluster, settings.meta
     _check_tls(settings, remarks)
     if not is_direct_cluster(settings):
@@ -120,7 +125,7 @@ def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
             "direct.insecure",
             'endpoint = "direct" would have the MetaService listen beyond loopback without TLS: anybody in the network could'
             " read and write the cached KV, and empty the pool",
-            'write [meta] tls = true (certificates: kvtierctl certs), or endpoint = "relay"; or take the risk in writing:'
+            'write [meta] tls = true (certificates: kvtierctl certs), or endpoint = "relay"; or accept the risk:'
             " [cluster] insecure = true",
         )
     if not uses_alias(settings, version):
@@ -130,14 +135,14 @@ def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
         remarks.refuse(
             "direct.alias-name",
             f"{name} is not a host name: the name of the cluster cannot be a part of one",
-            "give [cluster] name small letters, digits and '-' only, or write [meta] host_alias = false",
+            "give [cluster] name lower-case letters, digits and '-' only, or write [meta] host_alias = false",
         )
-    unnumbered = sorted(n for n, a in addresses.items() if not _is_number(a))
-    if unnumbered:
+    with_host_name = sorted(n for n, a in addresses.items() if not is_ip_address(a))
+    if with_host_name:
         remarks.refuse(
             "direct.address",
-            f"the address of {unnumbered[0]} ({addresses[unnumbered[0]]}) is a name; a line of /etc/hosts needs a number",
-            "write numbers in [cluster] peers, or [meta] host_alias = false",
+            f"the address of {with_host_name[0]} ({addresses[with_host_name[0]]}) is a name; /etc/hosts needs an IP address",
+            "write IP addresses in [cluster] peers, or [meta] host_alias = false",
         )
     for engine in settings.engine:
         hosts = next((m for m in engine.mounts if m.split(":")[1:2] == ["/etc/hosts"]), None)
@@ -159,12 +164,12 @@ def _check_tls(settings: Settings, remarks: Remarks) -> None:
             " mutual TLS between the nodes is its own",
             "take tls out of [meta]; traffic between nodes is encrypted all the same",
         )
-    boxed = ["[meta]"] if settings.meta.runner == "docker" else []
-    boxed += [f"engine {e.name}" for e in settings.engine if e.runner == "docker"]
-    if boxed:
+    containers = ["[meta]"] if settings.meta.runner == "docker" else []
+    containers += [f"engine {e.name}" for e in settings.engine if e.runner == "docker"]
+    if containers:
         remarks.refuse(
             "meta.tls-container",
-            f"[meta] tls = true and a container ({boxed[0]}): the host's OpenSSL need not fit into an image",
+            f"[meta] tls = true and a container ({containers[0]}): the host's OpenSSL may not work in its image",
             'run it with runner = "host", or write endpoint = "relay"',
         )
     users = {settings.meta.user, *(e.user for e in settings.engine)}
@@ -177,16 +182,8 @@ def _check_tls(settings: Settings, remarks: Remarks) -> None:
         )
 
 
-def _is_number(address: str) -> bool:
-    try:
-        ipaddress.ip_address(address)
-    except ValueError:
-        return False
-    return True
-
-
 def _is_loopback(address: str) -> bool:
-    return _is_number(address) and ipaddress.ip_address(address).is_loopback
+    return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
 
 
 # -- the plan of one node
@@ -200,13 +197,13 @@ def plan_direct(
     follow: Mapping[str, bool],
     remarks: Remarks,
 ) -> DirectPlan | None:
-    """How each client of this node follows; ``None`` when there is no change of master to follow without an endpoint.
+    """The failover method of each local client; ``None`` unless this is a cluster without endpoints.
 
     Args:
         settings: The settings.
-        version: MemCache's.
+        version: The MemCache version.
         master: The node that the files of this plan point to.
-        units: Those of the plan.
+        units: The plan's units.
         follow: Engines' ids that use the pool -> whether their drivers say that all their clients are full ones and read
             mmc-local.conf.
         remarks: Collects the notes.
@@ -223,11 +220,13 @@ def plan_direct(
     for unit in units:
         if unit.kind != "pool" and unit.id not in follow:
             continue
-        kind: Kind = "pool" if unit.kind == "pool" else "full" if follow[unit.id] else "any"
-        way = way_of(version, kind, alias=settings.meta.host_alias)
-        clients.append(DirectClient(unit=unit.id, means=way.means, why=way.why))
-        if way.means == "restart":
-            remarks.note("direct.restart", f"{unit.id} is restarted with every change of master: {way.why}")
+        kind: ClientKind = "pool" if unit.kind == "pool" else "full" if follow[unit.id] else "any"
+        method = failover_method(version, kind, alias=settings.meta.host_alias)
+        clients.append(DirectClient(unit=unit.id, means=method.means, why=method.why))
+        if method.means == "restart":
+            remarks.note(
+                "direct.restart", f"{unit.id} is restarted with every change of master: {method.why}"
+            )
     return DirectPlan(
         alias=alias,
         master=master,

@@ -1,8 +1,8 @@
-"""PURE: a unit's command inside a container, as an argument list. Never a shell, and no value of the environment in argv.
+"""Builds the docker command line of a unit. No shell is used, and no environment value appears in argv.
 
 The container is the one of the vLLM Ascend practice guide: host network, the cards' devices, the driver's tools and
 libraries from the host. The directory of MemCache's files is mounted as a directory, so that a file replaced in it is
-seen inside; a single mounted file would stay the old one for ever.
+seen inside; a single mounted file would keep its old content.
 """
 
 from __future__ import annotations
@@ -60,10 +60,10 @@ def docker_argv(
     stop_signal: str = "SIGTERM",
     resources: Resources = NO_RESOURCES,
 ) -> tuple[str, ...]:
-    """The whole command line.
+    """The command line that runs ``command`` in a container.
 
     Args:
-        toolchain: for the wrapper that takes care of a container left behind and of an orderly stop.
+        toolchain: for the wrapper that removes a leftover container and stops this one gracefully.
         name: the container's name; the unit's id.
         image: the image.
         command: what runs inside.
@@ -77,9 +77,9 @@ def docker_argv(
         read_only: the same, and the container may not write to them.
         mounts: the operator's, ``source:target[:ro]``.
         shm_size: of the container's /dev/shm; ``None``: docker's default.
-        stop_seconds: what ``docker stop`` gives it.
+        stop_seconds: the timeout of ``docker stop``.
         stop_signal: what ``docker stop`` sends.
-        resources: its CPUs and its memory; docker has no priority to give.
+        resources: CPU and memory limits; docker cannot set a priority.
     """
     program = ("--docker", toolchain.docker) if toolchain.docker else ()
     cards = die_devices(devices, npus)
@@ -154,7 +154,7 @@ def container_env(env: Mapping[str, str], devices: Sequence[int]) -> dict[str, s
 def exec_argv(
     toolchain: Toolchain, *, name: str, command: Sequence[str], variables: Iterable[str] = ()
 ) -> tuple[str, ...]:
-    """A further command in a container that runs, with these variables of docker's own environment."""
+    """The ``docker exec`` command line for a running container; ``variables`` are passed through."""
     argv = [toolchain.docker or "docker", "exec"]
     for variable in variables:
         argv += ["-e", variable]

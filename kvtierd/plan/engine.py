@@ -1,4 +1,4 @@
-"""What the planner asks an engine plugin, as values: the context it gives and the launch it gets back.
+"""The engine driver protocol and its value types: the context passed in, the launch and observations returned.
 
 The plugin API proper is ``kvtierd.hookspecs``; the value types live here because the planner owns them.
 """
@@ -56,7 +56,7 @@ ENGINE_BASE_ENV: Final[Mapping[str, str]] = {
     "LANG": "C.UTF-8",
     "PYTHONUNBUFFERED": "1",
 }
-"""What an engine in Python needs at the least; a launch's ``env`` inherits nothing."""
+"""The minimal environment of a Python engine; a launch's ``env`` inherits nothing."""
 
 
 class EngineContext(Record):
@@ -74,8 +74,8 @@ class EngineContext(Record):
     ``addresses`` their addresses by name, ``nic`` this node's interface for traffic between them. ``role`` is for
     prefill/decode disaggregation. ``l2_bytes`` is the host memory for an engine's own second tier, for the whole engine.
     ``runner`` "docker": ``argv`` is what runs inside the image; kvtierd wraps it. ``l3_switch``: the operator wants to
-    take L3 off and on while the engine runs, so the launch has to make that possible. ``profile`` is what the installed
-    engine says of its options (``EngineProfile.has`` is ``None`` where that is unknown); the launch is checked by it.
+    detach and attach L3 while the engine runs, so the launch has to make that possible. ``profile`` is what the installed
+    engine reports about its options (``EngineProfile.has`` is ``None`` where that is unknown); the launch is checked by it.
     """
 
     name: str
@@ -118,7 +118,7 @@ class EngineContext(Record):
 
 
 class EngineLaunch(Record):
-    """How to run the engine: what a driver answers. ``env`` is complete, nothing is inherited."""
+    """How to run the engine, as returned by its driver. ``env`` is complete, nothing is inherited."""
 
     argv: tuple[str, ...]
     env: dict[str, str] = Field(default_factory=dict)
@@ -139,18 +139,18 @@ class EngineLaunch(Record):
 
 
 class EngineObservation(Record):
-    """What an engine says of itself, in one shape for all engines. ``None`` is unknown, never zero.
+    """An engine's metrics in a form common to all engines. ``None`` is unknown, never zero.
 
     Token counters count since the engine's start. ``*_window_rate`` are the engine's own recent rates (0 to 1), as its
-    log line says them: for show, never for decisions. ``kv_tokens`` is the room of the L1 cache in tokens,
+    log line reports them: for display, never for decisions. ``kv_tokens`` is the capacity of the L1 cache in tokens,
     ``kv_tokens_by_concurrency`` the same by its "maximum concurrency" figure where the two can differ (hybrid
-    models). ``kv_blocks`` is that room in blocks, from an engine that does not say how many tokens a block has.
-    ``kv_pool_tokens``: ``kv_memory_bytes`` is that of one of the engine's pools, which has room for so many tokens (a
+    models). ``kv_blocks`` is that capacity in blocks, from an engine that does not say how many tokens a block has.
+    ``kv_pool_tokens``: ``kv_memory_bytes`` is that of one of the engine's pools, which holds this many tokens (a
     hybrid model has several). ``l3_written_tokens`` are those that L3 has taken since the engine's start. ``ttft_buckets``
     is the histogram of the time to the first token since then: upper bound in seconds (infinity last) -> how many
     requests took at most that. ``l3_load_buckets`` is that of the time which one load from L3 took, ``l3_load_keys`` how
     many keys those loads asked for. ``l3_saving_requests`` have ended and keep ``l3_saving_blocks`` of L1 until L3 has
-    taken them. ``fatal`` is a sign that the engine cannot go on, in its own words.
+    taken them. ``fatal`` is the engine's own message for an unrecoverable error.
 
     ``progress`` is the sum of the engine's counters that grow only while it computes (tokens, steps); hangs are found by
     it. ``paused`` says why the engine computes nothing on purpose: it then gets no probe and does not count as hung.
@@ -220,7 +220,7 @@ class EngineDriver(Protocol):
         ...
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """What one line of the engine's output says, ``None`` for nothing. Pure, and quick: it sees every line."""
+        """Parses one line of the engine's output; ``None`` if irrelevant. Pure and fast: it is called for every line."""
         ...
 
     def generation(self, context: EngineContext) -> HttpCall:
@@ -244,7 +244,7 @@ class EngineDriver(Protocol):
         ...
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """The requests that attach (``on``) or detach L3 while the engine runs. Both twice in a row must do no harm.
+        """The requests that attach (``on``) or detach L3 while the engine runs. They must be idempotent.
 
         Raises:
             ValueError: it cannot, with this context (``context.l3_switch`` is off) or ever; the text says why.

@@ -52,7 +52,7 @@ def engine_context(
 
 
 def _engine_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:
-    """As installed in the engine's interpreter; an image's is not known."""
+    """The version installed in the engine's interpreter; unknown for an image."""
     if engine.runner == "docker":
         return None
     install = node.inventory.install_in(_engine_python(node, engine))
@@ -62,7 +62,7 @@ def _engine_version(node: NodeContext, driver: EngineDriver, engine: EngineSetti
 def _profile(
     node: NodeContext, driver: EngineDriver, engine: EngineSettings, version: str | None
 ) -> EngineProfile:
-    """What the engine itself says of its options, else what the plugin has recorded of the nearest version."""
+    """The options that the engine reported, else the plugin's recorded profile of the nearest version."""
     place = engine.image if engine.runner == "docker" else _engine_python(node, engine)
     asked = node.inventory.profile_in(place or "", driver.package)
     if asked is not None and asked.options:
@@ -72,7 +72,7 @@ def _profile(
 
 
 def _engine_python(node: NodeContext, engine: EngineSettings) -> str:
-    """Its own, else [meta] python where that is one of the same kind of place, else the host's."""
+    """The engine's interpreter, else [meta] python (unless that is in an image and the engine is not), else the host's."""
     named = node.settings.meta.python if engine.runner == "docker" or not node.meta_in_container else None
     return engine.python or named or node.python
 

@@ -1,4 +1,4 @@
-"""PURE: what an installed engine says of its own command line, and whether a command line fits it."""
+"""Describes the options that an installed engine accepts, and validates a command line against them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pydantic import Field
 from kvtierd.plan.record import Record
 
 Form = Literal["word", "whole", "number", "size", "object", "list"]
-_MEANS: dict[str, str] = {
+_FORM_NAMES: dict[str, str] = {
     "whole": "a whole number",
     "number": "a number",
     "size": "a size such as 32K",
@@ -30,8 +30,8 @@ class EngineOption(Record):
         accepts: Which forms of value it takes; none: it takes no value.
         choices: The only values it takes, where it says so.
         count: How many values, as argparse has it ("+", "*", "?", "2"); "": one.
-        default: What holds without it, where that is a plain value.
-        removed: The engine stops when it is given, with this text.
+        default: Its default, if that is a scalar.
+        removed: The error message with which the engine rejects it.
         deprecated: It goes away in a later version; "" or what to write instead.
     """
 
@@ -45,7 +45,7 @@ class EngineOption(Record):
 
 
 class OptionKeys(Record):
-    """The keys of an option that holds JSON. ``strict``: the engine stops at others. ``refused``: with this text."""
+    """The keys of a JSON option. ``strict``: unknown keys are fatal. ``refused``: rejected key -> error message."""
 
     keys: frozenset[str] = frozenset()
     refused: dict[str, str] = Field(default_factory=dict)
@@ -53,7 +53,7 @@ class OptionKeys(Record):
 
 
 class EngineProfile(Record):
-    """One version of an engine. Without options nothing is known of it.
+    """The options of one engine version. Empty ``options`` means unknown.
 
     Attributes:
         package, version: Whose profile it is.
@@ -85,7 +85,7 @@ class EngineProfile(Record):
         return None if not self.options else option is not None and not option.removed
 
     def speaks_for(self, version: str | None) -> bool:
-        """Whether an engine of this version would say the same: it was asked itself, or its minor version is on record."""
+        """Whether the profile applies to this version: reported by the engine, or recorded for the same minor version."""
         return not self.recorded or (version or "").split(".")[:2] == self.version.split(".")[:2]
 
     def has_key(self, table: str, key: str) -> bool | None:
@@ -94,7 +94,7 @@ class EngineProfile(Record):
 
 
 class ProfileSource(Record):
-    """How a driver's engine is asked for its profile, and what is known of it when it cannot be.
+    """How to query a driver's engine for its profile, and the fallback if that fails.
 
     Attributes:
         start: How its command line begins: ``("-m", "MODULE")``, or ``("PROGRAM", "SUBCOMMAND")`` with a program beside the
@@ -108,38 +108,38 @@ class ProfileSource(Record):
     recorded: EngineProfile = EngineProfile()
 
 
-class Misfit(NamedTuple):
-    """Something in a command line that does not fit. ``fatal``: the engine would stop at it."""
+class ArgumentProblem(NamedTuple):
+    """A problem in a command line. ``fatal``: the engine would exit because of it."""
 
     text: str
     hint: str = ""
     fatal: bool = True
 
 
-def misfits(words: Sequence[str], profile: EngineProfile) -> Iterator[Misfit]:
-    """What this engine would say to these words, the part of its command line that begins with the first option."""
+def misfits(words: Sequence[str], profile: EngineProfile) -> Iterator[ArgumentProblem]:
+    """Validates ``words``, the command line from its first option on, against the profile."""
     if not profile.options:
         return
     known = {name: option for option in profile.options for name in option.names}
     engine = f"{profile.package} {profile.version}".strip()
-    for name, values in _given(words, known):
+    for name, values in _parse_options(words, known):
         option = known.get(name)
         if option is None:
             near = difflib.get_close_matches(name, known, n=1)
-            yield Misfit(
+            yield ArgumentProblem(
                 f"{engine} has no option {name}", f"did you mean {near[0]}?" if near else "remove it"
             )
         elif option.removed:
-            yield Misfit(f"{engine} stops at {name}: {option.removed}")
+            yield ArgumentProblem(f"{engine} stops at {name}: {option.removed}")
         else:
             if option.deprecated is not None:
                 instead = f"write {option.deprecated} instead" if option.deprecated else ""
-                yield Misfit(f"{name} is deprecated in {engine}", instead, fatal=False)
+                yield ArgumentProblem(f"{name} is deprecated in {engine}", instead, fatal=False)
             yield from _wrong_values(name, option, values, profile)
 
 
-def _given(words: Sequence[str], known: dict[str, EngineOption]) -> Iterator[tuple[str, list[str]]]:
-    """Options with their values. ``--a_b=1``, ``--a.key 1`` and a shortened name that is clear count as the option."""
+def _parse_options(words: Sequence[str], known: dict[str, EngineOption]) -> Iterator[tuple[str, list[str]]]:
+    """Options with their values. ``--a_b=1``, ``--a.key 1`` and an unambiguous abbreviation count as the option."""
     name, values = "", list[str]()
     for word in words:
         if re.match(r"--[A-Za-z]", word) or word in known:
@@ -161,21 +161,25 @@ def _given(words: Sequence[str], known: dict[str, EngineOption]) -> Iterator[tup
 
 def _wrong_values(
     name: str, option: EngineOption, values: list[str], profile: EngineProfile
-) -> Iterator[Misfit]:
+) -> Iterator[ArgumentProblem]:
     if not option.accepts:
         if values and not option.count:
-            yield Misfit(f"{name} takes no value, and {values[0]!r} is one")
+            yield ArgumentProblem(f"{name} takes no value, and {values[0]!r} is one")
         return
     if not values and option.count not in {"*", "?"}:
-        yield Misfit(f"{name} has no value")
+        yield ArgumentProblem(f"{name} has no value")
     for value in values[: None if option.count else 1]:
         if option.choices:
             if value not in option.choices:
                 near = difflib.get_close_matches(value, option.choices, n=1)
                 hint = f"did you mean {near[0]!r}? " if near else ""
-                yield Misfit(f"{name} does not take {value!r}", f"{hint}it takes {', '.join(option.choices)}")
+                yield ArgumentProblem(
+                    f"{name} does not take {value!r}", f"{hint}it takes {', '.join(option.choices)}"
+                )
         elif "word" not in option.accepts and not set(_forms(value)) & set(option.accepts):
-            yield Misfit(f"{name} takes {' or '.join(_MEANS[f] for f in option.accepts)}, not {value!r}")
+            yield ArgumentProblem(
+                f"{name} takes {' or '.join(_FORM_NAMES[f] for f in option.accepts)}, not {value!r}"
+            )
         else:
             yield from _wrong_keys(name.lstrip("-"), value, profile)
 
@@ -201,7 +205,7 @@ def _json(text: str) -> Any:
         return None
 
 
-def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[Misfit]:
+def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
     """Keys of an option that holds JSON, and of the objects within it that have a table of their own."""
     found = _json(value)
     for place, keys in profile.tables.items():
@@ -211,13 +215,13 @@ def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[Misf
         for given in _objects(found, inner):
             for key in given:
                 if key in keys.refused:
-                    yield Misfit(
+                    yield ArgumentProblem(
                         f"{table}: {profile.package} {profile.version} refuses {key}: {keys.refused[key]}"
                     )
                 elif key not in keys.keys:
                     near = difflib.get_close_matches(key, keys.keys, n=1)
                     hint = f"did you mean {near[0]}?" if near else "remove it"
-                    yield Misfit(
+                    yield ArgumentProblem(
                         f"{table}: {profile.package} {profile.version} knows no {key}",
                         hint,
                         fatal=keys.strict,
@@ -225,7 +229,7 @@ def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[Misf
 
 
 def _objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
-    """The object itself, or every one that stands under this key in it."""
+    """Yields the object itself, or with ``inner`` every nested object under that key."""
     if isinstance(value, dict):
         if not inner:
             yield value

@@ -1,6 +1,6 @@
-"""Engine units: the context each driver gets, and its answer turned into a unit specification.
+"""Calls engine drivers and turns their launches into unit specifications.
 
-Drivers are foreign code. One that raises, hangs or lies costs its own engine, never the plan.
+Drivers are third-party code. If one raises, hangs or returns invalid data, only its engine is left out of the plan.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ FLUSHES: dict[str, frozenset[Tier]] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PlannedEngine:
-    """An engine with its driver, its context and the driver's answer."""
+    """An engine's settings and context, and what its driver returned."""
 
     settings: EngineSettings
     context: EngineContext
@@ -82,7 +82,7 @@ class PlannedEngine:
 def ask_driver(
     driver: EngineDriver, engine: EngineSettings, context: EngineContext, remarks: Remarks
 ) -> PlannedEngine | None:
-    """The driver's launch, checked; when it fails, ``None``, and a note that names the plugin."""
+    """Calls the driver and validates its launch. On failure returns ``None`` and adds a note that names the plugin."""
     try:
         launch = driver.launch(context)
         if not isinstance(launch, EngineLaunch):
@@ -90,8 +90,8 @@ def ask_driver(
         if not launch.argv:
             raise ValueError("launch() gave an empty command line")
         metrics_url = driver.metrics_url(context)
-        talk = _talk(driver, context, serves_http=launch.serves_http)
-    except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
+        talk = _http_calls(driver, context, serves_http=launch.serves_http)
+    except Exception as error:  # noqa: BLE001 - a plugin may raise anything
         remarks.note(
             PLUGIN_FAILED,
             f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {told_of(error)}",
@@ -108,7 +108,7 @@ def ask_driver(
             f"engine {context.name}: its L3 cannot be taken off and on: {talk.l3_fixed}",
             "remove l3_switch from this engine",
         )
-    # What strangers must not read, the engine itself still must; and in its own directory all is its user's.
+    # The engine's user owns its private files, so that it can read them, and everything in its work directory.
     own = f"{context.work_dir}/"
     files = tuple(
         f.model_copy(update={"user": engine.user}) if f.private or f.path.startswith(own) else f
@@ -122,7 +122,7 @@ def ask_driver(
 def _check_arguments(
     name: str, argv: tuple[str, ...], profile: EngineProfile, version: str | None, remarks: Remarks
 ) -> None:
-    """What the engine would stop at is a reason not to start it; what only another version says is worth a note."""
+    """Refuses arguments that the engine would reject; only adds a note if the profile is of another version."""
     first = next((at for at, word in enumerate(argv) if word.startswith("--")), len(argv))
     same = profile.speaks_for(version)
     for found in misfits(argv[first:], profile):
@@ -132,7 +132,7 @@ def _check_arguments(
             remarks.note(ARGUMENTS, f"engine {name}: {found.text}{f'; {found.hint}' if found.hint else ''}")
 
 
-def _talk(driver: EngineDriver, context: EngineContext, *, serves_http: bool) -> EngineTalk:
+def _http_calls(driver: EngineDriver, context: EngineContext, *, serves_http: bool) -> EngineTalk:
     if not serves_http:
         return EngineTalk()
     flush: dict[str, tuple[HttpCall, ...]] = {}
@@ -157,7 +157,7 @@ def _talk(driver: EngineDriver, context: EngineContext, *, serves_http: bool) ->
 def _l3_switch(
     driver: EngineDriver, context: EngineContext
 ) -> tuple[tuple[HttpCall, ...], tuple[HttpCall, ...], str]:
-    """The calls that attach and detach L3, both or neither, and why neither."""
+    """Returns (attach calls, detach calls, reason); the reason is set if L3 cannot be switched."""
     try:
         attach, detach = (tuple(driver.l3_switch(context, on=on)) for on in (True, False))
     except ValueError as error:
@@ -170,7 +170,7 @@ def _l3_switch(
 def find_driver(
     engine: EngineSettings, drivers: Mapping[str, EngineDriver], remarks: Remarks
 ) -> EngineDriver | None:
-    """The engine's driver; a missing plugin leaves this engine out and is said."""
+    """The engine's driver, or ``None`` with a note if its plugin is missing."""
     driver = drivers.get(engine.plugin)
     if driver is None:
         known = ", ".join(sorted(drivers)) or "none"
@@ -203,7 +203,7 @@ def engine_unit(
 ) -> UnitSpec:
     """The unit of one engine.
 
-    ``directories`` are kvtierd's own that a container must see; ``blocked`` says why not to start it as things are.
+    ``directories`` are kvtierd's own that a container must see; ``blocked`` is the reason why it cannot start now.
     """
     launch, engine = planned.launch, planned.settings
     files: tuple[FileSpec, ...] = launch.files

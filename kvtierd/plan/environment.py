@@ -1,4 +1,4 @@
-"""Complete environments for units: nothing is inherited, so everything needed is named here."""
+"""Builds the environment variables of units. Units inherit none, so everything they need is set here."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def is_hash_seed(text: str) -> bool:
 
 def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
     """The MemCache this node will run: the settings' interpreter or run package, else the first that works."""
-    boxed = (
+    in_container = (
         meta.runner == "docker"
     )  # then the settings name what is in the image: the host's is for engines alone
-    runtime = "wheel" if boxed else meta.runtime
+    runtime = "wheel" if in_container else meta.runtime
     wanted = [i for i in inventory.memcache if i.runtime == runtime]
     if runtime == "binary":
         return next((i for i in wanted if i.home == meta.home), None)
-    if meta.python and not boxed:
+    if meta.python and not in_container:
         return next((i for i in wanted if i.python == meta.python), None)
     usable = [i for i in wanted if i.problem is None]
     return usable[0] if usable else (wanted[0] if wanted else None)

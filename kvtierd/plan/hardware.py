@@ -1,4 +1,4 @@
-"""What each hardware series needs of MemCache: transport, alignment, hugepages, placement.
+"""MemCache's requirements on each hardware series: transport, alignment, hugepages, placement.
 
 Source: vllm-ascend's KV pool guide (August 2026) and MemCache's configuration guide. A2 moves KV over
 device_rdma and needs hugepages for pooled DRAM; A3 over HCCS uses device_sdma with fabric memory and needs
@@ -16,28 +16,27 @@ Placement = Literal["standalone", "engine"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class SeriesFacts:
+class SeriesDefaults:
     """Defaults of one series. ``hugepages``: pooled DRAM must come from hugepages."""
 
     protocol: str
     hugepages: bool
     placement: Placement
-    protocols: tuple[str, ...]  # that work on it
+    protocols: tuple[str, ...]  # all supported protocols
 
 
 _HOST = ("host_shm", "host_rdma", "host_urma")
-_FACTS: dict[Series, SeriesFacts] = {
-    "300I-A2": SeriesFacts("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
-    "800I-A2": SeriesFacts("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
-    "A3": SeriesFacts("device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST)),
-    "A5": SeriesFacts("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST)),
-    "emulated": SeriesFacts("host_shm", False, "standalone", ("host_shm",)),
+_DEFAULTS: dict[Series, SeriesDefaults] = {
+    "300I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
+    "800I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
+    "A3": SeriesDefaults("device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST)),
+    "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST)),
+    "emulated": SeriesDefaults("host_shm", False, "standalone", ("host_shm",)),
 }
 
 
-def facts_of(series: Series) -> SeriesFacts:
-    """The defaults of a series."""
-    return _FACTS[series]
+def facts_of(series: Series) -> SeriesDefaults:
+    return _DEFAULTS[series]
 
 
 def uses_hcom(protocol: str) -> bool:

@@ -1,4 +1,4 @@
-"""What a host has, as values: recorded by ``kvtierd.host``, read by the planner.
+"""The data model of a host's hardware and software: collected by ``kvtierd.host``, read by the planner.
 
 Every field that could not be found out is ``None`` (or an empty tuple), never zero: an unknown amount
 of memory is not "no memory".
@@ -73,7 +73,7 @@ class Nic(Record):
 
 
 class PortOwner(Record):
-    """A listening TCP socket and, where we may look, who holds it."""
+    """A listening TCP socket and, if permissions allow, its process."""
 
     address: str
     port: int
@@ -133,9 +133,9 @@ class Inventory(Record):
     problems: tuple[str, ...] = ()  # what could not be found out, and why
 
     def install_in(self, python: str) -> MemcacheInstall | None:
-        """What was found in this interpreter."""
+        """The MemCache and engine packages found in this interpreter."""
         return next((i for i in self.memcache if i.python == python), None)
 
     def profile_in(self, place: str, package: str | None) -> EngineProfile | None:
-        """What an engine said of itself in this interpreter or image."""
+        """The profile that an engine reported in this interpreter or image."""
         return next((e for e in self.engines if (e.place, e.package) == (place, package)), None)

@@ -1,4 +1,4 @@
-"""MemCache's configuration of one node, as values and as the files that its processes read."""
+"""Builds a node's MemCache and endpoint configuration and renders its files."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from kvtierd.settings import Settings
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MemcacheConf:
-    """What the settings, the addresses and the pool come to in MemCache's words.
+    """The MemCache configuration derived from settings, addresses and pool.
 
     Attributes:
         settings: The settings.
-        address: Where things listen.
+        address: The MetaService's URLs.
         pool: The pool.
         directory: Where the files are.
         node: This node.
         master: The node that clients without an endpoint connect to.
         tls: MemCache's own TLS, where it is on.
-        version: MemCache's.
-        adjustments: What kvtierd's own actions have changed; its holders are those that this node can have.
+        version: The MemCache version; "" if unknown.
+        adjustments: Policy changes, with only the holders that fit this node.
     """
 
     settings: Settings
@@ -48,7 +48,7 @@ class MemcacheConf:
 
     @property
     def meta(self) -> MetaConf:
-        """The MetaService's, with the addresses that it binds."""
+        """The configuration of the MetaService, with its bind addresses."""
         meta, pool = self.settings.meta, self.settings.pool
         high, low = self.adjustments.thresholds or (pool.evict_high, pool.evict_low)
         return MetaConf(
@@ -65,12 +65,12 @@ class MemcacheConf:
 
     @property
     def provider(self) -> LocalConf:
-        """A rank's that brings memory."""
+        """The configuration of a rank that contributes memory."""
         return self._local(self.pool.dram_bytes_per_provider)
 
     @property
     def holder(self) -> LocalConf:
-        """A pool holder's: it dials an address where engines have a name (see ``kvtierd.plan.direct``)."""
+        """The configuration of a pool holder. It uses the master's address even if engines use the alias."""
         if not is_direct_cluster(self.settings):
             return self.provider
         host = bracketed(node_address(self.settings.cluster, self.master))
@@ -84,12 +84,12 @@ class MemcacheConf:
 
     @property
     def engine(self) -> LocalConf:
-        """An engine's rank's: it brings memory unless the pool has holders of its own."""
+        """The configuration of an engine's ranks, which contribute memory unless the pool has holders."""
         return self.provider if self.pool.placement == "engine" else self._local(0)
 
     @property
     def admin(self) -> LocalConf:
-        """kvtierd's own client's (purge): past the endpoint, which withholds everything meanwhile."""
+        """The configuration of the purge client. It bypasses the endpoint, which holds requests during a purge."""
         return self._local(0).model_copy(
             update={
                 "meta_service_url": self.address.server_meta_url,
@@ -99,7 +99,6 @@ class MemcacheConf:
 
     @property
     def engine_path(self) -> str:
-        """The file of :attr:`engine`."""
         return f"{self.directory}/mmc-local.conf"
 
     def _local(self, dram_bytes: int) -> LocalConf:
@@ -116,18 +115,18 @@ class MemcacheConf:
         )
 
     def _extra(self, kind: Literal["meta", "local"], written: Mapping[str, str]) -> dict[str, str]:
-        """The operator's further keys and those of TLS, which are not theirs to change."""
+        """The operator's extra keys, overridden by the TLS keys."""
         return {**written, **tls_keys(self.tls, kind, self.version)}
 
     def _hcom_address(self) -> str:
-        """In a cluster the master's, on every node the same, as the practice guide has it; elected: the first node's."""
+        """The same on all nodes, as in the practice guide: the static master's address, else the first node's."""
         cluster = self.settings.cluster
         if cluster.mode == "standalone":
             return self.settings.node.address or LOOPBACK
         return node_address(cluster, cluster.master or cluster.nodes[0].name)
 
     def files(self, remarks: Remarks, *, a3: bool) -> list[FileSpec]:
-        """The files of this node; what MemCache would refuse becomes a refusal. Only the endpoint's without a version."""
+        """Renders the files; invalid values become refusals. Without a MemCache version, only the endpoint's file."""
         version = self.version
         files: list[FileSpec] = []
         if self.settings.meta.endpoint == "relay":
@@ -135,7 +134,7 @@ class MemcacheConf:
         if not version:
             return files
         try:
-            # Whether it may listen beyond loopback, the planner has judged by then.
+            # check_direct has already decided whether it may listen beyond loopback.
             exposed = is_direct_cluster(self.settings)
             text = render_meta(self.meta, version, allow_exposed=exposed)
             files.append(self._file("mmc-meta.conf", text))
@@ -168,11 +167,11 @@ class MemcacheConf:
             "purge_on_unclean": self.settings.pool.purge_on_unclean,
         }
         if self.settings.cluster.mode != "standalone":
-            config |= self._between_nodes()
+            config |= self._endpoint_cluster_config()
         return json.dumps(config, indent=2) + "\n"
 
-    def _between_nodes(self) -> dict[str, Any]:
-        """Who the other nodes' endpoints are. Which of them is the master's, the daemon says when it knows."""
+    def _endpoint_cluster_config(self) -> dict[str, Any]:
+        """The endpoint's cluster configuration. The daemon sets the target once it knows the master."""
         cluster = self.settings.cluster
         tls = {"ca": cluster.tls.ca, "cert": cluster.tls.cert, "key": cluster.tls.key}
         return {

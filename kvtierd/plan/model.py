@@ -1,4 +1,4 @@
-"""The plan as values: what one node should have. Pure data, JSON both ways.
+"""The data model of a plan: the desired state of one node, serialisable as JSON.
 
 The planner makes it, ``kvtierctl plan`` shows it, and the reconcile loop compares it with reality.
 """
@@ -18,16 +18,16 @@ Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
 UnitKind = Literal["endpoint", "meta", "pool", "engine"]
 
 
-SECRET_MARK: Final = "<secret>"  # noqa: S105 - the place of one
-"""Where a file's content has this, the file on the disk has a random word that only that file knows."""
+SECRET_MARK: Final = "<secret>"  # noqa: S105 - a placeholder
+"""Placeholder in a file's content for a random token that exists only in the file on disk."""
 
 
 class FileSpec(Record):
     """A file that kvtierd owns: written atomically with this content and mode (octal text, e.g. ``"0640"``).
 
-    Content with ``SECRET_MARK`` makes it a secret: the word is drawn when the file is first written and kept from then
-    on, and it stands in no plan and no log. It must be the file's last word, and the mode must shut everybody else out
-    (``"0600"``). ``user`` owns the file where kvtierd may give it away (as root); ``None``: kvtierd's own user.
+    ``SECRET_MARK`` in the content stands for a token that is generated when the file is first written, is kept from
+    then on, and appears in no plan or log. It must be the file's last word, and the mode must be owner-only
+    (``"0600"``). ``user`` owns the file if kvtierd runs as root; ``None``: kvtierd's own user.
     """
 
     path: str
@@ -37,7 +37,7 @@ class FileSpec(Record):
 
     @property
     def secret(self) -> bool:
-        """Whether the file on the disk holds a word that the plan does not."""
+        """Whether the file on disk contains a generated token."""
         return SECRET_MARK in self.content
 
     @property
@@ -64,7 +64,7 @@ class PortUse(Record):
 
 
 class HttpTls(Record):
-    """For an ``https://`` address: whom to believe, what to show, and the name that the other side must have."""
+    """TLS settings for an ``https://`` URL: trusted CA, client certificate and expected server name."""
 
     ca: str
     cert: str
@@ -118,7 +118,7 @@ class Readiness(Record):
     liveness_seconds: float | None = (
         None  # once ready: probes failing this long get the unit restarted; None = only degraded
     )
-    kill_when_hung: bool = False  # such a unit has nothing to put in order: SIGKILL at once, no SIGTERM first
+    kill_when_hung: bool = False  # for a unit that needs no cleanup: SIGKILL at once, no SIGTERM first
 
     @property
     def longest_seconds(self) -> float:
@@ -127,11 +127,11 @@ class Readiness(Record):
 
 
 class RestartPolicy(Record):
-    """When and how fast a unit that ended comes back.
+    """Whether and how soon a unit is restarted after it exits.
 
     The n-th delay is ``min(first * factor**n, longest)``, spread by +- ``jitter`` (a fraction). After
-    ``reset_after_seconds`` in ready the count starts anew. More than ``limit`` tries in a row: failed.
-    ``fatal_patterns`` are texts in the last output lines, ``fatal_exit_codes`` statuses, that retrying cannot mend:
+    ``reset_after_seconds`` in ready the count is reset. More than ``limit`` tries in a row: failed.
+    ``fatal_patterns`` are texts in the last output lines, ``fatal_exit_codes`` statuses, that retrying cannot fix:
     failed at once.
     """
 
@@ -172,11 +172,11 @@ class HttpCall(Record):
 
 
 class EngineTalk(Record):
-    """How the daemon speaks with an engine: its address, the proof that it generates, and how each tier is emptied.
+    """The HTTP calls that the daemon makes to an engine: generation check, cache flushes and the L3 switch.
 
     ``base_url`` ``None``: it serves no HTTP (the headless part of an engine that spans hosts). ``l3_detach`` and
-    ``l3_attach`` take L3 off and on while it runs; both are empty when it cannot, and ``l3_fixed`` then says why.
-    ``flush`` has the tiers that it can empty, joined by +; ``no_flush`` says of the others why not.
+    ``l3_attach`` switch L3 while it runs; both are empty when it cannot, and ``l3_fixed`` then says why.
+    ``flush`` has the tiers that it can empty, joined by +; ``no_flush`` has the reason for each of the others.
     """
 
     base_url: str | None = None
@@ -189,7 +189,7 @@ class EngineTalk(Record):
 
 
 class Resources(Record):
-    """What the host gives a unit. Empty means: no limit, the kernel's choice.
+    """A unit's CPU affinity, priority and memory limit. Empty means the kernel's default.
 
     ``cpus`` is a list in the kernel's form ("0-23,96-119"). ``memory_max_bytes`` needs a control group: units of
     systemd and containers have one, those of a shim do not.
@@ -209,7 +209,7 @@ class UnitSpec(Record):
     ``id`` is ``kvtier-<kind>-<name>``. ``env`` is the whole environment: nothing is inherited.
     ``namespace`` is the emulation root whose private mounts the unit enters, or ``None``.
     ``after`` names units that must be ready first. ``files`` are the paths of plan files the unit reads;
-    their content is part of ``digest`` only when ``restart_on_files`` says so. ``secret_files`` are those of them
+    their content enters ``digest`` through ``files_digest``. ``secret_files`` are those of them
     whose last word must not show in the unit's captured output.
     """
 
@@ -232,14 +232,14 @@ class UnitSpec(Record):
     stop: StopPolicy = StopPolicy()
     plugin: str | None = None  # engines: the driver's name
     metrics_url: str | None = None  # engines: where their Prometheus metrics are
-    talk: EngineTalk | None = None  # engines: how the daemon speaks with them
-    group: str | None = None  # engines: those that can stand in for each other
+    talk: EngineTalk | None = None  # engines: the daemon's HTTP calls
+    group: str | None = None  # engines: members of a group are interchangeable
     uses_pool: bool = False  # engines: L3 is the pool
     l2_bytes: int | None = None  # engines: host memory of their own that L2 takes
-    blocked: str | None = None  # why it must not be started as things are (a held card)
+    blocked: str | None = None  # why it cannot start now (a device is in use)
     resources: Resources = NO_RESOURCES
     guard_file: str | None = (
-        None  # says until when it may run; past that it is killed, without the daemon's help
+        None  # holds the deadline after which the unit is killed, even if the daemon is down
     )
 
     @property
@@ -248,7 +248,7 @@ class UnitSpec(Record):
         relevant = self.model_dump(
             include={"id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest"}, mode="json"
         )
-        if self.resources != NO_RESOURCES:  # what runs without any stays what it was
+        if self.resources != NO_RESOURCES:  # keeps the digest of units without limits stable
             relevant["resources"] = self.resources.model_dump()
         if self.guard_file is not None:
             relevant["guard_file"] = self.guard_file
@@ -275,14 +275,14 @@ class PoolPlan(Record):
 
     placement: Literal["standalone", "engine"] = "engine"
     protocol: str = ""
-    budget_bytes: int = 0  # what the settings gave
+    budget_bytes: int = 0  # [pool] dram
     capacity_bytes: int = 0  # what is left after alignment: the sum over this node's providers
-    providers: int = 0  # ranks that bring memory
-    clients: int = 0  # ranks that bring none
+    providers: int = 0  # ranks that contribute memory
+    clients: int = 0  # ranks that contribute none
     dram_bytes_per_provider: int = 0
     alignment_bytes: int = 0
     world_size: int = 0
-    added_bytes: int = 0  # of holders that kvtierd has added by itself, beside the capacity
+    added_bytes: int = 0  # of holders that the policy added; not part of the capacity
     extra_holders: tuple[ExtraHolder, ...] = ()  # beside the providers; part of the capacity
     pending_bytes: int = 0  # the capacity after ``apply``, while a change of size waits for it
 
@@ -303,7 +303,7 @@ class Refusal(Record):
 
 
 class MetaAddress(Record):
-    """Where things listen: ``client_*`` is what engines are told, ``server_*`` what the MetaService binds."""
+    """The MetaService's URLs: engines connect to ``client_*``, the MetaService binds ``server_*``."""
 
     client_meta_url: str
     client_config_store_url: str
@@ -316,7 +316,7 @@ Means = Literal["conf", "alias", "restart"]
 
 
 class DirectClient(Record):
-    """How one client of the pool comes to another master without an endpoint (``kvtierd.plan.direct``), and why so."""
+    """How one client without an endpoint follows a failover (see ``kvtierd.plan.direct``), and why."""
 
     unit: str
     means: Means
@@ -347,11 +347,11 @@ class MemcacheTls(Record):
     key: str
     openssl: str | None = None
     user: str | None = None
-    http: HttpTls | None = None  # how kvtierd asks the MetaService; None: its HTTP service has no TLS
+    http: HttpTls | None = None  # for kvtierd's own requests; None: its HTTP service has no TLS
 
 
 class NodePlan(Record):
-    """Everything one node should have, and what the operator should know about it."""
+    """The desired state of one node, with notes and refusals for the operator."""
 
     node: str
     master: str = ""  # the node that runs the MetaService

@@ -24,6 +24,7 @@ from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engine_context import engine_context
 from kvtierd.plan.engines import PlannedEngine, ask_driver, engine_unit, find_driver
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.model import (
     HugepagePlan,
@@ -34,7 +35,6 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.node_context import NodeContext
-from kvtierd.plan.place import memcache_place
 from kvtierd.plan.pool import check_memory, plan_hugepages, plan_pool, pool_holders
 from kvtierd.plan.resize import is_resize, keep_size, resize_in_place
 from kvtierd.plan.resources import engine_resources
@@ -258,7 +258,7 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
     """The endpoint, the MetaService and the pool holders."""
     address, pool, tls = memcache.address, memcache.pool, memcache.tls
     units: list[UnitSpec] = []
-    place = memcache_place(
+    launcher = memcache_launcher(
         node.settings.meta, node.inventory, node.toolchain, series=node.series, protocol=pool.protocol,
         install=node.install, python=node.python,
         directories=(node.conf_dir, f"{node.settings.paths.logs}/memcache"),
@@ -268,21 +268,21 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
     elected = node.settings.cluster.mode in {"lease", "etcd"}
     units.append(
         meta_unit(
-            node.toolchain, address, place=place, conf_path=f"{node.conf_dir}/mmc-meta.conf",
+            node.toolchain, address, launcher=launcher, conf_path=f"{node.conf_dir}/mmc-meta.conf",
             guard_file=f"{node.settings.paths.runtime}/{LEASE_FILE}" if elected else None,
             tls=tls.http if tls is not None else None,
         )
     )  # fmt: skip
     if pool.placement == "standalone":
-        if place.container is not None and not node.emulated:
+        if launcher.container is not None and not node.emulated:
             node.remarks.note(
                 "memcache.image-cann",
-                f"pool holders look for CANN in {IMAGE_CANN_HOME} of {place.container.image},"
+                f"pool holders look for CANN in {IMAGE_CANN_HOME} of {launcher.container.image},"
                 " as engines in containers do; the driver's libraries are the host's",
             )
         units += [
             pool_unit(
-                node.toolchain, die, place=place, conf_path=f"{node.conf_dir}/{file}", name=name,
+                node.toolchain, die, launcher=launcher, conf_path=f"{node.conf_dir}/{file}", name=name,
                 emulated=node.emulated, hugepages=hugepages, after=_client_dependencies(node), tls=tls is not None,
             )
             for name, die, _, file in pool_holders(pool, memcache.adjustments)

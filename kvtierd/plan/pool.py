@@ -1,6 +1,6 @@
-"""How the host's DRAM budget becomes ranks, sizes, hugepages; and what must stay for the host.
+"""Divides the host's DRAM budget into ranks and hugepages, and checks that enough memory is left for the host.
 
-The operator states what the HOST gives (MemCache's dram.size is per rank, the classic mistake). Sizes are
+The operator states the budget per host (MemCache's dram.size is per rank, the classic mistake). Sizes are
 aligned downward, since upward would take memory nobody granted; the plan says what was left over.
 """
 
@@ -38,21 +38,21 @@ def plan_pool(
         pool: the settings.
         series: the hardware series, already decided.
         engine_ranks: MemCache ranks that the engines of this node open.
-        spare_ranks: further ones that they would open if all of them used the pool: there is room for them in the
-            world, which must be of one size on all hosts, whatever their roles, and cannot change at run time.
+        spare_ranks: additional ranks if all engines used the pool. They are counted in the
+            world size, which must be equal on all hosts, whatever their roles, and cannot change at run time.
         nodes: nodes in the cluster.
         growth: pool holders that may be added later on each node ([policy] grow_holders).
         remarks: where notes and refusals go.
     """
-    facts = facts_of(series)
-    protocol = facts.protocol if pool.protocol == "auto" else pool.protocol
-    if protocol not in facts.protocols:
+    defaults = facts_of(series)
+    protocol = defaults.protocol if pool.protocol == "auto" else pool.protocol
+    if protocol not in defaults.protocols:
         remarks.refuse(
             "pool.protocol",
             f"protocol {protocol} does not work on series {series}",
-            f'write protocol = "auto" or one of: {", ".join(facts.protocols)}',
+            f'write protocol = "auto" or one of: {", ".join(defaults.protocols)}',
         )
-    placement = facts.placement if pool.placement == "auto" else pool.placement
+    placement = defaults.placement if pool.placement == "auto" else pool.placement
     step = alignment_bytes(protocol, a3=series == "A3")
     providers = pool.holders if placement == "standalone" else engine_ranks
     if providers == 0:
@@ -130,8 +130,8 @@ def pool_holders(pool: PoolPlan, adjustments: Adjustments) -> list[PlannedHolder
     ]
 
 
-def all_bytes(pool: PoolPlan) -> int:
-    """What the pool takes of this host, added holders included."""
+def total_bytes(pool: PoolPlan) -> int:
+    """The pool's memory on this host, including added holders."""
     return pool.capacity_bytes + pool.added_bytes
 
 
@@ -151,16 +151,16 @@ def _world_size(
                 f"write world_size = {needed} or more, or leave it out",
             )
         return pool.world_size
-    # A change needs a MetaService restart, so leave room: twice the ranks and whatever may be added, a power of two. The
+    # A change needs a MetaService restart, so leave headroom: twice the ranks and whatever may be added, a power of two. The
     # same on every host as long as the hosts are alike.
-    room = max(2 * (ranks + spare_ranks), ranks + spare_ranks + growth) * nodes
-    return max(MIN_WORLD_SIZE, 1 << (room - 1).bit_length())
+    max_ranks = max(2 * (ranks + spare_ranks), ranks + spare_ranks + growth) * nodes
+    return max(MIN_WORLD_SIZE, 1 << (max_ranks - 1).bit_length())
 
 
 def plan_hugepages(
     pool: PoolSettings, series: Series, planned: PoolPlan, inventory: Inventory, remarks: Remarks
 ) -> HugepagePlan:
-    """Pages to reserve for this node's part of the pool, head-room included."""
+    """Pages to reserve for this node's part of the pool, head-max_ranks included."""
     available = {p.page_size_bytes for p in inventory.hugepages}
     size = pool.hugepage_size or inventory.default_hugepage_size_bytes or 2 * MIB
     needed = needs_hugepages(series, planned.protocol)
@@ -182,14 +182,14 @@ def plan_hugepages(
             "choose another hugepage_size" if available else "boot a kernel with hugetlbfs",
         )
     if pool.hugepages == "auto":
-        pages = -(-(all_bytes(planned) + pool.headroom) // size)
+        pages = -(-(total_bytes(planned) + pool.headroom) // size)
     else:
         pages = pool.hugepages
-        if pages * size < all_bytes(planned):
+        if pages * size < total_bytes(planned):
             remarks.refuse(
                 "hugepages.too-few",
                 f"{pages} pages of {format_size(size)} are {format_size(pages * size)},"
-                f" less than the pool's {format_size(all_bytes(planned))}",
+                f" less than the pool's {format_size(total_bytes(planned))}",
                 'write hugepages = "auto"',
             )
     if size > 2 * MIB and size in available and pool.hugepage_size is None:
@@ -203,7 +203,7 @@ def plan_hugepages(
             f"this kernel's default hugepage is {format_size(size)}: the pool rounds up to whole pages, and a host"
             f" that has run for long may grant few of them. For pages of 2 MiB, {advice}",
         )
-    _check_hugetlb_limit(all_bytes(planned), size, inventory, remarks)
+    _check_hugetlb_limit(total_bytes(planned), size, inventory, remarks)
     return HugepagePlan(
         page_size_bytes=size,
         pages=pages,
@@ -228,8 +228,8 @@ def _spread(pages: int, inventory: Inventory) -> dict[int, int]:
     nodes = [n.node for n in inventory.numa_nodes if n.memory_total_bytes != 0]
     if not nodes:
         return {}
-    share, rest = divmod(pages, len(nodes))
-    return {node: share + (1 if position < rest else 0) for position, node in enumerate(nodes)}
+    share, remainder = divmod(pages, len(nodes))
+    return {node: share + (1 if position < remainder else 0) for position, node in enumerate(nodes)}
 
 
 def check_memory(
@@ -249,12 +249,12 @@ def check_memory(
     """
     shm = inventory.shm_total_bytes
     in_shm = planned.protocol == SHARED_MEMORY_PROTOCOL and not hugepages.pages
-    if in_shm and shm is not None and shm < all_bytes(planned):
+    if in_shm and shm is not None and shm < total_bytes(planned):
         # Else the kernel kills the first process that writes beyond what fits, long after the start.
         remarks.refuse(
             "memory.shm",
-            f"the pool's {format_size(all_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm)}",
-            f"mount -o remount,size={all_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
+            f"the pool's {format_size(total_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm)}",
+            f"mount -o remount,size={total_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
         )
     total = inventory.memory_total_bytes
     reserve = pool.host_reserve if pool.host_reserve is not None else max(16 * GIB, total // 10)
@@ -266,7 +266,7 @@ def check_memory(
     if planned_pages and same is not None:
         others = max(0, same.total_pages - same.free_pages - owned_pages)
         reusable = (same.total_pages - others) * same.page_size_bytes
-    bound = already + (max(0, planned_pages - reusable) if planned_pages else all_bytes(planned))
+    bound = already + (max(0, planned_pages - reusable) if planned_pages else total_bytes(planned))
     left = total - bound
     advice = (
         f'lower [pool] dram, or state what this host can spare: host_reserve = "{max(1, left // GIB)}GiB"'

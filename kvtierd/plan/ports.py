@@ -1,6 +1,6 @@
-"""Which TCP ports the plan uses. No two users may want the same one, and no stranger may hold it.
+"""Assigns the plan's TCP ports and detects conflicts between units and with other processes.
 
-Ports the operator wrote stay as written; a default gives way (the MetaService's HTTP port 8000 is also vLLM's).
+Configured ports never move; default ports do (the MetaService's HTTP port 8000 is also vLLM's).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class PortPlan:
     def claim_default(
         self, preferred: int, unit: str, purpose: str, *, setting: str, avoid: AbstractSet[int]
     ) -> int:
-        """Takes ``preferred`` or the next free port above it; says so when it had to move.
+        """Takes ``preferred`` or the next free port above it; adds a note if it had to move.
 
         ``avoid`` are ports that others will claim later because the operator wrote them.
         """

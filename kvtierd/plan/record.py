@@ -1,4 +1,4 @@
-"""What all values of plans and inventories have in common."""
+"""The base class of the value types in plans and inventories."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ class Record(BaseModel):
 
     @classmethod
     def from_stored(cls, content: Any) -> Self:
-        """From JSON values that another release may have written: fields that this one does not know are left out."""
+        """Validates JSON values that another release may have written, ignoring unknown fields."""
         return cls.model_validate(content, extra="ignore")

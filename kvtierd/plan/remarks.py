@@ -1,4 +1,4 @@
-"""What comes up while a plan or a launch is made: notes and reasons against it, in the order found."""
+"""Collects the notes and refusals of a plan or an engine launch."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from kvtierd.plan.model import Note, Refusal
 
 @dataclasses.dataclass(slots=True)
 class Remarks:
-    """Collects notes and refusals."""
+    """Notes and refusals, in the order they were added."""
 
     notes: list[Note] = dataclasses.field(default_factory=list)
     refusals: list[Refusal] = dataclasses.field(default_factory=list)
 
     def note(self, code: str, message: str) -> None:
-        """Something the operator should know."""
+        """Adds information for the operator."""
         self.notes.append(Note(code=code, message=message))
 
     def refuse(self, code: str, message: str, hint: str = "") -> None:
-        """A reason not to start."""
+        """Adds an error that prevents the plan from being applied."""
         self.refusals.append(Refusal(code=code, message=message, hint=hint))

@@ -1,4 +1,4 @@
-"""PURE: what a changed pool size means for a pool that runs.
+"""Plans a change of size for a running pool.
 
 All ranks of a MemCache pool must have the same ``max.dram.size``, which is the size of one provider. With another
 value in its file, a restarted engine cannot join. So a reload keeps the sizes that run, and ``apply`` adds holders
@@ -44,7 +44,7 @@ def resize_in_place(
     """The wanted capacity by more or fewer extra holders, with the providers that run.
 
     Args:
-        running: The pool in force.
+        running: The current pool.
         wanted: The pool that the settings give on a host where nothing runs.
         added: The policy's holders, which keep their dies.
         dies: Of this node; ``None``: any number, as in emulation.
@@ -60,7 +60,7 @@ def resize_in_place(
     if extra_bytes < 0:
         raise PlanError("a holder cannot give memory back while it runs")
     if clustered or wanted.providers != running.providers:
-        # A node that joins later has only the settings to tell it the size that all must agree on.
+        # A node that joins later can derive the common holder size only from the settings.
         raise PlanError(
             "the size of each holder changes; to keep cached blocks, raise [pool] holders with dram so that each"
             f" still has {format_size(size_bytes)}, and write world_size = {running.world_size}"
@@ -80,7 +80,7 @@ def resize_in_place(
 
 
 def pending_notes(pool: PoolPlan) -> list[str]:
-    """What ``apply`` has still to do to the pool, for people; empty when nothing."""
+    """Describes the resize that waits for ``apply``; empty if there is none."""
     if not pool.pending_bytes:
         return []
     change = "changes its holders"

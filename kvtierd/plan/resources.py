@@ -1,4 +1,4 @@
-"""PURE: which CPUs an engine gets, how much memory at most, and its priority."""
+"""Plans an engine's CPU affinity, memory limit and priority."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from kvtierd.settings import EngineSettings
 
 
 def engine_resources(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> Resources:
-    """The engine's resources.
+    """Resolves the engine's resource settings for this host.
 
-    ``cpus = "auto"``: those of the NUMA nodes its cards hang on, so that its threads and, by the kernel's first touch,
-    its memory are near them. Nothing is set where a card's node is not known, or where its cards take in all nodes.
+    ``cpus = "auto"`` selects the NUMA nodes of its cards, so that its threads and (by first touch) its memory are local
+    to them. No affinity is set if a card's node is unknown or the cards span all nodes.
     """
     return Resources(
         cpus=_cpus(engine, inventory, remarks), nice=engine.nice, memory_max_bytes=engine.memory_max
@@ -27,12 +27,12 @@ def _cpus(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> str
     if engine.cpus == "auto":
         return _near_devices(engine.devices, inventory, lists)
     wanted = parse_cpu_list(engine.cpus)
-    there = {cpu for text in lists.values() for cpu in parse_cpu_list(text)}
-    absent = sorted(set(wanted) - there) if there else []
+    present = {cpu for text in lists.values() for cpu in parse_cpu_list(text)}
+    absent = sorted(set(wanted) - present) if present else []
     if absent:
         remarks.refuse(
             "engine.no-cpu",
-            f"engine {engine.name}: CPU {absent[0]} does not exist on this host (it has {format_cpu_list(there)})",
+            f"engine {engine.name}: CPU {absent[0]} does not exist on this host (it has {format_cpu_list(present)})",
             "correct the engine's cpus",
         )
     return format_cpu_list(wanted)

@@ -1,4 +1,4 @@
-"""Finding a few metrics in a long Prometheus text, for ``EngineDriver.observe``. Pure.
+"""Extracts selected metrics from Prometheus text, for ``EngineDriver.observe``.
 
 Engines export hundreds of series and a driver reads a handful of them, every second, for every engine.
 """
@@ -16,7 +16,7 @@ _REST: Final = re.compile(
     r'(?:\{(?P<labels>(?:[^"}\n]++|"(?:[^"\\\n]++|\\.)*+")*+)\})?[ \t]+(?P<value>[^\s]+)(?:[ \t]+-?\d+)?[ \t]*\r?(?:\n|\Z)'
 )
 _LABEL: Final = re.compile(r'(?:^|,)\s*(\w+)\s*=\s*"((?:[^"\\]++|\\.)*+)"')
-_KEPT_LABELS_CHARS: Final = 512
+_MAX_CACHED_LABELS_CHARS: Final = 512
 _ESCAPE: Final = re.compile(r"\\(.)")
 
 
@@ -31,7 +31,7 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
     """The samples of exactly these names, by name; a name without any is left out.
 
     Several times faster than a general parser, because lines of other names are not looked at. NaN and infinities are
-    left out: a gauge that nothing was divided by yet is unknown.
+    left out: a ratio whose denominator is still zero is unknown.
 
     Raises:
         ValueError: A line of one of these names is not a sample.
@@ -49,7 +49,7 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
                 value = _number(name, found["value"])
                 if math.isfinite(value):
                     labels = found["labels"] or ""
-                    read = _labels_again if len(labels) <= _KEPT_LABELS_CHARS else _labels
+                    read = _cached_labels if len(labels) <= _MAX_CACHED_LABELS_CHARS else _labels
                     samples.setdefault(name, []).append(Sample(read(labels), value))
             at = after
     return samples
@@ -73,8 +73,8 @@ def read_buckets(samples: Mapping[str, list[Sample]], name: str) -> dict[float, 
             continue
         if not math.isnan(bound):
             bounds.setdefault(bound, []).append(sample.value)
-    most = max((len(values) for values in bounds.values()), default=0)
-    counts = {b: int(sum(v)) for b, v in sorted(bounds.items()) if len(v) == most}
+    label_sets = max((len(values) for values in bounds.values()), default=0)
+    counts = {b: int(sum(v)) for b, v in sorted(bounds.items()) if len(v) == label_sets}
     return counts or None
 
 
@@ -108,8 +108,8 @@ def _labels(text: str) -> Mapping[str, str]:
     return labels
 
 
-# An engine's labels are the same at every scrape. Few and short ones are kept, so that nothing grows.
-_labels_again = functools.lru_cache(maxsize=1024)(_labels)
+# An engine's labels are the same at every scrape. The cache is bounded in entries and label length.
+_cached_labels = functools.lru_cache(maxsize=1024)(_labels)
 
 
 def _unescaped(found: re.Match[str]) -> str:

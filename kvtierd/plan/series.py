@@ -1,4 +1,4 @@
-"""From chip names to the hardware series that settings and planner speak of. Pure."""
+"""Detects the hardware series from NPU chip names."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _BY_CHIP: tuple[tuple[str, str], ...] = (
 
 
 class SeriesGuess(Record):
-    """``series`` is ``None`` when the chips do not tell; ``note`` says what was assumed or what to set."""
+    """``series`` is ``None`` when it cannot be detected; ``note`` says what was assumed or what to set."""
 
     series: Series | None
     note: str | None = None

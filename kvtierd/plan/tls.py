@@ -1,9 +1,9 @@
-"""PURE: MemCache's own TLS: which keys turn it on, and which files it reads.
+"""Plans MemCache's built-in TLS: the conf keys that enable it and the files it reads.
 
 Measured on MemCache 1.3.0: RSA below 3072 bits is refused; key and certificate must have mode 0400 and be real files; a
 directory with ``libssl.so`` and ``libcrypto.so``, mode 0500 at most, must be named for each block. A client or HTTP client
 without a certificate of the authority is refused. Now and then (6 of 24 joins) the config store cannot send its first answer
-over TLS ("Failed to send msg to peer"); the joiner then tries again 28 s later, so a join needs patience.
+over TLS ("Failed to send msg to peer"); the joiner then tries again 28 s later, so a join needs a long timeout.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ BLOCKS: Final = ("ock.mmc.tls", "ock.mmc.config_store.tls", _HTTP)
 
 
 def plan_tls(settings: Settings, version: str, node: str) -> MemcacheTls | None:
-    """The files of this node; ``None`` without ``[meta] tls``."""
+    """This node's TLS files; ``None`` without ``[meta] tls``."""
     if not settings.meta.tls or settings.meta.endpoint == "relay":
         return None  # with the endpoint it is refused
     files, cluster = settings.cluster.tls, settings.cluster.name

@@ -1,4 +1,4 @@
-"""Where the programs are that units run, as values: the planner looks at nothing itself."""
+"""Paths of the programs that units run. They are passed in because the planner does no I/O."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Toolchain(Record):
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """What stands in front of every unit's command: the emulation's launcher, or nothing."""
+        """The prefix of every unit's command: the emulation's launcher, or empty."""
         return self.emulation.prefix if self.emulation else ()
 
     @property

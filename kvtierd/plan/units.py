@@ -10,6 +10,7 @@ import difflib
 from collections.abc import Sequence
 
 from kvtierd.errors import UsageError
+from kvtierd.plan.launcher import MemcacheLauncher
 from kvtierd.plan.model import (
     HttpProbe,
     HttpTls,
@@ -21,14 +22,13 @@ from kvtierd.plan.model import (
     TcpProbe,
     UnitSpec,
 )
-from kvtierd.plan.place import MemcachePlace
 from kvtierd.plan.toolchain import Toolchain
 
 ENDPOINT_ID = "kvtier-endpoint-main"
 META_ID = "kvtier-meta-main"
 LEASE_FILE = "lease"  # in the runtime directory: until when the MetaService may run
 
-# Texts of MemCache and of our start script after which another try cannot help.
+# Messages of MemCache and of our start script after which a restart cannot help.
 META_FATAL = (
     "Invalid key",
     "was empty or in wrong type",
@@ -38,7 +38,7 @@ META_FATAL = (
 # Of our own start scripts (78: no usable MemCache or configuration) and the emulation's launcher (77: not allowed).
 FATAL_EXITS = (77, 78)
 STOP_SECONDS = 15.0
-# Docker kills what has not ended by then; its client must still be there to hear of it.
+# Docker kills the container after this. Less than STOP_SECONDS, so that its client outlives the container.
 CONTAINER_STOP_SECONDS = 12.0
 # With MemCache's own TLS a first message is lost now and then, and each further try begins 28 s later (1.3.0).
 TLS_JOIN_SECONDS = 180.0
@@ -61,7 +61,7 @@ def _port(url: str) -> int:
 
 
 def endpoint_unit(toolchain: Toolchain, address: MetaAddress, config_path: str) -> UnitSpec:
-    """The local endpoint. It listens where engines look and needs nothing to start."""
+    """The local endpoint, which engines connect to. It has no dependencies."""
     ports = (_port(address.client_meta_url), _port(address.client_config_store_url))
     return UnitSpec(
         id=ENDPOINT_ID,
@@ -83,17 +83,17 @@ def meta_unit(
     toolchain: Toolchain,
     address: MetaAddress,
     *,
-    place: MemcachePlace,
+    launcher: MemcacheLauncher,
     conf_path: str,
     guard_file: str | None = None,
     tls: HttpTls | None = None,
 ) -> UnitSpec:
     """The MetaService, by wheel or by run package, on the host or in a container."""
-    argv, env = place.command(
+    argv, env = launcher.command(
         toolchain,
         name=META_ID,
-        command=(place.program,) if place.program else (place.python, toolchain.run_meta_script),
-        env={**place.meta_env, "MMC_META_CONFIG_PATH": conf_path},
+        command=(launcher.program,) if launcher.program else (launcher.python, toolchain.run_meta_script),
+        env={**launcher.meta_env, "MMC_META_CONFIG_PATH": conf_path},
         stop_seconds=CONTAINER_STOP_SECONDS,
     )
     return UnitSpec(
@@ -102,7 +102,7 @@ def meta_unit(
         name="main",
         argv=argv,
         env=env,
-        user=place.user,
+        user=launcher.user,
         files=(conf_path,),
         ports=(
             _port(address.server_meta_url),
@@ -111,21 +111,21 @@ def meta_unit(
         ),
         namespace=toolchain.namespace,
         readiness=Readiness(
-            # What the answer says, and whose it is, the daemon checks beside this.
+            # The daemon separately checks the response body and which process owns the port.
             probes=(HttpProbe(url=f"{address.metrics_url}/health", tls=tls),),
             deadline_seconds=30,
             holdoff_seconds=3,
             interval_seconds=0.1,
             timeout_seconds=2,
             liveness_seconds=10,
-            kill_when_hung=True,  # what a hung MetaService knows is purged, however it ends
+            kill_when_hung=True,  # a hung MetaService's metadata is purged, however it ends
         ),
         restart=RestartPolicy(
             first_seconds=0.1,
             longest_seconds=30,
             limit=20,
-            # Our start script tells a lock that cannot be opened from one that is held; MemCache's program does not.
-            fatal_patterns=(*META_FATAL, "already running") if place.program else META_FATAL,
+            # Our start script distinguishes an inaccessible lock from a held one; MemCache's program does not.
+            fatal_patterns=(*META_FATAL, "already running") if launcher.program else META_FATAL,
             fatal_exit_codes=FATAL_EXITS,
         ),
         stop=StopPolicy(timeout_seconds=STOP_SECONDS),
@@ -137,7 +137,7 @@ def pool_unit(
     toolchain: Toolchain,
     index: int,
     *,
-    place: MemcachePlace,
+    launcher: MemcacheLauncher,
     conf_path: str,
     emulated: bool,
     hugepages: bool,
@@ -149,15 +149,15 @@ def pool_unit(
     name = name or str(index)
     devices = () if emulated else (index,)
     # In a container the driver numbers the dies from 0, and a holder has only its own.
-    device = 0 if devices and place.container is not None else index
-    patience = ("--init-deadline", f"{TLS_JOIN_SECONDS:g}") if tls else ()
-    argv, env = place.command(
+    device = 0 if devices and launcher.container is not None else index
+    deadline_args = ("--init-deadline", f"{TLS_JOIN_SECONDS:g}") if tls else ()
+    argv, env = launcher.command(
         toolchain,
         name=pool_id(name),
-        command=(place.python, toolchain.run_pool_script, "--device", str(device), *patience),
-        env={**place.pool_env, "MMC_LOCAL_CONFIG_PATH": conf_path},
+        command=(launcher.python, toolchain.run_pool_script, "--device", str(device), *deadline_args),
+        env={**launcher.pool_env, "MMC_LOCAL_CONFIG_PATH": conf_path},
         devices=devices,
-        # The pool's memory lies here, and the other members of the pool on this host look for it here.
+        # The pool's memory is here, shared with the other members on this host.
         directories=(SHARED_MEMORY, *((HUGEPAGE_FILES,) if hugepages else ())),
         stop_seconds=CONTAINER_STOP_SECONDS,
     )
@@ -167,7 +167,7 @@ def pool_unit(
         name=name,
         argv=argv,
         env=env,
-        user=place.user,
+        user=launcher.user,
         devices=devices,
         files=(conf_path,),
         after=after,

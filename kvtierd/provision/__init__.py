@@ -1,1 +1,1 @@
-"""From a settings file to the plan of this host, and the plan's parts carried out: shared by daemon and kvtierctl."""
+"""Plans for this host and applies the plan's files, directories and hugepages. Used by the daemon and kvtierctl."""

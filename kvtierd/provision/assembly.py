@@ -1,4 +1,4 @@
-"""From a settings file to a plan on this host: the steps that daemon and kvtierctl share."""
+"""Collects the planner's inputs (toolchain, inventory, engine profiles) and calls it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
 SOCKET_NAME = "kvtierd.sock"
 EMULATION_VARIABLE = "EMULATED_ASCEND_ROOT"
 MAX_INVENTORY_BYTES = 4 * 1024 * 1024
-_FAILED: dict[
+_FAILED_QUERIES: dict[
     str, tuple[float, dict[str, Any]]
 ] = {}  # engines that could not be asked; the daemon plans often
 
@@ -67,14 +67,14 @@ def make_toolchain(settings: Settings) -> Toolchain:
         run_meta_script=str(scripts.joinpath("run_meta.py")),
         run_pool_script=str(scripts.joinpath("run_pool.py")),
         emulation=emulation,
-        docker=_unusual_docker(),
+        docker=_docker_override(),
     )
 
 
-def _unusual_docker() -> str | None:
-    """The docker on our PATH, when units, whose PATH is fixed, would find another or none."""
-    ours = shutil.which("docker")
-    return ours if ours != shutil.which("docker", path=UNIT_PATH) else None
+def _docker_override() -> str | None:
+    """The docker on our PATH, if the fixed PATH of units would find another or none."""
+    preferred = shutil.which("docker")
+    return preferred if preferred != shutil.which("docker", path=UNIT_PATH) else None
 
 
 def purge_script() -> str:
@@ -104,19 +104,19 @@ async def inventory_of_this_host(
     view: HostView | None = None,
     command_seconds: float | None = None,
 ) -> Inventory:
-    """Looks at this host (or at that of ``view``), and at the interpreters the settings name.
+    """Takes the inventory of this host (or of ``view``), including the interpreters in the settings.
 
     ``command_seconds``: how long npu-smi and each interpreter may take; default: as ``take_inventory`` says.
     """
-    # Here, since a plan for a recorded host needs none of it and should be quick.
+    # Imported late: planning from a recorded inventory does not need these and should start fast.
     from kvtierd.host.engine_profiles import ask_engines
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
 
-    # What is named for a container is not on this host.
-    ours = settings.meta.python if settings.meta.runner == "host" else None
+    # A container's interpreter is not on this host.
+    preferred = settings.meta.python if settings.meta.runner == "host" else None
     named = [e.python for e in settings.engine if e.python and e.runner == "host"]
-    pythons = list(dict.fromkeys([ours or sys.executable, *named]))
+    pythons = list(dict.fromkeys([preferred or sys.executable, *named]))
     packages = sorted({d.package for d in plugins.drivers.values() if d.package})
     homes = (
         (settings.meta.home,) if settings.meta.runtime == "binary" and settings.meta.runner == "host" else ()
@@ -138,7 +138,7 @@ async def inventory_of_this_host(
     engines = installed_engines(settings, plugins, found, default_python=pythons[0])
     cache = cache_directory().parent
     profiles = await (
-        ask_engines(host, engines, cache, failed=_FAILED)
+        ask_engines(host, engines, cache, failed=_FAILED_QUERIES)
         if command_seconds is None
         else ask_engines(host, engines, cache, seconds=command_seconds)
     )
@@ -156,21 +156,23 @@ def installed_engines(
         driver = plugins.bounded.get(engine.plugin)
         if driver is None or driver.package is None:
             continue
-        boxed = engine.runner == "docker"
-        python = engine.python or (IMAGE_PYTHON if boxed else default_python)
+        in_container = engine.runner == "docker"
+        python = engine.python or (IMAGE_PYTHON if in_container else default_python)
         install = found.install_in(python)
-        version = engine.version if boxed else (install.packages.get(driver.package) if install else None)
+        version = (
+            engine.version if in_container else (install.packages.get(driver.package) if install else None)
+        )
         source = driver.profile(version)
-        if source.start and (version or boxed):
+        if source.start and (version or in_container):
             installations[driver.package, engine.image or python] = Installation(
                 driver.package, version or "", python, source, engine.user, engine.image or "",
-                _unusual_docker() or "docker",
+                _docker_override() or "docker",
             )  # fmt: skip
     return list(installations.values())
 
 
 def read_inventory(path: Path) -> Inventory:
-    """A recorded inventory.
+    """Reads an inventory that ``kvtierctl inventory --json`` wrote.
 
     Raises:
         KvtierError: it cannot be read or is no inventory.

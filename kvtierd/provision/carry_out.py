@@ -1,4 +1,4 @@
-"""Carrying out a plan's parts on this host that need no loop: files, directories, hugepages."""
+"""Applies a plan's files, directories and hugepages to this host, and stores the plan."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kvtierd.state_formats import HUGEPAGES, PLAN
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HugepageState:
-    """What the last reservation gave; ``got_pages`` is ``None`` when it was not tried or failed."""
+    """The result of the last reservation; ``got_pages`` is ``None`` if it was not tried or failed."""
 
     got_pages: int | None = None
     problem: str = ""
@@ -36,7 +36,7 @@ class HugepageState:
 def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[str]:
     """Writes the files whose content, mode or owner differ; returns the paths written. A link in place of a file counts.
 
-    A secret that is there is kept, since an engine may run with it. What lies in a directory of its user is written as
+    An existing secret is kept, since an engine may be using it. A file in a directory of its user is written as
     that user. With ``dry_run`` the paths are only returned.
 
     Raises:
@@ -66,7 +66,7 @@ def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[st
 
 
 def make_directories(settings: Settings, plan: NodePlan) -> None:
-    """Directories that units write to, owned by the user that runs the unit.
+    """Creates the directories that units write to, owned by each unit's user.
 
     Raises:
         HostError: an unknown user, or a directory that cannot be made.
@@ -87,7 +87,7 @@ def make_directories(settings: Settings, plan: NodePlan) -> None:
 
 
 def open_programs(plan: NodePlan) -> list[str]:
-    """Units that run as root what others can change, each with who that is and what to do."""
+    """Warnings about units that run as root a program that other users can modify."""
     programs = {u.argv[0]: u.id for u in plan.units if u.user is None and u.argv[0] != sys.executable}
     return [
         f"{unit} runs {program} as root, and {who} can change that: write its user into the settings, or chown it to root"
@@ -96,34 +96,34 @@ def open_programs(plan: NodePlan) -> list[str]:
     ]
 
 
-def hugepage_keeper(settings: Settings, say: Callable[[str], object]) -> Hugepages:
-    """Reserving and releasing on this host, with this installation's ledger; ``say`` hears what is wrong with that."""
+def hugepage_keeper(settings: Settings, warn: Callable[[str], object]) -> Hugepages:
+    """The hugepage manager of this host; ``warn`` is called if its ledger is damaged."""
     files = HugepageFiles()
-    return Hugepages(files, Ledger(Path(settings.paths.state) / HUGEPAGES.name, files.boot_id, say))
+    return Hugepages(files, Ledger(Path(settings.paths.state) / HUGEPAGES.name, files.boot_id, warn))
 
 
 async def reserve_hugepages(
-    settings: Settings, plan: HugepagePlan, bytes_per_rank: int, say: Callable[[str], object]
+    settings: Settings, plan: HugepagePlan, bytes_per_rank: int, warn: Callable[[str], object]
 ) -> HugepageState:
-    """Reserves what the plan needs; a shortage or a refusal is told, not raised: the daemon must go on."""
-    keeper = hugepage_keeper(settings, say)
+    """Reserves the plan's pages. A shortage or error is returned, not raised, since the daemon must keep running."""
+    manager = hugepage_keeper(settings, warn)
     try:
         if not plan.pages:
-            await asyncio.to_thread(_give_back, keeper)
+            await asyncio.to_thread(_release, manager)
             return HugepageState()
-        report = await asyncio.to_thread(keeper.reserve, plan)
+        report = await asyncio.to_thread(manager.reserve, plan)
     except KvtierError as error:
         return HugepageState(None, f"{error.message}{f' ({error.why})' if error.why else ''}")
     return HugepageState(report.got_pages, "" if report.complete else report.text(bytes_per_rank or None))
 
 
-def _give_back(keeper: Hugepages) -> None:
-    if keeper.raised():
-        keeper.release()
+def _release(manager: Hugepages) -> None:
+    if manager.raised():
+        manager.release()
 
 
 async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int:
-    """Pages of the plan's size that are kvtierd's own from an earlier start; 0 when nothing is known of any."""
+    """The pages of the plan's size that kvtierd reserved earlier; 0 if unknown."""
     size = settings.pool.hugepage_size or default_size_bytes
     if size is None or not (Path(settings.paths.state) / HUGEPAGES.name).exists():
         return 0
@@ -134,16 +134,16 @@ async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int
 
 
 def save_plan(settings: Settings, plan: NodePlan) -> None:
-    """Keeps the plan in force, so that a restarted daemon knows its units even when no new plan can be made."""
+    """Stores the current plan, so that a restarted daemon knows its units even if it cannot make a new one."""
     # Release 0.1.0 refuses a plan with fields that it does not know, so these are written only when in use.
     unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(plan.pool, name)}
     _plan_file(settings, lambda _: None).write(plan.model_dump(mode="json", exclude={"pool": unused}))
 
 
-def last_plan(settings: Settings, say: Callable[[str], object]) -> NodePlan | None:
-    """The plan an earlier daemon worked to, if it can still be read; ``say`` hears why not."""
-    return _plan_file(settings, say).load(restore_plan, None)
+def last_plan(settings: Settings, warn: Callable[[str], object]) -> NodePlan | None:
+    """The stored plan, or ``None``; ``warn`` is called if it cannot be read."""
+    return _plan_file(settings, warn).load(restore_plan, None)
 
 
-def _plan_file(settings: Settings, say: Callable[[str], object]) -> StateFile:
-    return StateFile(Path(settings.paths.state) / PLAN.name, PLAN, say)
+def _plan_file(settings: Settings, warn: Callable[[str], object]) -> StateFile:
+    return StateFile(Path(settings.paths.state) / PLAN.name, PLAN, warn)

@@ -1,4 +1,4 @@
-"""Which hugepages can be reserved before the cards are there, while memory is not yet fragmented."""
+"""Decides which hugepages can be reserved before the NPUs appear, while memory is not yet fragmented."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The plan of this very host: what is found on it, less what is kvtierd's own from an earlier start."""
+"""Plans for the local host, taking into account the processes and hugepages that kvtierd already owns."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def plan_this_host(
         settings: The settings.
         plugins: With the engines' drivers.
         node, master, running, resize: As in ``make_plan``.
-        adjustments: What actions have changed; default: what is kept in the state directory.
+        adjustments: Policy changes; default: those stored in the state directory.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
     inventory = await inventory_of_this_host(settings, plugins)
@@ -55,6 +55,6 @@ async def plan_this_host(
 
 
 async def owned_here(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:
-    """What of this host is kvtierd's own already: the processes of its units, and the hugepages it has reserved."""
+    """The pids of kvtierd's running units, and the number of hugepages it has reserved."""
     pages = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     return frozenset(owned_pids(Path(settings.paths.runtime))), pages

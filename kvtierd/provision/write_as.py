@@ -1,7 +1,7 @@
-"""Writing a file into a user's own directory: by a short-lived child that has become that user.
+"""Writes a file into a user's directory from a child process that runs as that user.
 
-There the user can put a link in place of anything at any moment, so root itself writes nothing. The child has loaded its
-program before it becomes the user, who need not be able to read it.
+The user can replace any path there with a symlink at any time, so root must not write itself. The child imports its
+code before it drops privileges, so the user needs no read access to it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvtierd.files import write_atomic
 
 _IMPORT_ROOT = str(Path(kvtierd.__file__).parent.parent)
 _BOOT = "import sys; sys.path.append(sys.argv[1]); from kvtierd.provision.write_as import main; main()"
-LIMIT_SECONDS = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
 def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
@@ -30,7 +30,7 @@ def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
     who = (*account.owner, *account.process["extra_groups"])
     command = [sys.executable, "-I", "-S", "-c", _BOOT, _IMPORT_ROOT, path, str(mode), *map(str, who)]
     try:
-        done = subprocess.run(command, input=data, capture_output=True, timeout=LIMIT_SECONDS, check=False)
+        done = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)
         why = done.stderr.decode(errors="replace").strip() if done.returncode else ""
     except (OSError, subprocess.TimeoutExpired) as error:
         why = str(error)
@@ -44,7 +44,7 @@ def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
 
 
 def main() -> None:
-    """The child: its arguments are the file, the mode, and the numbers of the user and its groups."""
+    """Entry point of the child. Arguments: path, mode, uid, gid and supplementary groups."""
     path, mode, uid, gid, *groups = sys.argv[2], *map(int, sys.argv[3:])
     data = sys.stdin.buffer.read()
     os.setgroups(groups)

@@ -3,7 +3,7 @@
 import pytest
 from plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
-from kvtierd.plan.direct import check_direct, way_of
+from kvtierd.plan.direct import check_direct, failover_method
 from kvtierd.plan.remarks import Remarks
 from kvtierd.provision.stored_plan import restore_plan
 
@@ -46,7 +46,7 @@ def codes(entries):
     ],
 )
 def test_the_way_is_a_matter_of_release_and_kind_of_client(version, kind, alias, means):
-    way = way_of(version, kind, alias=alias)
+    way = failover_method(version, kind, alias=alias)
     assert way.means == means
     assert way.why
 
@@ -73,7 +73,7 @@ def test_engines_get_the_name_and_pool_holders_the_address():
     assert ways["kvtier-engine-e"] == "alias"
     assert ways["kvtier-pool-0"] == "conf"
     assert "direct.alias" in codes(made.notes)
-    # Nobody waits for the MetaService of this node: it may rest.
+    # Nobody waits for the MetaService of this node: it may be suspended.
     assert {u.after for u in made.units if u.kind == "pool"} == {()}
 
 

@@ -83,7 +83,7 @@ def test_bytes_that_are_no_text(data: bytes, code: str) -> None:
         ("ock.mmc.log_level", "info", "unknown-key", "did you mean log_level?"),
         ("evictThresholdHigh", 90, "unknown-key", "evict_threshold_high"),
         ("dram_size", "1GB", "unknown-key", ""),
-        ("evict_threshold_high", 100, "out-of-range", "99 is the most"),
+        ("evict_threshold_high", 100, "out-of-range", "99 is the maximum"),
         ("evict_threshold_high", 70, "thresholds", "below 70"),
         ("metrics_url", "http://0.0.0.0:8000", "exposed", "127.0.0.1"),
         ("metrics_url", "http://127.0.0.1:5000", "same-port", "5001"),

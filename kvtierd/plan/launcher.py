@@ -1,4 +1,4 @@
-"""Where MemCache's own processes run, MetaService and pool holders: on the host or in containers of their own."""
+"""Decides how the MetaService and pool holders are launched: on the host or in their own containers."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from kvtierd.settings import MetaSettings
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Container:
-    """The containers that the operator asked for.
+    """Container options for MemCache's processes.
 
     Attributes:
         image: The image; MemCache is in it.
-        mounts: The operator's own, ``source:target[:ro]``.
-        directories: kvtierd's that are seen inside under the same path: MemCache's files and its logs.
-        scripts: The directory of our start scripts, seen inside but not written.
+        mounts: Configured mounts, ``source:target[:ro]``.
+        directories: Mounted under the same path: MemCache's files and its logs.
+        scripts: The directory of our start scripts, mounted read-only.
         npus: The host's dies.
         series: The hardware.
-        extra_devices: The operator's own.
+        extra_devices: Configured extra devices.
     """
 
     image: str
@@ -38,8 +38,8 @@ class Container:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class MemcachePlace:
-    """What starts MemCache's processes.
+class MemcacheLauncher:
+    """The programs, environment and container that MemCache's processes are started with.
 
     Attributes:
         python: The interpreter that has the wheel.
@@ -68,7 +68,7 @@ class MemcachePlace:
         directories: tuple[str, ...] = (),
         stop_seconds: float,
     ) -> tuple[tuple[str, ...], dict[str, str]]:
-        """A unit's argv and environment for a command with what it needs in its environment."""
+        """The argv and complete environment of a unit that runs ``command`` with ``env``."""
         if self.container is None:
             return (*toolchain.prefix, *command), merge_env(toolchain.base_env, env)
         # The image's own PATH finds its interpreter; ours is for docker's client alone.
@@ -91,7 +91,7 @@ class MemcachePlace:
         return (*toolchain.prefix, *argv), merge_env(toolchain.base_env, inner)
 
 
-def memcache_place(
+def memcache_launcher(
     meta: MetaSettings,
     inventory: Inventory,
     toolchain: Toolchain,
@@ -101,8 +101,8 @@ def memcache_place(
     install: MemcacheInstall | None,
     python: str,
     directories: tuple[str, ...],
-) -> MemcachePlace:
-    """The place that the settings ask for.
+) -> MemcacheLauncher:
+    """Builds the launcher that the settings ask for.
 
     Args:
         meta: the settings.
@@ -112,25 +112,25 @@ def memcache_place(
         protocol: MemCache's transport.
         install: the MemCache of the host, for ``runner`` "host".
         python: the host's interpreter, likewise.
-        directories: what a container must see of ours: MemCache's files and logs.
+        directories: mounted into a container: MemCache's files and logs.
     """
     home_program = f"{meta.home}/{inventory.machine}-linux/bin/mmc_meta_service"
     if meta.runner == "host":
         env = memcache_env(toolchain, series, protocol, inventory, install)
         binary = meta.runtime == "binary"
         program = ((install.executable if install else None) or home_program) if binary else None
-        return MemcachePlace(python, program, env, env, user=meta.user)
-    # Nothing of the host's CANN and wheel is in the image: there it is where the vLLM Ascend images have it.
-    boxed = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
+        return MemcacheLauncher(python, program, env, env, user=meta.user)
+    # An image has its own CANN and wheel, at the paths of the vLLM Ascend images.
+    image_inventory = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
     libraries = tuple(f"{home}/{inventory.machine}-linux/lib64" for home in (meta.home, meta.fabric_home))
     package = MemcacheInstall(runtime="binary", home=meta.home, library_dirs=libraries)
     inside = package if meta.runtime == "binary" else None
-    pool_env = memcache_env(toolchain, series, protocol, boxed, inside)
+    pool_env = memcache_env(toolchain, series, protocol, image_inventory, inside)
     # The wheel's MetaService and a client without memory load nothing of the driver, so that LD_LIBRARY_PATH stays
     # the image's own.
     search = {"LD_LIBRARY_PATH": ":".join(libraries)} if inside else {}
     meta_env = search if toolchain.emulation is None else pool_env
-    return MemcachePlace(
+    return MemcacheLauncher(
         python=meta.python or IMAGE_PYTHON,
         program=home_program if inside else None,
         meta_env=meta_env,

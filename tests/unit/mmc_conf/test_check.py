@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.errors import ConfError
-from kvtierd.mmc_conf.check import check_local, check_meta, check_pair
+from kvtierd.mmc_conf.check import check_local, check_meta
 from kvtierd.mmc_conf.parse import MAX_PROBLEMS
-from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, check_conf_path, has_errors
+from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, check_conf_path
 
 META = """\
 ock.mmc.meta_service_url = tcp://127.0.0.1:5000
@@ -74,7 +74,7 @@ def test_good_files_have_no_problems() -> None:
         ("ock.mmc.meta.ha.enable = no", "bad-bool", "true or false"),
         ("ock.mmc.log_rotation_file_count = many", "bad-int", "from 1 to 50"),
         ("ock.mmc.log_rotation_file_count = 51", "out-of-range", "from 1 to 50"),
-        ("ock.mmc.evict_threshold_high = 100", "out-of-range", "99 is the most"),
+        ("ock.mmc.evict_threshold_high = 100", "out-of-range", "99 is the maximum"),
         ("ock.mmc.log_level = warning", "bad-choice", "debug, info, warn, error"),
         ('ock.mmc.log_level = "info"', "quoted-value", "without quotes: info"),
         ("ock.mmc.log_level =", "empty-value", "remove the line for the default info"),
@@ -317,42 +317,6 @@ def test_links_are_asked_for_and_reported() -> None:
     assert check_conf_path("/etc/mmc-meta.conf", lookup) == ()
 
 
-@pytest.mark.parametrize(
-    ("meta_line", "local_line", "result"),
-    [
-        ("", "", []),
-        (
-            "ock.mmc.meta_service_url = tcp://127.0.0.1:5000",
-            "ock.mmc.meta_service_url = tcp://localhost:5000",
-            [],
-        ),
-        ("ock.mmc.meta_service_url = tcp://127.0.0.1:5001", "", [(None, "pair-mismatch", "error")]),
-        ("", "ock.mmc.meta_service_url = tcp://127.0.0.1:5001", [(3, "pair-mismatch", "error")]),
-        (
-            "",
-            "ock.mmc.local_service.config_store_url = tcp://127.0.0.1:6001",
-            [(3, "pair-mismatch", "error")],
-        ),
-        (
-            "ock.mmc.meta_service_url = tcp://0.0.0.0:5000",
-            "ock.mmc.meta_service_url = tcp://10.0.0.1:5000",
-            [],
-        ),
-        (
-            "ock.mmc.meta_service_url = tcp://10.0.0.1:5000",
-            "ock.mmc.meta_service_url = tcp://master:5000",
-            [(3, "pair-unknown", "warning")],
-        ),
-        ("ock.mmc.tls.enable = true", "", [(None, "pair-mismatch", "error")]),
-    ],
-)
-def test_pairs(meta_line: str, local_line: str, result: list[object]) -> None:
-    local_file = (
-        f"ock.mmc.local_service.protocol = host_shm\nock.mmc.local_service.dram.size = 2MB\n{local_line}\n"
-    )
-    assert found(check_pair(meta_line.encode(), local_file.encode(), "1.3.0")) == result
-
-
 def test_the_problem_as_json() -> None:
     (problem,) = meta("ock.mmc.log_level = x\n")
     assert problem.as_dict() == {
@@ -404,11 +368,11 @@ PIECES = st.sampled_from(
 @settings(max_examples=300, deadline=2000)
 @given(st.one_of(st.binary(max_size=400), st.lists(PIECES, max_size=60).map(b"".join)))
 def test_any_bytes_are_judged(data: bytes) -> None:
-    for problems in (check_meta(data, "1.3.0"), check_local(data, "1.0.0"), check_pair(data, data, "1.3.0")):
+    for problems in (check_meta(data, "1.3.0"), check_local(data, "1.0.0")):
         for problem in problems:
             assert problem.code
             assert problem.message
             assert problem.hint
             assert problem.message.isprintable()
             assert problem.line is None or problem.line >= 1
-    assert has_errors(check_local(data, "1.3.0")) or b"protocol" in data
+    assert any(p.severity == "error" for p in check_local(data, "1.3.0")) or b"protocol" in data
