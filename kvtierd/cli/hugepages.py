@@ -80,17 +80,15 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     import asyncio
 
     from kvtierd.errors import PlanError
-    from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
     from kvtierd.provision.carry_out import hugepage_keeper
     from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
     from kvtierd.provision.host_plan import plan_this_host
 
-    found: list[Inventory] = []
-    plan = asyncio.run(plan_this_host(settings, load_plugins(), on_inventory=found.append))
+    plan, inventory = asyncio.run(plan_this_host(settings, load_plugins()))
     witness = any(peer.witness and peer.name == plan.node for peer in settings.cluster.peers)
     if not witness and (stopping := page_refusals(plan)):
-        last = asyncio.run(fitting_last_plan(settings, found[0]))
+        last = asyncio.run(fitting_last_plan(settings, inventory))
         if last is None:
             raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")
         warn(f"npu-smi lists {plan.dies} of {last.dies} NPUs so far: going by the last plan")

@@ -58,7 +58,8 @@ def _make(settings: Path | None, inventory: Path | None, node: str | None) -> No
 
     from kvtierd.provision.host_plan import plan_this_host
 
-    return asyncio.run(plan_this_host(loaded, plugins, node=node))
+    made, _ = asyncio.run(plan_this_host(loaded, plugins, node=node))
+    return made
 
 
 def print_plan(made: NodePlan) -> None:

@@ -281,19 +281,17 @@ class SettingsApplier:
         restart_changed: bool,
     ) -> _Candidate:
         node = self.node
-        found: list[Inventory] = []
         led_to = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
         adjusted = read_adjustments(self._adjustments) if adjustments is None else adjustments
-        plan = await plan_this_host(
+        plan, inventory = await plan_this_host(
             settings,
             plugins,
             master=led_to,
             adjustments=adjusted,
             running=self._running_pool(),
             resize=restart_changed,
-            on_inventory=found.append,
         )
-        return _Candidate(settings, plan, adjusted, found[0])
+        return _Candidate(settings, plan, adjusted, inventory)
 
     async def _check(self, new: _Candidate, *, restart_changed: bool) -> None:
         plan = new.plan

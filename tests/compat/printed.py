@@ -195,7 +195,7 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     with (
         mock.patch("kvtierd.provision.carry_out.HugepageFiles", return_value=kernel),
         mock.patch("kvtierd.host.view.HostView", functools.partial(HostView, kernel.root)),
-        mock.patch("kvtierd.provision.host_plan.plan_this_host", mock.AsyncMock(return_value=plan)),
+        mock.patch("kvtierd.provision.host_plan.plan_this_host", mock.AsyncMock(return_value=(plan, None))),
     ):
         for action in ("reserve", "show", "release"):
             note("hugepages", action, "--settings", settings)

@@ -132,7 +132,7 @@ def make_cluster(to: Path) -> None:
         node: Any = SimpleNamespace(
             state=Path(state), plan=plan, settings=None, events=SimpleNamespace(add=print, damaged=print)
         )
-        direct.repointed = lambda *_: SimpleNamespace(files=())  # type: ignore[assignment]
+        node.plan.for_master = lambda _: SimpleNamespace(files=())
         direct.save_plan = lambda *_: None
         asyncio.run(direct.DirectClients(node).point(3, "b"))
         keep(Path(state) / "direct.json", to / "direct.json")

@@ -16,7 +16,6 @@ from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.state import Node
-from kvtierd.plan.direct import repointed
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan
 from kvtierd.provision.carry_out import save_plan, sync_files
@@ -84,7 +83,7 @@ class DirectClients:
             return
         if master not in plan.direct.addresses:
             raise HostError(f"{master} is not among the nodes that can be the master", code="direct.stranger")
-        pointed = repointed(plan, master)
+        pointed = plan.for_master(master)
         written = await asyncio.to_thread(sync_files, pointed.files)
         await self._point_alias(plan.direct, plan.direct.addresses[master])
         if node.plan is not plan:

@@ -27,6 +27,7 @@ from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.provision.carry_out import last_plan
+from kvtierd.provision.stored_plan import restore_plan
 from kvtierd.settings import Settings
 
 NAME = "kvtierd-meta.prod-1"
@@ -67,7 +68,7 @@ class World:
             ),
         )  # fmt: skip
         self.node: Any = SimpleNamespace(
-            state=directory, plan=plan, view=self.views.get,
+            state=directory, plan=restore_plan(plan.model_dump()), view=self.views.get,
             settings=Settings(pool={"dram": 1 << 30}, paths={"state": str(directory)}),
             events=SimpleNamespace(add=lambda *a, **k: self.events.append(a), damaged=self.events.append),
             supervisor=SimpleNamespace(views=self.views.values), endpoint_status=None, recovery=ClientRecovery(),

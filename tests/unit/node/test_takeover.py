@@ -118,10 +118,10 @@ async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: py
     plan_this_host = takeover_module.plan_this_host
 
     async def refused(*args: Any, **kwargs: Any) -> Any:
-        plan = await plan_this_host(*args, **kwargs)
+        plan, inventory = await plan_this_host(*args, **kwargs)
         return plan.model_copy(
             update={"refusals": (SimpleNamespace(message="no room for --api-key hush", hint="less"),)}
-        )
+        ), inventory
 
     monkeypatch.setattr(takeover_module, "plan_this_host", refused)
     with pytest.raises(PlanError, match=r"the plan is refused: no room for --api-key \*\*\*\n"):

@@ -18,7 +18,7 @@ def host(tmp_path):
     ("line", "said"),
     [
         ("ock.mmc.evict_threshold_low = 60  # per cent", ":4: ock.mmc.evict_threshold_low"),
-        ("ock.mcc.evict_threshold_low = 60", "without a word"),
+        ("ock.mcc.evict_threshold_low = 60", "silently drops"),
         ("ock.mmc.meta_service_url = tcp://127.0.0.1:5000", "set in line 1 and again in line 4"),
         ("ock.mmc.no_such_key = 1", "no_such_key"),
         ("ock.mmc.log_path = /var/log/m/logs", "/logs itself"),
