@@ -37,6 +37,6 @@ def logs(
     with connect(settings, socket) as client:
         for line in client.logs(unit, lines=lines, follow=follow):
             if as_json:
-                print_raw(json.dumps({"text": line}))
+                print_raw(json.dumps({"text": line.text}))
             else:
-                show(line)
+                show(line.text)

@@ -174,7 +174,7 @@ def record(
     count = 0
     try:
         with connect(settings, socket) as client:
-            lines = client.snapshots()
+            lines = (snapshot.line for snapshot in client.pictures())
             first = next(lines, None)  # before the file: without a daemon an earlier recording stays
             with file.open("w", encoding="utf-8") as out:
                 for line in chain(() if first is None else (first,), lines):

@@ -48,8 +48,8 @@ def start(
     with connect(settings, socket) as client:
         ids = [u.id for u in client.status().units]
         for unit_id in ids:  # at once, since they wait for one another
-            client.control_unit(unit_id, "start", 0.0)
-        units = [client.control_unit(unit_id, "start", wait) for unit_id in ids]
+            client.control_unit(unit_id, "ACTION_START", 0.0)
+        units = [client.control_unit(unit_id, "ACTION_START", wait).unit for unit_id in ids]
     _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
@@ -90,7 +90,7 @@ def stop(
         _control("stop", unit, settings, socket, wait, as_json)
         return
     with connect(settings, socket) as client:
-        units = client.stop_all(wait)
+        units = list(client.stop_all(wait).units)
     _show_all(units, as_json, wanted={"stopped", "failed"})
 
 
@@ -111,7 +111,7 @@ def drain(
     JSON: as start, and note.
     """
     with connect(settings, socket) as client:
-        reply = client.drain(unit, deadline)
+        reply = client.control_unit(unit, "ACTION_DRAIN", deadline)
     if as_json:
         print_json({**message_dict(reply.unit), "note": reply.note})
     else:
@@ -135,7 +135,7 @@ def _control(
     action: str, unit: str, settings: Any, socket: Any, wait: float, as_json: bool, *, force: bool = False
 ) -> None:
     with connect(settings, socket) as client:
-        answer = client.control_unit(unit, action, wait, force=force)
+        answer = client.control_unit(unit, f"ACTION_{action.upper()}", wait, force=force).unit
     if as_json:
         print_json(message_dict(answer))
     else:

@@ -119,12 +119,12 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
     from kvtierd.workload.verify.subject import managed
 
     with connect(settings, socket) as client:
-        plan = NodePlan.from_stored(json.loads(client.plan_json()))
+        plan = NodePlan.from_stored(json.loads(client.get_plan().plan_json))
         status = client.status()
 
     def restart(unit: str) -> None:
         with connect(settings, socket) as client:
-            after = client.control_unit(unit, "restart", min(wait_seconds, 600.0))
+            after = client.control_unit(unit, "ACTION_RESTART", min(wait_seconds, 600.0)).unit
         if after.state != "ready":
             raise WorkloadError(
                 f"{unit} did not come back: it is {after.state}", why=after.reason, code="verify.restart"

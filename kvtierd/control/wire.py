@@ -11,7 +11,6 @@ import grpc
 from kvtierd.errors import KvtierError
 
 METADATA_KEY = "kvtierd-error-bin"
-SERVICE = "kvtierd.v1.Control"
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),

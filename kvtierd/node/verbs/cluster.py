@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 from kvtierd.cluster.peers.facts import differences
+from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.files import write_atomic
@@ -40,6 +41,7 @@ class ClusterVerbs:
 
     # -- peers
 
+    @verb("Peers")
     def peers(self) -> pb.PeersReply:
         """The nodes of the cluster as this one sees them."""
         node, cluster = self._node, self._node.settings.cluster
@@ -108,7 +110,12 @@ class ClusterVerbs:
 
     # -- switchover, promote
 
-    async def switchover(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:
+    @verb("Switchover")
+    @shielded
+    async def switchover(self, node: str, wait_seconds: float) -> pb.SwitchoverReply:
+        return await self._hand_over(node, wait_seconds)
+
+    async def _hand_over(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:
         """Gives mastership to another node, in order.
 
         Raises:
@@ -182,6 +189,8 @@ class ClusterVerbs:
                 f"{to} is not fit to become the master: {'; '.join(wrong)}", code="cluster.not-fit"
             )
 
+    @verb("Promote")
+    @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
         """Makes this node the master by an operator's word."""
         part, _ = self._taking_part()
@@ -201,6 +210,7 @@ class ClusterVerbs:
 
     # -- pause
 
+    @verb("Pause")
     def pause(self, *, on: bool, reason: str) -> pb.PeersReply:
         """Keeps this node from becoming the master; outlives the daemon.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.l3_switch import CALL_SECONDS, OPERATOR, Switched, calls_of, switch
 from kvtierd.engines.talk import ask
@@ -22,6 +23,8 @@ class L3Verbs:
         self._node = node
         self._locks: dict[str, asyncio.Lock] = {}
 
+    @verb("SwitchL3")
+    @shielded
     async def switch(
         self, unit: str, *, on: bool, wait_seconds: float, by: str = OPERATOR
     ) -> pb.SwitchL3Reply:
@@ -50,7 +53,7 @@ class L3Verbs:
     async def _switch(
         self, spec: UnitSpec, calls: tuple[HttpCall, ...], *, on: bool, wait_seconds: float, by: str
     ) -> pb.SwitchL3Reply:
-        node, verb = self._node, "attached" if on else "detached"
+        node, result = self._node, "attached" if on else "detached"
         instance = self._instance(spec.id)
 
         async def make(call: HttpCall) -> bytes:
@@ -69,7 +72,7 @@ class L3Verbs:
         except UnitError as error:
             why = f" ({error.why})" if error.why else ""
             node.events.add(
-                "warning", "engine.l3-switch", f"L3 was not {verb}: {error.message}{why}", unit=spec.id
+                "warning", "engine.l3-switch", f"L3 was not {result}: {error.message}{why}", unit=spec.id
             )
             raise
         note = self._outcome(spec, done, on=on, by=by)
@@ -77,7 +80,7 @@ class L3Verbs:
             node.detached.mark(spec.id, None if on else instance, by)
         except StateError as error:
             note += f". {error.message}: a restarted kvtierd will not know it"
-        node.events.add("info" if on else "warning", f"engine.l3-{verb}", note, unit=spec.id)
+        node.events.add("info" if on else "warning", f"engine.l3-{result}", note, unit=spec.id)
         return pb.SwitchL3Reply(unit=spec.id, on=on, seconds=done.seconds, note=note)
 
     def _instance(self, unit_id: str) -> str:

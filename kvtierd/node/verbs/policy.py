@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Protocol
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
 from kvtierd.act.journal import ActionJournal, JournaledAction
 from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.decide.decider import Decider, Explanation
 from kvtierd.decide.proposals import POOL
 from kvtierd.decide.recorded import snapshot_line
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.node.state import Node
+from kvtierd.node.verbs.logs import event_message
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID, pool_id
 
@@ -70,6 +72,7 @@ class PolicyVerbs:
         """The daemon looks and decides from now on."""
         self._controller = controller
 
+    @verb("Why")
     async def why(self, unit: str, last: int) -> pb.WhyReply:
         """What rules see and do, of a unit or of everything. Raises ``UnitError``, ``ActionError``."""
         controller, node = self._attached(), self._node
@@ -81,12 +84,7 @@ class PolicyVerbs:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             reply.state, reply.reason = view.state, view.reason or ""
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
-            reply.events.extend(
-                pb.Event(
-                    id=e.id, at=e.at_unix_seconds, severity=e.severity, kind=e.kind, unit=e.unit, message=e.message
-                )
-                for e in events
-            )  # fmt: skip
+            reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
         now = boottime_seconds()
         about = _targets(reply.unit)
@@ -99,6 +97,7 @@ class PolicyVerbs:
         reply.actions.extend(_entry(e) for e in entries[-count:])
         return reply
 
+    @verb("Policy")
     async def show(self) -> pb.PolicyReply:
         """The policy in force and what it has changed."""
         file = adjustments_file(self._node.state)
@@ -113,6 +112,8 @@ class PolicyVerbs:
             ],
         )
 
+    @verb("ResetPolicy")
+    @shielded
     async def reset(self) -> pb.PolicyReply:
         """Takes everything back. Raises ``ActionError``: something is being carried out."""
         controller = self._attached()
@@ -126,9 +127,11 @@ class PolicyVerbs:
         reply.undone.extend(undone)
         return reply
 
-    def snapshots(self) -> Iterator[str]:
+    @verb("Pictures")
+    async def snapshots(self) -> AsyncIterator[pb.Picture]:
         """Lines of JSON, oldest first. Raises ``ActionError``."""
-        return (snapshot_line(p) for p in list(self._attached().snapshots))
+        for snapshot in list(self._attached().snapshots):
+            yield pb.Picture(line=snapshot_line(snapshot))
 
     def decisions(self, reply: pb.StatusReply) -> None:
         """The last decision and the next possible one, into a status."""

@@ -7,27 +7,34 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 
+from kvtierd import __version__
+from kvtierd.control.handlers import handlers_of, shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.launch import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
 from kvtierd.engines.l3_switch import OPERATOR
 from kvtierd.engines.restart_queue import Restart
-from kvtierd.errors import PlanError, UnitError
-from kvtierd.events import Event
+from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.node.apply import STOP_ORDER
 from kvtierd.node.report import status_message, unit_message
 from kvtierd.node.state import Node
 from kvtierd.node.verbs.cluster import ClusterVerbs
 from kvtierd.node.verbs.l3 import L3Verbs
+from kvtierd.node.verbs.logs import LogVerbs
 from kvtierd.node.verbs.policy import PolicyVerbs
-from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.engine import API_VERSION, EngineObservation
 from kvtierd.provision.assembly import emulation_root
 from kvtierd.units.views import UnitView
 
 POLL_SECONDS = 0.05
 STOP_WAIT_SECONDS = 60.0
+_ACTIONS = {
+    pb.ControlUnitRequest.ACTION_START: "start",
+    pb.ControlUnitRequest.ACTION_STOP: "stop",
+    pb.ControlUnitRequest.ACTION_RESTART: "restart",
+}
 Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
 
 
@@ -41,63 +48,55 @@ def _is_news(action: str, before: UnitView | None, view: UnitView) -> bool:
 
 
 class NodeVerbs:
-    """The control service's ``NodeApi`` over a running node. ``reload`` is the daemon's own."""
+    """The control service of a running node. ``handlers`` has the verbs of all modules of this package."""
 
     def __init__(self, node: Node, reload: Reload, preview: Callable[[], Awaitable[pb.ReloadReply]]) -> None:
         self._node = node
         self._reload = reload
         self._preview = preview
-        self._l3 = L3Verbs(node)
+        l3 = L3Verbs(node)
+        self.switch_l3 = l3.switch
         self.cluster = ClusterVerbs(node)
         self.policy = PolicyVerbs(node)
+        self.handlers = handlers_of(self, l3, self.cluster, self.policy, LogVerbs(node, self.cluster.events))
 
+    @verb("Status")
     def status(self) -> pb.StatusReply:
         """The node as last seen."""
         reply = status_message(self._node.snapshot())
         self.policy.decisions(reply)
         return reply
 
-    def plan_json(self) -> str:
+    @verb("GetPlan")
+    def get_plan(self) -> pb.GetPlanReply:
         """The plan in force, as it may be shown."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")
-        return self._node.plan.shown().model_dump_json()
+        return pb.GetPlanReply(plan_json=self._node.plan.shown().model_dump_json())
 
+    @verb("Reload")
+    @shielded
     async def reload(self, *, restart_changed: bool) -> pb.ReloadReply:
-        """Reads the settings again. A client that goes away does not leave half of it done."""
-        return await asyncio.shield(asyncio.ensure_future(self._reload(restart_changed)))
+        return await self._reload(restart_changed)
 
+    @verb("PreviewApply")
     async def preview_apply(self) -> pb.ReloadReply:
         """What a reload with restarts would do."""
         return await self._preview()
 
-    def events(self, last: int) -> list[Event]:
-        """Kept events."""
-        return self._node.events.last(last)
-
-    def follow_events(self, last: int) -> AsyncIterator[Event]:
-        """Kept, then new events."""
-        return self._node.events.follow(last)
-
-    async def cluster_events(self, last: int) -> list[tuple[str, Event]]:
-        """Kept events of all nodes, each with its node."""
-        return await self.cluster.events().next(last)
-
-    def follow_cluster_events(self, last: int) -> AsyncIterator[tuple[str, Event]]:
-        """Kept, then new events of all nodes."""
-        return self.cluster.events().follow(last)
-
-    async def tail(self, unit: str, lines: int) -> list[str]:
-        """Last output lines of a unit."""
-        return await self._node.backend.tail(self._node.resolve(unit), lines)
-
-    def follow_log(self, unit: str, lines: int) -> AsyncIterator[str]:
-        """Last, then new output lines of a unit."""
-        return self._node.backend.follow(self._node.resolve(unit), lines)
-
+    @verb("ControlUnit")
     async def control_unit(
-        self, unit: str, action: str, wait_seconds: float, *, force: bool = False
-    ) -> pb.Unit:
+        self, unit: str, action: pb.ControlUnitRequest.Action, wait_seconds: float, *, force: bool
+    ) -> pb.ControlUnitReply:
+        if action == pb.ControlUnitRequest.ACTION_DRAIN:
+            return await self._drain(unit, wait_seconds)
+        if action not in _ACTIONS:
+            raise KvtierError("the request names no action", code="control.bad-request")
+        return pb.ControlUnitReply(
+            unit=await self._control(unit, _ACTIONS[action], wait_seconds, force=force)
+        )
+
+    async def _control(self, unit: str, action: str, wait_seconds: float, *, force: bool = False) -> pb.Unit:
         """start, stop or restart a unit, and wait until it has settled.
 
         Raises:
@@ -135,7 +134,7 @@ class NodeVerbs:
                 return unit_message(view, node.remark(view))
             await asyncio.sleep(POLL_SECONDS)
 
-    async def drain(self, unit: str, deadline_seconds: float) -> pb.ControlUnitReply:
+    async def _drain(self, unit: str, deadline_seconds: float) -> pb.ControlUnitReply:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
         node = self._node
         unit_id = node.resolve(unit)
@@ -143,7 +142,7 @@ class NodeVerbs:
         node.events.add(
             "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
         )
-        stopped = await self.control_unit(unit_id, "stop", STOP_WAIT_SECONDS)
+        stopped = await self._control(unit_id, "stop", STOP_WAIT_SECONDS)
         return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
 
     async def drain_only(self, unit_id: str, deadline_seconds: float) -> Drained:
@@ -181,7 +180,8 @@ class NodeVerbs:
         await self.quiesce(unit_id)
         self._node.supervisor.request_stop(unit_id, remember=remember)
 
-    async def stop_all(self, wait_seconds: float, *, remember: bool = True) -> list[pb.Unit]:
+    @verb("StopAll")
+    async def stop_all(self, wait_seconds: float, *, remember: bool = True) -> pb.StopAllReply:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left.
 
         ``remember``: they stay stopped for the next daemon too.
@@ -197,11 +197,12 @@ class NodeVerbs:
         views = node.supervisor.views()
         if node.plan is not None and node.plan.emulated and not any(v.pid for v in views):
             await asyncio.to_thread(cleanup_emulation, emulation_root(node.settings))
-        return [unit_message(v, node.remark(v)) for v in views]
+        return pb.StopAllReply(units=[unit_message(v, node.remark(v)) for v in views])
 
     def _any_runs(self, ids: list[str]) -> bool:
         return any(v.pid or v.state == "stopping" for v in self._node.supervisor.views() if v.id in ids)
 
+    @verb("Purge")
     async def purge(self, *, by: str = OPERATOR) -> pb.PurgeReply:
         """Empties the pool."""
         node = self._node
@@ -211,50 +212,16 @@ class NodeVerbs:
         node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return pb.PurgeReply(seconds=seconds)
 
-    async def switch_l3(
-        self, unit: str, *, on: bool, wait_seconds: float, by: str = OPERATOR
-    ) -> pb.SwitchL3Reply:
-        """Takes an engine's L3 off or on. A client that goes away does not leave half of it done."""
-        work = asyncio.ensure_future(self._l3.switch(unit, on=on, wait_seconds=wait_seconds, by=by))
-        return await asyncio.shield(work)
-
-    def peers(self) -> pb.PeersReply:
-        """The nodes of the cluster."""
-        return self.cluster.peers()
-
-    async def switchover(self, node: str, wait_seconds: float) -> pb.SwitchoverReply:
-        """Gives mastership to another node. A client that goes away does not leave half of it done."""
-        return await asyncio.shield(asyncio.ensure_future(self.cluster.switchover(node, wait_seconds)))
-
-    async def promote(self, *, force: bool) -> pb.PeersReply:
-        """Makes this node the master by an operator's word."""
-        return await asyncio.shield(asyncio.ensure_future(self.cluster.promote(force=force)))
-
-    def pause(self, *, on: bool, reason: str) -> pb.PeersReply:
-        """Holds this node back, or ends that."""
-        return self.cluster.pause(on=on, reason=reason)
-
-    async def why(self, unit: str, last: int) -> pb.WhyReply:
-        """What the policy's rules see and do."""
-        return await self.policy.why(unit, last)
-
-    async def policy_in_force(self) -> pb.PolicyReply:
-        """The policy, and what it has changed."""
-        return await self.policy.show()
-
-    async def reset_policy(self) -> pb.PolicyReply:
-        """Takes back what it has changed. A client that goes away does not leave half of it done."""
-        return await asyncio.shield(asyncio.ensure_future(self.policy.reset()))
-
-    def snapshots(self) -> Iterator[str]:
-        """What was seen in the last hour, lines of JSON."""
-        return self.policy.snapshots()
-
-    def plugins(self) -> list[pb.Plugin]:
-        """Installed plugins."""
-        return [
+    @verb("Plugins")
+    def plugins(self) -> pb.PluginsReply:
+        plugins = [
             pb.Plugin(
                 name=p.name, distribution=p.distribution, version=p.version, drivers=p.drivers, problem=p.problem
             )
             for p in self._node.plugins.plugins
         ]  # fmt: skip
+        return pb.PluginsReply(plugins=plugins)
+
+    @verb("Version")
+    def version(self) -> pb.VersionReply:
+        return pb.VersionReply(version=__version__, api_version=API_VERSION)

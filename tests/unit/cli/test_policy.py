@@ -69,9 +69,9 @@ class FakeClient:
     def reset_policy(self):
         return self._answer("reset")
 
-    def snapshots(self):
+    def pictures(self):
         self._answer("snapshots")
-        yield from self.lines
+        yield from (pb.Picture(line=line) for line in self.lines)
 
     def status(self):
         return self._answer("status")

@@ -18,6 +18,7 @@ from kvtierd.checks import Check, Outcome
 from kvtierd.cli import demo, doctor, inventory, main, plan, plugins, verify
 from kvtierd.cli.progress import progress
 from kvtierd.control.client import ControlClient
+from kvtierd.control.handlers import SERVICE
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.run import Examined
 from kvtierd.errors import KvtierError
@@ -33,7 +34,6 @@ from ...compat.fake_daemon import filled
 from ...compat.printed import ASKING
 from ..hostile_text import FEW, HOSTILE, assert_fit_for_people
 
-STREAMED = {pb.EventsRequest: pb.Event, pb.LogsRequest: pb.LogLine, pb.PicturesRequest: pb.Picture}
 NO_TEXT = {"purge"}  # seconds
 
 
@@ -87,13 +87,11 @@ class Texts(dict):
 def answering(text):
     """A daemon in whose answers this text is everywhere."""
     texts = Texts(text)
-    return mock.patch.multiple(
-        ControlClient,
-        _call=lambda self, method, request, reply, seconds=None: filled(reply.DESCRIPTOR, texts),
-        _stream=lambda self, method, request, follow: iter(
-            [filled(STREAMED[type(request)].DESCRIPTOR, texts)]
-        ),
-    )
+
+    def reply(client, rpc, request):
+        return filled(SERVICE.methods_by_name[rpc].output_type, texts)
+
+    return mock.patch.multiple(ControlClient, _call=reply, _stream=lambda *call: iter([reply(*call)]))
 
 
 @pytest.mark.parametrize("verb", sorted(ASKING))

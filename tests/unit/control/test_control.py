@@ -6,12 +6,14 @@ import os
 import stat
 import subprocess
 import sys
+from unittest import mock
 
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.control.client import ControlClient
+from kvtierd.control.handlers import SERVICE, handlers_of, verb
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import (
@@ -23,94 +25,100 @@ from kvtierd.errors import (
     StateError,
     UnitError,
 )
-from kvtierd.events import Event
+from kvtierd.events import Event, EventLog
+from kvtierd.node.verbs.logs import LogVerbs
+from kvtierd.node.verbs.service import NodeVerbs
 
 
 class FakeNode:
     def __init__(self):
         self.calls = []
 
+    @verb("Status")
     def status(self):
         tier = pb.Tier(name="L3", where="pool", state="ready", capacity_bytes=0)
         return pb.StatusReply(
             node="n1", tiers=[tier], units=[pb.Unit(id="kvtier-meta-main", state="ready", pid=7)]
         )
 
-    def plan_json(self):
+    @verb("GetPlan")
+    def get_plan(self):
         raise PlanError("no plan is in force", why="because", hint="look", code="plan.none")
 
+    @verb("Reload")
     async def reload(self, *, restart_changed):
         self.calls.append(("reload", restart_changed))
         return pb.ReloadReply(changed_files=["/a"])
 
-    def events(self, last):
-        return [Event(i, 1.0 * i, "info", "k", "u", f"m{i}") for i in range(1, 4)][-last or None :]
-
-    async def follow_events(self, last):
-        for event in self.events(last):
-            yield event
-        await asyncio.sleep(3600)
-
-    async def cluster_events(self, last):
-        return [("n1", self.events(last)[-1]), ("n2", Event(9, 2.0, "error", "k", "", "elsewhere"))]
-
-    async def follow_cluster_events(self, last):
-        for event in await self.cluster_events(last):
-            yield event
-        raise ClusterError("there is no cluster", code="cluster.none")
-
-    async def tail(self, unit, lines):
-        if unit != "meta":
-            raise UnitError(f"there is no unit {unit!r}", code="unit.unknown")
-        return [f"line {i}" for i in range(lines)]
-
-    async def follow_log(self, unit, lines):
-        for line in await self.tail(unit, lines):
-            yield line
-
+    @verb("ControlUnit")
     async def control_unit(self, unit, action, wait_seconds, *, force):
-        self.calls.append((unit, action, wait_seconds))
-        return pb.Unit(id=unit, state="ready")
+        self.calls.append((unit, pb.ControlUnitRequest.Action.Name(action), wait_seconds))
+        return pb.ControlUnitReply(note="done")
 
-    async def drain(self, unit, deadline_seconds):
-        self.calls.append((unit, "drain", deadline_seconds))
-        return pb.ControlUnitReply(unit=pb.Unit(id=unit, state="stopped"), note="drained")
-
-    async def stop_all(self, wait_seconds):
-        return [pb.Unit(id="a", state="stopped")]
-
+    @verb("Purge")
     async def purge(self):
         raise RuntimeError("a fault of ours")
 
+    @verb("SwitchL3")
     async def switch_l3(self, unit, *, on, wait_seconds):
         self.calls.append((unit, "l3", on, wait_seconds))
         return pb.SwitchL3Reply(unit=unit, on=on, note="done")
 
-    def plugins(self):
-        return [pb.Plugin(name="p")]
-
+    @verb("Why")
     async def why(self, unit, last):
         self.calls.append(("why", unit, last))
         if unit == "x":
             raise UnitError("there is no unit 'x'", code="unit.unknown")
         return pb.WhyReply(unit=unit, rules=[pb.Explanation(rule="pool-small", next_in_seconds=0.0)])
 
+    @verb("Policy")
     async def policy_in_force(self):
         return pb.PolicyReply(policy_json="{}", problems=["a problem"])
 
+    @verb("ResetPolicy")
     async def reset_policy(self):
         raise ActionError("an action is being carried out", hint="try again", code="act.busy")
 
-    def snapshots(self):
+    @verb("Pictures")
+    async def snapshots(self):
         if self.calls:
             raise ActionError("this kvtierd has not begun to look yet", code="act.not-yet")
-        return iter(["{}", "x" * 200_000])
+        for line in ("{}", "x" * 200_000):
+            yield pb.Picture(line=line)
+
+    def resolve(self, unit):
+        if unit == "broken":
+            raise RuntimeError("a fault of ours")
+        if unit != "meta":
+            raise UnitError(f"there is no unit {unit!r}", code="unit.unknown")
+        return unit
+
+
+class FakeBackend:
+    async def tail(self, unit, lines):
+        return [f"line {i}" for i in range(lines)]
+
+
+class FakeClusterEvents:
+    async def next(self, last):
+        return [
+            ("n1", Event(3, 1.0, "info", "k", "", "m3")),
+            ("n2", Event(9, 2.0, "error", "k", "", "elsewhere")),
+        ]
+
+    async def follow(self, last):
+        for event in await self.next(last):
+            yield event
+        raise ClusterError("there is no cluster", code="cluster.none")
 
 
 @pytest.fixture
 async def served(tmp_path):
     node, path = FakeNode(), tmp_path / "s.sock"
-    server = ControlServer(node, path)
+    node.backend, node.events = FakeBackend(), EventLog(tmp_path)
+    for number in (1, 2, 3):
+        node.events.add("info", "k", f"m{number}")
+    server = ControlServer(handlers_of(node, LogVerbs(node, FakeClusterEvents)), path)
     await server.start()
     yield node, path
     await server.close(0)
@@ -137,7 +145,7 @@ async def test_status_keeps_zero_and_unknown_apart(served):
 
 async def test_an_error_of_ours_crosses_with_code_reason_and_hint(served):
     with pytest.raises(KvtierError) as raised:
-        await call(served[1], "plan_json")
+        await call(served[1], "get_plan")
     error = raised.value
     assert (error.stable_code, error.message, error.why, error.hint) == (
         "plan.none", "no plan is in force", "because", "look",
@@ -147,14 +155,16 @@ async def test_an_error_of_ours_crosses_with_code_reason_and_hint(served):
 async def test_a_fault_of_ours_is_told_and_does_not_end_the_service(served):
     with pytest.raises(KvtierError, match="internal error: RuntimeError"):
         await call(served[1], "purge")
+    with pytest.raises(KvtierError, match="internal error: RuntimeError"):
+        await call(served[1], "logs", "broken")
     assert (await call(served[1], "status")).node == "n1"
 
 
 async def test_actions_arrive_as_asked(served):
-    await call(served[1], "control_unit", "ref", "restart", 3.0)
+    await call(served[1], "control_unit", "ref", "ACTION_RESTART", 3.0)
     await call(served[1], "reload", restart_changed=True)
-    assert (await call(served[1], "drain", "ref", 7.0)).note == "drained"
-    assert served[0].calls == [("ref", "restart", 3.0), ("reload", True), ("ref", "drain", 7.0)]
+    assert (await call(served[1], "control_unit", "ref", "ACTION_DRAIN", 7.0)).note == "done"
+    assert served[0].calls == [("ref", "ACTION_RESTART", 3.0), ("reload", True), ("ref", "ACTION_DRAIN", 7.0)]
 
 
 @pytest.mark.parametrize("on", [True, False])
@@ -169,7 +179,7 @@ async def test_why_and_the_policy(served):
     assert served[0].calls == [("why", "ref", 3)]
     assert (reply.unit, reply.rules[0].HasField("next_in_seconds")) == ("ref", True)
     await call(served[1], "why")
-    assert served[0].calls[-1] == ("why", "", 10)
+    assert served[0].calls[-1] == ("why", "", 0)
     with pytest.raises(KvtierError, match="no unit 'x'") as raised:
         await call(served[1], "why", "x")
     assert raised.value.stable_code == "unit.unknown"
@@ -180,10 +190,10 @@ async def test_why_and_the_policy(served):
 
 
 async def test_snapshots_are_streamed_and_a_refusal_crosses(served):
-    assert [len(line) for line in await call(served[1], "snapshots")] == [2, 200_000]
+    assert [len(snapshot.line) for snapshot in await call(served[1], "pictures")] == [2, 200_000]
     served[0].calls.append("begun")
     with pytest.raises(KvtierError, match="has not begun to look") as raised:
-        await call(served[1], "snapshots")
+        await call(served[1], "pictures")
     assert raised.value.stable_code == "act.not-yet"
 
 
@@ -193,7 +203,11 @@ async def test_streams(served):
     assert [(e.node, e.message) for e in of_all] == [("n1", "m3"), ("n2", "elsewhere")]
     with pytest.raises(KvtierError, match="there is no cluster"):
         await call(served[1], "events", cluster=True, follow=True)
-    assert await call(served[1], "logs", "meta", lines=3) == ["line 0", "line 1", "line 2"]
+    assert [line.text for line in await call(served[1], "logs", "meta", lines=3)] == [
+        "line 0",
+        "line 1",
+        "line 2",
+    ]
     with pytest.raises(KvtierError, match="no unit 'x'"):
         await call(served[1], "logs", "x")
 
@@ -204,6 +218,63 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
             return next(client.events(last=1, follow=True)).message
 
     assert await asyncio.to_thread(first) == "m3"
+    async with asyncio.timeout(10):
+        while served[0].events._followers:
+            await call(served[1], "status")
+
+
+def test_the_node_implements_every_rpc(tmp_path):
+    verbs = NodeVerbs(mock.Mock(state=tmp_path), None, None)
+    assert set(verbs.handlers) == set(SERVICE.methods_by_name)
+
+
+async def test_a_request_without_an_action_is_refused(tmp_path):
+    with pytest.raises(KvtierError) as raised:
+        await NodeVerbs(mock.Mock(state=tmp_path), None, None).control_unit("ref", 0, 0.0, force=False)
+    assert raised.value.stable_code == "control.bad-request"
+
+
+def test_a_handler_must_accept_the_fields_of_its_request():
+    with pytest.raises(TypeError, match="last"):
+        verb("Why")(lambda self, unit: None)
+
+
+async def test_a_process_of_a_unit_is_refused_every_rpc(served, monkeypatch):
+    monkeypatch.setattr("kvtierd.control.server.is_operator", mock.AsyncMock(return_value=False))
+    async with grpc.aio.insecure_channel(f"unix:{served[1]}") as channel:
+        for rpc in [*SERVICE.methods_by_name, "AddedLater"]:
+            refused = channel.unary_unary(f"/{SERVICE.full_name}/{rpc}")(b"", timeout=10)
+            assert await refused.code() == grpc.StatusCode.PERMISSION_DENIED, rpc
+
+
+@pytest.mark.parametrize(("asked", "granted"), [(9999.0, 600.0), (-1.0, 0.0), (float("nan"), 0.0)])
+async def test_waiting_is_bounded(served, asked, granted):
+    await call(served[1], "switch_l3", "ref", on=True, wait_seconds=asked)
+    assert served[0].calls == [("ref", "l3", True, granted)]
+
+
+def test_the_deadline_covers_the_requested_wait(tmp_path):
+    with ControlClient(tmp_path / "s.sock", call_seconds=2.0) as client:
+        stub = client._stub = mock.MagicMock()
+        client.status()
+        client.control_unit("ref", "ACTION_STOP", 100.0)
+        client.control_unit("ref", "ACTION_DRAIN", 100.0)
+        list(client.events())
+        list(client.events(follow=True))
+    assert [made.kwargs["timeout"] for made in stub.method_calls] == [2.0, 120.0, 190.0, 30.0, None]
+
+
+async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
+    finished = asyncio.Event()
+
+    async def reload(restart_changed):
+        caller.cancel()
+        await asyncio.wait([caller])
+        finished.set()
+
+    verbs = NodeVerbs(mock.Mock(state=tmp_path), reload, None)
+    caller = asyncio.create_task(verbs.reload(restart_changed=False))
+    await asyncio.wait_for(finished.wait(), 10)
 
 
 async def test_only_owner_and_group_may_use_the_socket(served):
@@ -245,12 +316,12 @@ async def test_nobody_listens(tmp_path):
 
 async def test_a_socket_left_by_a_killed_daemon_is_replaced_but_not_a_living_one(served, tmp_path):
     with pytest.raises(StateError) as raised:
-        await ControlServer(FakeNode(), served[1]).start()
+        await ControlServer(handlers_of(FakeNode()), served[1]).start()
     assert raised.value.stable_code == "state.socket-in-use"
     stale = tmp_path / "stale.sock"
     code = f"import socket; s = socket.socket(socket.AF_UNIX); s.bind({str(stale)!r})"
     subprocess.run([sys.executable, "-c", code], check=True)
-    server = ControlServer(FakeNode(), stale)
+    server = ControlServer(handlers_of(FakeNode()), stale)
     await server.start()
     assert (await call(stale, "status")).node == "n1"
     await server.close(0)
@@ -258,7 +329,7 @@ async def test_a_socket_left_by_a_killed_daemon_is_replaced_but_not_a_living_one
 
 async def test_a_path_too_long_for_a_socket_is_said(tmp_path):
     with pytest.raises(StateError, match="longer than 107 bytes"):
-        await ControlServer(FakeNode(), tmp_path / ("x" * 120)).start()
+        await ControlServer(handlers_of(FakeNode()), tmp_path / ("x" * 120)).start()
 
 
 def test_generated_code_is_fresh():

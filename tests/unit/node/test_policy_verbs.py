@@ -77,7 +77,7 @@ async def test_before_the_daemon_looks_it_says_so(tmp_path: Path, monkeypatch: p
             await ask
         assert raised.value.stable_code == "act.not-yet"
     with pytest.raises(ActionError, match="has not begun to look yet"):
-        verbs.snapshots()
+        await anext(verbs.snapshots())
     reply = pb.StatusReply()
     verbs.decisions(reply)
     assert not reply.HasField("last_decision")
@@ -163,8 +163,8 @@ async def test_reset_waits_for_what_is_being_carried_out(world: World) -> None:
     assert reply.policy_json
 
 
-def test_snapshots_are_lines_that_can_be_read_again(world: World) -> None:
-    lines = list(world.verbs.snapshots())
+async def test_snapshots_are_lines_that_can_be_read_again(world: World) -> None:
+    lines = [snapshot.line async for snapshot in world.verbs.snapshots()]
     assert [read_line(line, 1) for line in lines] == world.controller.snapshots
 
 

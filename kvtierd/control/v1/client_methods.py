@@ -1,0 +1,78 @@
+"""Generated from control.proto; regenerate with `make proto`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from kvtierd.control.v1 import control_pb2 as pb
+
+
+class ClientMethods:
+    """One method per RPC; its parameters are the fields of the request."""
+
+    def _call(self, rpc: str, request: Any) -> Any:
+        raise NotImplementedError
+
+    def _stream(self, rpc: str, request: Any) -> Iterator[Any]:
+        raise NotImplementedError
+
+    def status(self) -> pb.StatusReply:
+        return self._call("Status", pb.StatusRequest())
+
+    def get_plan(self) -> pb.GetPlanReply:
+        return self._call("GetPlan", pb.GetPlanRequest())
+
+    def reload(self, restart_changed: bool | None = None) -> pb.ReloadReply:
+        return self._call("Reload", pb.ReloadRequest(restart_changed=restart_changed))
+
+    def preview_apply(self) -> pb.ReloadReply:
+        return self._call("PreviewApply", pb.PreviewApplyRequest())
+
+    def events(self, follow: bool | None = None, last: int | None = None, cluster: bool | None = None) -> Iterator[pb.Event]:
+        return self._stream("Events", pb.EventsRequest(follow=follow, last=last, cluster=cluster))
+
+    def logs(self, unit: str | None = None, lines: int | None = None, follow: bool | None = None) -> Iterator[pb.LogLine]:
+        return self._stream("Logs", pb.LogsRequest(unit=unit, lines=lines, follow=follow))
+
+    def control_unit(self, unit: str | None = None, action: pb.ControlUnitRequest.Action | str | None = None, wait_seconds: float | None = None, force: bool | None = None) -> pb.ControlUnitReply:
+        return self._call("ControlUnit", pb.ControlUnitRequest(unit=unit, action=action, wait_seconds=wait_seconds, force=force))
+
+    def stop_all(self, wait_seconds: float | None = None) -> pb.StopAllReply:
+        return self._call("StopAll", pb.StopAllRequest(wait_seconds=wait_seconds))
+
+    def purge(self) -> pb.PurgeReply:
+        return self._call("Purge", pb.PurgeRequest())
+
+    def switch_l3(self, unit: str | None = None, on: bool | None = None, wait_seconds: float | None = None) -> pb.SwitchL3Reply:
+        return self._call("SwitchL3", pb.SwitchL3Request(unit=unit, on=on, wait_seconds=wait_seconds))
+
+    def peers(self) -> pb.PeersReply:
+        return self._call("Peers", pb.PeersRequest())
+
+    def switchover(self, node: str | None = None, wait_seconds: float | None = None) -> pb.SwitchoverReply:
+        return self._call("Switchover", pb.SwitchoverRequest(node=node, wait_seconds=wait_seconds))
+
+    def promote(self, force: bool | None = None) -> pb.PeersReply:
+        return self._call("Promote", pb.PromoteRequest(force=force))
+
+    def pause(self, on: bool | None = None, reason: str | None = None) -> pb.PeersReply:
+        return self._call("Pause", pb.PauseRequest(on=on, reason=reason))
+
+    def why(self, unit: str | None = None, last: int | None = None) -> pb.WhyReply:
+        return self._call("Why", pb.WhyRequest(unit=unit, last=last))
+
+    def policy(self) -> pb.PolicyReply:
+        return self._call("Policy", pb.PolicyRequest())
+
+    def reset_policy(self) -> pb.PolicyReply:
+        return self._call("ResetPolicy", pb.ResetPolicyRequest())
+
+    def pictures(self) -> Iterator[pb.Picture]:
+        return self._stream("Pictures", pb.PicturesRequest())
+
+    def plugins(self) -> pb.PluginsReply:
+        return self._call("Plugins", pb.PluginsRequest())
+
+    def version(self) -> pb.VersionReply:
+        return self._call("Version", pb.VersionRequest())
