@@ -75,7 +75,7 @@ def client_methods(file: FileDescriptorProto) -> str:
 
 
 def generate(source: str, package: str, into: Path) -> dict[Path, str]:
-    """Path from the root -> content of all modules made from one source."""
+    """The modules generated from one proto file: their content by path, relative to the project."""
     include = resources.files("grpc_tools") / "_proto"
     code = protoc.main(
         [

@@ -1,4 +1,4 @@
-"""kvtierctl: one file a verb. Verbs import what they need when they run, so that each starts fast."""
+"""kvtierctl: one module per verb. Verbs import what they need when they run, so that each starts fast."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvtierd.errors import KvtierError
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Entry point of kvtierctl. Exit 0 ok, 1 the thing asked about is bad, 2 usage, 3 daemon unreachable."""
+    """Entry point of kvtierctl. Exit 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
     import typer
 
     from kvtierd.cli.app import app
@@ -42,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except KeyboardInterrupt:
         code = 130
     except BrokenPipeError:
-        # The reader went away (head, less): not an error of ours. Keep the interpreter from saying so at exit.
+        # The reader (head, less) closed the pipe. That is no error; keep Python from reporting it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
     while final_warnings:

@@ -1,4 +1,4 @@
-"""The command line: which verbs there are, in the order an operator meets them."""
+"""Registers the verbs of kvtierctl, in the order in which the help lists them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from kvtierd.cli.version import version
 
 app = typer.Typer(
     name="kvtierctl",
-    help="Looks after the tiered KV cache of this host. Exit 0: ok; 1: the thing asked about is bad; 2: usage;"
+    help="Manage the tiered KV cache of this host. Exit 0: ok; 1: failure or problem found; 2: usage error;"
     " 3: the daemon cannot be reached.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,

@@ -1,4 +1,4 @@
-"""kvtierctl apply and reload."""
+"""kvtierctl apply and reload: put changed settings into effect."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _BLOCKS = {"kept": "kept", "partly_lost": "PARTLY LOST", "lost": "LOST, this nod
 def apply(
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what it would cost.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before emptying the pool.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make the daemon read its settings and bring the host in line, restarting units that changed.
+    """Apply the settings to this host, restarting the units that changed.
 
-    Says first which units restart and whether cached blocks are lost. On a terminal it asks before the pool is emptied,
+    First shows which units restart and whether cached blocks are lost. On a terminal it asks before the pool is emptied,
     unless --yes or --json is given; exit 1 when the answer is no.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
@@ -48,9 +48,9 @@ def apply(
 
 
 def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
-    """Make the daemon read its settings; units that changed are marked stale but not restarted.
+    """Reload the settings; units that changed are marked stale but not restarted.
 
-    A pool that runs keeps its size until apply.
+    A running pool keeps its size until apply.
 
     JSON: changed_files, new_units, removed_units, stale_units (waiting for a restart), notes, pool_pending (a new size waits
     for apply), and the other fields of apply.
@@ -70,7 +70,7 @@ def _on_terminal() -> bool:
 
 
 def _announce(client: ControlClient, *, may_ask: bool) -> list[str]:
-    """Prints the cost and asks where that is due; returns the lines printed."""
+    """Prints the cost and asks for confirmation if needed; returns the lines printed."""
     try:
         preview = client.preview_apply()
     except KvtierError as error:

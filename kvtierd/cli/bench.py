@@ -1,4 +1,4 @@
-"""kvtierctl bench: load on a server, and what came of it."""
+"""kvtierctl bench: generate load on a server and report the results."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ OutputOption = Annotated[
 ]
 ConcurrencyOption = Annotated[
     int | None,
-    typer.Option("--concurrency", min=1, help="Conversations at a time; with a rate: the most of them."),
+    typer.Option("--concurrency", min=1, help="Concurrent conversations; with --rate: the upper limit."),
 ]
 MaxTokensOption = Annotated[
     int | None,
-    typer.Option("--max-tokens", min=1, help="Length of every answer; else as the dataset says, or 128."),
+    typer.Option("--max-tokens", min=1, help="Output tokens per request; default: from the dataset, or 128."),
 ]
 KeyFileOption = Annotated[
     Path | None,
-    typer.Option("--api-key-file", metavar="FILE", help="File with the server's key; else OPENAI_API_KEY."),
+    typer.Option("--api-key-file", metavar="FILE", help="File with the API key; default: OPENAI_API_KEY."),
 ]
 
 
@@ -66,9 +66,9 @@ def run(
         str | None,
         typer.Option("--arrival", help="closed, constant, poisson, burst or trace; with --rate: poisson."),
     ] = None,
-    burst_size: Annotated[int, typer.Option(min=1, help="How many at once, --arrival burst.")] = 8,
-    speed: Annotated[float, typer.Option(min=0.001, help="How much faster, --arrival trace.")] = 1.0,
-    seed: Annotated[int, typer.Option(help="For the random times of --arrival poisson.")] = 0,
+    burst_size: Annotated[int, typer.Option(min=1, help="Burst size for --arrival burst.")] = 8,
+    speed: Annotated[float, typer.Option(min=0.001, help="Speed factor for --arrival trace.")] = 1.0,
+    seed: Annotated[int, typer.Option(help="Random seed for --arrival poisson.")] = 0,
     limit: Annotated[
         int | None, typer.Option("--limit", min=1, help="The first N conversations of the dataset only.")
     ] = None,
@@ -78,10 +78,10 @@ def run(
     ] = False,
     salt: Annotated[
         str | None,
-        typer.Option("--salt", help="Text at the head of every prompt; default: new for each run; '': none."),
+        typer.Option("--salt", help="Prefix of every prompt; default: new for each run; '': none."),
     ] = None,
     warm_up: Annotated[
-        int | None, typer.Option("--warm-up", min=0, help="Requests before, with other prompts.")
+        int | None, typer.Option("--warm-up", min=0, help="Warm-up requests, sent with other prompts.")
     ] = None,
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds for one request.")] = 600.0,
     deadline: Annotated[
@@ -96,16 +96,17 @@ def run(
     ] = None,
     api_key_file: KeyFileOption = None,
     extra: Annotated[
-        str, typer.Option("--extra", metavar="JSON", help="Further fields of every request.")
+        str, typer.Option("--extra", metavar="JSON", help="Extra fields for every request.")
     ] = "{}",
     label: Annotated[str, typer.Option("--label", help="Name of the run in reports.")] = "",
     max_error_share: Annotated[
-        float, typer.Option(min=0, max=1, help="Exit 1 when more of the requests failed.")
+        float, typer.Option(min=0, max=1, help="Exit 1 when a larger share of requests fails.")
     ] = 0.1,
     chars_per_token: Annotated[
-        float | None, typer.Option(min=0.1, help="For the texts of a trace; default: a word is a token.")
+        float | None,
+        typer.Option(min=0.1, help="Characters per token in trace prompts; default: one word per token."),
     ] = None,
-    trace_block: Annotated[int, typer.Option(min=1, help="Tokens of a trace's hash id.")] = 512,
+    trace_block: Annotated[int, typer.Option(min=1, help="Tokens per hash id of a trace.")] = 512,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
@@ -250,7 +251,9 @@ def aisbench_config(
         int | None, typer.Option("--limit", min=1, help="The first N conversations only.")
     ] = None,
     api: Annotated[str, typer.Option("--api", help="chat or completions.")] = "chat",
-    stop_at_eos: Annotated[bool, typer.Option("--stop-at-eos", help="Answers may be shorter.")] = False,
+    stop_at_eos: Annotated[
+        bool, typer.Option("--stop-at-eos", help="Answers may end before --max-tokens.")
+    ] = False,
     salt: Annotated[
         str | None, typer.Option("--salt", help="As for run; the same salt sends the same prompts.")
     ] = None,
@@ -314,16 +317,19 @@ def compare(
     ] = 600.0,
     api_key_file: KeyFileOption = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Do it: the engine is restarted four times and the pool is emptied.")
+        bool,
+        typer.Option(
+            "--yes", help="Confirm that the engine is restarted four times and the pool is emptied."
+        ),
     ] = False,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Measure an engine without a cache, with its prefix cache, and with the pool too: one table, settings put back.
+    """Compare an engine without a cache, with its prefix cache, and with the pool too; then restore its settings.
 
-    Each mode starts the engine anew and sends the dataset twice, cold and warm; the warm passes are compared. No speed-up is
-    told where the warm pass had no hits. JSON: runs and files as for report, directories {mode: [cold, warm]}, ended.
+    Each mode restarts the engine and sends the dataset twice, cold and warm; the warm passes are compared. No speed-up is
+    shown if the warm pass had no hits. JSON: runs and files as for report, directories {mode: [cold, warm]}, ended.
     """
     import signal
 
@@ -377,7 +383,7 @@ def report(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a report of one run, or of several beside each other; the first is what the others are compared with.
+    """Write a report of one run, or of several side by side with the first as the baseline.
 
     Files: report.json, report.txt, report.html (self-contained), and as PNG and SVG ttft-distribution, ttft-over-time
     and comparison. JSON: runs [{label, complete, requests, failed, hit_rate, l1_share, l2_share, l3_share,
@@ -387,7 +393,7 @@ def report(
     from kvtierd.workload.report.write import write_report
 
     if output is None and len(runs) > 1:
-        raise UsageError("where to? a report of several runs needs --output")
+        raise UsageError("a report of several runs needs --output")
     made = write_report(runs, output or runs[0])
     if as_json:
         print_json({"runs": made.rows, "files": [str(f) for f in made.files]})

@@ -1,4 +1,4 @@
-"""kvtierctl certs: a small certificate authority for the nodes. Works anywhere; no daemon is asked."""
+"""kvtierctl certs: a small certificate authority for the nodes. Needs no daemon."""
 
 from __future__ import annotations
 
@@ -15,28 +15,26 @@ if TYPE_CHECKING:
     from kvtierd.cluster.certificates.authority import Authority, Description
     from kvtierd.settings import ClusterSettings
 
-certs_app = typer.Typer(
-    help="Certificates with which the nodes of a cluster trust each other.", no_args_is_help=True
-)
+certs_app = typer.Typer(help="Manage the certificates for mutual TLS between nodes.", no_args_is_help=True)
 
 
 @certs_app.callback()
 def _certs() -> None:
-    """Certificates with which the nodes of a cluster trust each other."""
+    """Manage the certificates for mutual TLS between nodes."""
 
 
 @certs_app.command()
 def init(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="Directory for ca.pem and ca.key; made if missing.")
+        Path, typer.Argument(metavar="DIR", help="Directory for ca.pem and ca.key; created if missing.")
     ],
     days: Annotated[int, typer.Option(help="How long the authority is valid.")] = 3650,
     force: Annotated[
-        bool, typer.Option("--force", help="Replace one that is there: its certificates count no longer.")
+        bool, typer.Option("--force", help="Replace an existing CA; its certificates become invalid.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a certificate authority. Do it once for a cluster, on a machine you trust; ca.key never goes to the nodes.
+    """Create a certificate authority. Do it once per cluster, on a machine you trust; ca.key never goes to the nodes.
 
     JSON: certificate, key (files), not_after, fingerprint_sha256.
     """
@@ -60,7 +58,7 @@ def init(
 @certs_app.command()
 def issue(
     name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="Node, as the settings' peers name it.")
+        str | None, typer.Argument(metavar="[NAME]", help="Node name, as in the settings' peers.")
     ] = None,
     every: Annotated[
         bool, typer.Option("--all", help="For every peer of the settings that has none in the directory yet.")
@@ -69,14 +67,14 @@ def issue(
         list[str] | None, typer.Option(help="The node's address, repeatable; default: the peer's.")
     ] = None,
     cluster: Annotated[
-        str | None, typer.Option(help="The cluster's name; default: as the settings say.")
+        str | None, typer.Option(help="The cluster's name; default: from the settings.")
     ] = None,
     ca: Annotated[Path, typer.Option("--ca", metavar="DIR", help="Where ca.pem and ca.key are.")] = Path(),
     out: Annotated[
         Path | None, typer.Option("--out", metavar="DIR", help="Where to write; default: where ca.pem is.")
     ] = None,
     days: Annotated[int, typer.Option(help="How long the certificates are valid.")] = 825,
-    force: Annotated[bool, typer.Option("--force", help="Replace those that are there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace existing certificates.")] = False,
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -123,7 +121,7 @@ def show(
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show certificates: whose they are, until when, and who signed them. Exit 1 when one is not valid now.
+    """Show certificates: subject, validity and issuer. Exit 1 when one is not valid now.
 
     Without FILE: those that the settings name for this node, and everything that is wrong with them.
 
@@ -170,7 +168,7 @@ def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings |
 def _wanted(
     name: str | None, addresses: list[str] | None, known: ClusterSettings | None
 ) -> dict[str, tuple[str, ...]]:
-    """Node -> addresses."""
+    """The addresses of each node that needs a certificate."""
     peers: dict[str, tuple[str, ...]] = {p.name: (p.address,) for p in known.peers} if known else {}
     if name is None:
         if not peers:
@@ -203,7 +201,7 @@ def _issue(
 
     files = {node: (directory / f"{node}.pem", directory / f"{node}.key") for node in wanted}
     for node, pair in files.items():
-        certificate_names(node, cluster)  # all of them before the first is written
+        certificate_names(node, cluster)  # validate all before the first is written
         if pair[0].name == certs.CA_CERTIFICATE:
             raise UsageError(f"a certificate for {node} would be named like the authority's: rename the node")
     kept = {node for node, pair in files.items() if keep and not force and all(f.exists() for f in pair)}

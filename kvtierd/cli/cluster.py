@@ -22,9 +22,9 @@ from kvtierd.quantities import format_duration
 
 
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
-    """Show the nodes of the cluster: who is the master since when and why, and what each node says of itself.
+    """Show the nodes of the cluster: the master, since when and why it is the master, and each node's state.
 
-    Exit 1 when a node cannot be reached, or differs in what must agree.
+    Exit 1 when a node cannot be reached, or differs in settings or versions that must match.
 
     JSON: cluster, mode, role (of this node), epoch, master, since (unix seconds), why, view_age_seconds,
     lease_left_seconds, paused, problems; peers: name, address, voter, witness, this_node, role, epoch,
@@ -43,11 +43,11 @@ def switchover(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     wait: Annotated[
-        float, typer.Option("--wait", metavar="SECONDS", min=1, max=600, help="The longest to wait.")
+        float, typer.Option("--wait", metavar="SECONDS", min=1, max=600, help="Maximum time to wait.")
     ] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """On the master: give mastership to another node, in order. Engines go on and cached blocks are kept.
+    """Hand mastership over to another node; run it on the master. Engines keep running and cached blocks are kept.
 
     JSON: epoch, seconds, note.
     """
@@ -64,11 +64,11 @@ def promote(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     force: Annotated[
-        bool, typer.Option("--force", help="The old master is off or fenced: I have made sure of it.")
+        bool, typer.Option("--force", help="Confirm that the old master is powered off or fenced.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make this node the master by your word (mode static), when the old one is lost.
+    """Force this node to become the master after the old one is lost (mode static).
 
     JSON: as peers.
     """
@@ -89,7 +89,7 @@ def pause(
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Keep this node from becoming the master and from acting by itself. A master that is paused stays the master.
+    """Suspend policy actions and keep this node from becoming the master. A paused master stays the master.
 
     JSON: as peers.
     """
@@ -99,7 +99,7 @@ def pause(
 
 
 def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
-    """End a pause.
+    """Resume a paused node.
 
     JSON: as peers.
     """

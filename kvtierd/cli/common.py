@@ -1,4 +1,4 @@
-"""What the verbs share: options, the way to the daemon, printing."""
+"""Shared by all verbs: common options, locating the daemon, and printing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SettingsOption = Annotated[
 ]
 SocketOption = Annotated[
     Path | None,
-    typer.Option("--socket", metavar="PATH", help="Control socket; default: as the settings say."),
+    typer.Option("--socket", metavar="PATH", help="Control socket; default: from the settings."),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON with documented fields.")]
 UnitArgument = Annotated[
@@ -94,17 +94,17 @@ def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool 
 
 
 def warn(text: str) -> None:
-    """Something that the verb goes on in spite of."""
+    """Reports a problem that does not stop the verb."""
     print_text(f"kvtierctl: warning: {text}", error=True)
 
 
 def print_text(*lines: str, error: bool = False) -> None:
-    """Lines for people. Nothing that others wrote in one acts on the terminal, or begins a line of its own."""
+    """Prints human-readable lines. Control characters and newlines within a line are escaped."""
     print(*map(readable, lines), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
 
 
 def print_raw(text: str) -> None:
-    """Exactly this text, for programs."""
+    """Prints text without escaping, for programs to read."""
     print(text, flush=True)
 
 

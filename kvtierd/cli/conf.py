@@ -1,4 +1,4 @@
-"""kvtierctl conf check."""
+"""kvtierctl conf check: validate a settings file or a MemCache conf file."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ def _conf() -> None:
 @conf_app.command()
 def check(
     file: Annotated[Path, typer.Argument(help="The file to check.")],
-    kind: Annotated[ConfKind | None, typer.Option("--kind", help="What it is; default: by its name.")] = None,
+    kind: Annotated[
+        ConfKind | None, typer.Option("--kind", help="File type; default: from its name.")
+    ] = None,
     memcache_version: Annotated[
         str, typer.Option(help="MemCache version the file is for.")
     ] = DEFAULT_MEMCACHE_VERSION,
@@ -87,7 +89,7 @@ def _settings(file: Path) -> list[dict[str, Any]]:
 
 
 def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
-    """What the engines would say to their options, by the profiles that plugins bring: no host is asked."""
+    """Validates the engines' options against the plugins' recorded profiles, without probing a host."""
     from kvtierd.plan.engines import ARGUMENTS
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins

@@ -1,4 +1,4 @@
-"""Tables and styles for people. Rich takes time to import: a verb imports this where it prints with it."""
+"""Terminal tables and styles. Rich is slow to import, so verbs import this module only when they print."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from kvtierd.readable import readable
 
 
 class Console(rich.console.Console):
-    """Prints text as text: ``[INST]`` is no markup, and nothing that others wrote acts on the terminal.
+    """Prints text literally: ``[INST]`` is not markup, and control characters are escaped.
 
-    Into a file or a pipe it is wide enough that nothing is cut for the programs that read it; ``piped_width`` is for text
-    that people read there, ``None`` as wide as a terminal.
+    ``piped_width`` is the width when writing to a file or a pipe. The default is wide enough that nothing is
+    truncated for scripts; ``None`` uses the width of a terminal.
     """
 
     def __init__(self, *, piped_width: int | None = 140, stderr: bool = False) -> None:

@@ -26,7 +26,7 @@ dataset_app = typer.Typer(
 
 
 class _ManyValues(TyperCommand):
-    """Lets an option take several values after one name, ``--input a b``, as the options' users know it."""
+    """Lets an option take several values, ``--input a b``, as argparse does."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         spread: list[str] = []
@@ -68,13 +68,13 @@ def convert(
     top_n: Annotated[int, typer.Option(min=1, help="How many records to choose.")] = 64,
     min_length: Annotated[int, typer.Option(min=0, help="Leave out records shorter than this.")] = 1024,
     max_length: Annotated[int, typer.Option(min=0, help="Leave out records longer than this.")] = 4096,
-    repeat: Annotated[int, typer.Option(min=1, help="How often the chosen records come.")] = 2,
+    repeat: Annotated[int, typer.Option(min=1, help="How many times each record appears.")] = 2,
     source_fields: Annotated[
         list[str] | None,
         typer.Option(metavar="FIELD...", help="Fields that make the question, joined.  [default: context]"),
     ] = None,
     count_mode: Annotated[
-        _CountMode, typer.Option(help="What --top-n counts: chosen records, or lines looked at.")
+        _CountMode, typer.Option(help="What --top-n counts: chosen records, or lines read.")
     ] = _CountMode.VALID_ONLY,
     alternate_order: Annotated[
         _YesNo, typer.Option(help="Every second repetition runs backwards.")
@@ -82,7 +82,7 @@ def convert(
     output_format: Annotated[
         _Format,
         typer.Option(
-            help="qa: a question a line; multi-turn: ShareGPT; openai: messages, a conversation a line."
+            help="qa: one question per line; multi-turn: ShareGPT; openai: messages, one conversation per line."
         ),
     ] = _Format.MULTI_TURN,
     rounds: Annotated[int, typer.Option(min=1, help="Questions in a conversation (not for qa).")] = 4,
@@ -94,7 +94,7 @@ def convert(
 ) -> None:
     """Choose records by length, repeat them, and write QA pairs or conversations.
 
-    The output is whole or not there. JSON: output, format, selected, questions, conversations, left_over,
+    The output is written atomically. JSON: output, format, selected, questions, conversations, left_over,
     length {min, max, unit}, skipped {reason: {count, first}}, notes.
     """
     from kvtierd.workload.dataset.convert import ConvertOptions
@@ -142,13 +142,13 @@ def convert(
 @dataset_app.command("sample")
 def sample(
     output: Annotated[Path, typer.Option(help="The file to write.")] = Path("sample.jsonl"),
-    records: Annotated[int, typer.Option(min=1, max=1_000_000, help="How many.")] = 64,
-    min_length: Annotated[int, typer.Option(min=16, help="Words of the shortest.")] = 1024,
-    max_length: Annotated[int, typer.Option(min=16, help="Words of the longest.")] = 4096,
+    records: Annotated[int, typer.Option(min=1, max=1_000_000, help="Number of records.")] = 64,
+    min_length: Annotated[int, typer.Option(min=16, help="Minimum words per record.")] = 1024,
+    max_length: Annotated[int, typer.Option(min=16, help="Maximum words per record.")] = 4096,
     seed: Annotated[int, typer.Option(help="The same seed gives the same file.")] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a small file like LongBench's, without the internet.
+    """Generate a small dataset in LongBench's format, offline.
 
     JSON: output, records.
     """
@@ -184,7 +184,7 @@ def _show(result: Converted, output: Path, repeat: int, unit: str) -> None:
 
 @contextlib.contextmanager
 def _progress(inputs: tuple[Path, ...], *, quiet: bool) -> Iterator[FileProgress | None]:
-    """A bar over the bytes of all inputs, when somebody can see it."""
+    """A progress bar over the bytes of all inputs, on a terminal only."""
     if quiet or not sys.stderr.isatty():
         yield None
         return
@@ -200,8 +200,8 @@ def _progress(inputs: tuple[Path, ...], *, quiet: bool) -> Iterator[FileProgress
         task = bar.add_task("", total=sum(sizes.values()))
         done = dict.fromkeys(inputs, 0)
 
-        def tell(path: Path, size: int) -> None:
+        def update(path: Path, size: int) -> None:
             done[path] = size
             bar.update(task, completed=sum(done.values()))
 
-        yield tell
+        yield update

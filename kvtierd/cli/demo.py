@@ -1,4 +1,4 @@
-"""kvtierctl demo: the main job on real input, in about a minute."""
+"""kvtierctl demo: run an emulated node and show cache hits on real text, in about a minute."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class HitTokens(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pass:
-    """All prompts sent once: what it was, and what came back in the order of the prompts."""
+    """The results of sending every prompt once, in the order of the prompts."""
 
     name: str
     answers: tuple[Completion, ...]
@@ -61,7 +61,6 @@ class Pass:
 
     @property
     def prompt_tokens(self) -> int:
-        """Tokens of all prompts."""
         return sum(int(a.usage.get("prompt_tokens", 0)) for a in self.answers)
 
     @property
@@ -92,7 +91,7 @@ def demo(
     """Show what kvtierd does: real MetaService, real pool, an engine, in emulation.
 
     Sends long prompts of real text, then the same again, then restarts the engine and sends them again; then compares
-    the engine without a cache, with its own, and with the pool. Leaves nothing behind but the report of that. JSON:
+    the engine without a cache, with its own, and with the pool. Only the comparison report is kept. JSON:
     passes [{name, ttft_seconds, prompt_tokens, l1_tokens, l3_tokens, computed_tokens}], same_output, seconds, status,
     comparison {runs, files}.
     """
@@ -114,7 +113,7 @@ def demo(
     check_demo_packages(PLUGINS.get(engine, ""), comparison=comparison and engine == REFERENCE)
     with progress(quiet=as_json) as say, DemoNode(say, engine=settings, ready_seconds=ready) as node:
         passes = _run(node, _texts(prompts, length), say)
-        time.sleep(3.2)  # the next look at everything, so that status shows the last pass
+        time.sleep(3.2)  # wait for the next sample, so that status shows the last pass
         reply = node.status()
         seconds = time.monotonic() - started
         # A real engine's cold prefill may differ in the last bits; what the tiers return must not.
@@ -216,7 +215,7 @@ def _counters(node: DemoNode) -> HitTokens:
 
 
 def _wait_persisted(node: DemoNode) -> None:
-    """Blocks are put behind the answer's back: wait until the pool has stopped growing."""
+    """Blocks are stored asynchronously: wait until the pool has stopped growing."""
     deadline = time.monotonic() + PERSIST_SECONDS
     before = -1
     while time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""kvtierctl doctor: what will hurt, found before it does."""
+"""kvtierctl doctor: run the host checks and print their findings."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def doctor(
     ] = None,
     root: Annotated[
         Path,
-        typer.Option(help="Look at the host whose / is this directory; its commands are in DIR/.commands."),
+        typer.Option(help="Check the host whose / is this directory; its commands are in DIR/.commands."),
     ] = Path("/"),
     settings: SettingsOption = None,
     conf: Annotated[
@@ -47,9 +47,9 @@ def doctor(
         list[str] | None, typer.Option("--only", metavar="GROUP|ID", help="Only these checks; repeatable.")
     ] = None,
     fix_hints: Annotated[
-        bool, typer.Option("--fix-hints", help="Say why each finding matters and how to mend it.")
+        bool, typer.Option("--fix-hints", help="Explain why each finding matters and how to fix it.")
     ] = False,
-    show_all: Annotated[bool, typer.Option("--all", help="Show what is well too.")] = False,
+    show_all: Annotated[bool, typer.Option("--all", help="Also show passed checks.")] = False,
     known_issues: Annotated[
         bool, typer.Option("--known-issues", help="Show the table of known issues, and check nothing.")
     ] = False,
@@ -91,7 +91,7 @@ def doctor(
 
 
 def _ask_daemon(settings: Path | None) -> Daemon | None:
-    """What a kvtierd on this host says; ``None`` when there is none, or it does not answer soon."""
+    """Status and peers of the local daemon; ``None`` if there is none or it does not answer in time."""
     from kvtierd.control.client import ControlClient
     from kvtierd.doctor.admission import Answers
     from kvtierd.errors import KvtierError
@@ -124,16 +124,16 @@ def _show_known_issues(as_json: bool) -> None:
     table.add_column("VERSIONS", max_width=17)
     table.add_column("ISSUE", ratio=1)
     for issue in issues:
-        told = [styled(issue.title, style=_STYLES[issue.severity])]
+        lines = [styled(issue.title, style=_STYLES[issue.severity])]
         if issue.when:
-            told.append(styled(f"if {', '.join(WORDS[word] for word in issue.when)}", style="dim"))
+            lines.append(styled(f"if {', '.join(WORDS[word] for word in issue.when)}", style="dim"))
         handled = "; kvtierd works around it" if issue.handled else ""
-        told += [
+        lines += [
             styled(issue.advice),
             styled(f"{issue.id}, {issue.fix}, {issue.source}{handled}", style="dim"),
             styled(),
         ]
-        table.add_row(issue.component, issue.versions.replace(",", ", ") or "all", Group(*told))
+        table.add_row(issue.component, issue.versions.replace(",", ", ") or "all", Group(*lines))
     console.print(table)
     console.print(f"{len(issues)} known issues")
 
@@ -158,7 +158,7 @@ def _show(examined: tuple[Examined, ...], *, everything: bool, hints: bool) -> N
             console.print(Padding(f"do:  {about['fix']}", (0, 0, 0, 5)))
             console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5)))
     counts = Counter(one.severity for one in examined)
-    told = ", ".join(f"{counts[s]} {_COUNTED[s]}" for s in reversed(SEVERITIES) if counts[s])
-    console.print(f"{len(examined)} checks: {told}")
+    summary = ", ".join(f"{counts[s]} {_COUNTED[s]}" for s in reversed(SEVERITIES) if counts[s])
+    console.print(f"{len(examined)} checks: {summary}")
     if not hints and counts.total() > counts["ok"] + counts["note"]:
-        console.print("kvtierctl doctor --fix-hints says why each matters and how to mend it")
+        console.print("kvtierctl doctor --fix-hints says why each matters and how to fix it")

@@ -1,4 +1,4 @@
-"""kvtierctl events."""
+"""kvtierctl events: print or follow the event log."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ NODE_WIDTH = 12  # lines are written as they come, so the longest name is not kn
 def events(
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with new ones.")] = False,
-    last: Annotated[int, typer.Option("--last", "-n", min=0, help="How many old ones; 0: all kept.")] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
+    last: Annotated[int, typer.Option("--last", "-n", min=0, help="Number of past events; 0: all.")] = 50,
     cluster: Annotated[
-        bool, typer.Option("--cluster", help="Of all nodes, by time; times are by each node's own clock.")
+        bool, typer.Option("--cluster", help="Events of all nodes, ordered by each node's own clock.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what happened on this node, or on all: starts, ends, decisions, problems.
+    """Show the events of this node or the cluster: starts, exits, decisions, problems.
 
-    JSON, one object a line: id, at (unix seconds), severity (info, warning, error), kind, unit, message, node.
+    JSON, one object per line: id, at (unix seconds), severity (info, warning, error), kind, unit, message, node.
     """
     with connect(settings, socket) as client:
         for event in client.events(last=last, follow=follow, cluster=cluster):

@@ -1,4 +1,4 @@
-"""kvtierctl hugepages: works without the daemon, for a look, a reservation before boot's end, or giving back."""
+"""kvtierctl hugepages: show, reserve (also during boot) or release hugepages. Needs no daemon."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, pri
 from kvtierd.quantities import format_size
 
 
-class Action(enum.StrEnum):
-    """What to do."""
+class HugepagesAction(enum.StrEnum):
+    """The subcommands of kvtierctl hugepages."""
 
     SHOW = "show"
     RESERVE = "reserve"
@@ -22,21 +22,21 @@ class Action(enum.StrEnum):
 
 def hugepages(
     action: Annotated[
-        Action, typer.Argument(help="show, reserve (what the plan needs) or release.")
-    ] = Action.SHOW,
+        HugepagesAction, typer.Argument(help="show, reserve (what the plan needs) or release.")
+    ] = HugepagesAction.SHOW,
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what kvtierd reserved, reserve what the plan needs, or give back what kvtierd raised. Needs root to write.
+    """Show hugepages, reserve those the plan needs, or release those kvtierd reserved. Changes need root.
 
     JSON: show: pools [{page_size_bytes, total_pages, free_pages}], raised [{page_size_bytes, node, raised_pages}];
     reserve: asked_pages, got_pages, short_pages, page_size_bytes, complete, text; release: given_back_bytes,
     still_in_use_bytes. Exit 1 when fewer pages were granted than asked.
     """
     loaded = load(settings)
-    if action is Action.SHOW:
+    if action is HugepagesAction.SHOW:
         answer, text = _show(loaded)
-    elif action is Action.RESERVE:
+    elif action is HugepagesAction.RESERVE:
         answer, text = _reserve(loaded)
     else:
         answer, text = _release(loaded)
@@ -54,7 +54,7 @@ def _show(settings: Any) -> tuple[dict[str, Any], str]:
     from kvtierd.provision.carry_out import hugepage_keeper
 
     pools = read_pools(HostView())
-    # Looking must not make the state directory.
+    # A read-only command must not create the state directory.
     raised = hugepage_keeper(settings, warn).raised() if Path(settings.paths.state).is_dir() else ()
     answer = {
         "pools": [

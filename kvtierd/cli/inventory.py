@@ -1,4 +1,4 @@
-"""kvtierctl inventory."""
+"""kvtierctl inventory: print the hardware and software found on this host."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def inventory(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what this host has; with --json in the form that plan --inventory reads.
+    """Show this host's hardware and software; with --json in the form that plan --inventory reads.
 
     JSON: the fields of kvtierd.plan.inventory.Inventory; sizes in bytes; null is unknown.
     """

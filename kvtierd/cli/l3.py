@@ -1,4 +1,4 @@
-"""kvtierctl l3."""
+"""kvtierctl l3: detach and attach the L3 of a running engine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvtierd.cli.common import (
 from kvtierd.control.messages import message_dict
 
 l3_app = typer.Typer(
-    help="Take an engine's L3 off and on while it runs; needs l3_switch = true in its settings.",
+    help="Detach or attach the L3 of a running engine; needs l3_switch = true in its settings.",
     no_args_is_help=True,
 )
 DeadlineOption = Annotated[
@@ -28,7 +28,7 @@ DeadlineOption = Annotated[
         metavar="SECONDS",
         min=0,
         max=600,
-        help="The longest to wait for a moment without requests, where the engine needs one.",
+        help="Maximum time to wait for the engine to be idle, if it needs to be.",
     ),
 ]
 
@@ -41,7 +41,7 @@ def detach(
     deadline: DeadlineOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Take L3 off an engine: it computes what L1 and L2 do not have. It starts with L3 again after a restart.
+    """Detach L3 from an engine, which then recomputes what L1 and L2 miss. A restart attaches L3 again.
 
     JSON: unit, on, seconds, note.
     """
@@ -56,7 +56,7 @@ def attach(
     deadline: DeadlineOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Give an engine its L3 back.
+    """Attach L3 to an engine again.
 
     JSON: as detach.
     """

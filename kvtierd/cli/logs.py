@@ -1,4 +1,4 @@
-"""kvtierctl logs."""
+"""kvtierctl logs: print or follow the output of a unit."""
 
 from __future__ import annotations
 
@@ -23,15 +23,17 @@ def logs(
     unit: UnitArgument,
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with new lines.")] = False,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=1, max=10_000, help="How many old lines.")] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines.")] = False,
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", min=1, max=10_000, help="Number of past lines.")
+    ] = 50,
     as_json: JsonOption = False,
 ) -> None:
     """Show the captured output of a unit.
 
-    On a terminal, control characters are written out, such as \\x1b. A file or a pipe gets the lines as they are.
+    On a terminal, control characters are escaped, such as \\x1b. A file or a pipe gets the lines as they are.
 
-    JSON, one object a line: text.
+    JSON, one object per line: text.
     """
     show = print_text if sys.stdout.isatty() else print_raw
     with connect(settings, socket) as client:

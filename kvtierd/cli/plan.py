@@ -1,4 +1,4 @@
-"""kvtierctl plan."""
+"""kvtierctl plan: compute and print a node's plan without applying it."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ if TYPE_CHECKING:
 
 InventoryOption = Annotated[
     Path | None,
-    typer.Option("--inventory", metavar="FILE", help="Plan for this recorded host instead of ours."),
+    typer.Option("--inventory", metavar="FILE", help="Plan for a recorded host instead of this one."),
 ]
 NodeOption = Annotated[str | None, typer.Option("--node", help="Plan for this node of the cluster.")]
 
 
-MEANS = {"conf": "its file is rewritten", "alias": "the host name is led there", "restart": "it is restarted"}
+MEANS = {
+    "conf": "its file is rewritten",
+    "alias": "the host name is pointed at the new master",
+    "restart": "it is restarted",
+}
 
 
 def plan(
@@ -30,7 +34,7 @@ def plan(
     node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what this node would get. Touches nothing. Exit 1 when the plan must not be applied.
+    """Show the units, files and memory planned for this node. Changes nothing. Exit 1 when the plan is refused.
 
     JSON: node, series, emulated, memcache_version; hugepages {page_size_bytes, pages, per_numa_node}; pool;
     meta (URLs); files [{path, mode, content, user}]; units [{id, kind, argv, env, user, devices, files, ...}];
@@ -62,7 +66,6 @@ def _make(settings: Path | None, inventory: Path | None, node: str | None) -> No
 
 
 def print_plan(made: NodePlan) -> None:
-    """The plan for people."""
     pool = made.pool
     print_text(f"node       {made.node} ({made.series}{', EMULATED' if made.emulated else ''})")
     print_text(f"MemCache   {made.memcache_version or 'not found'}")
@@ -99,7 +102,7 @@ def print_plan(made: NodePlan) -> None:
 
 
 def _short(argv: tuple[str, ...]) -> list[str]:
-    """The command without the emulation launcher in front: that is said elsewhere."""
+    """The command without the emulation launcher in front; the heading already says EMULATED."""
     rest = list(argv)
     if "kvtierd.emulator.launch" in rest and "--" in rest:
         rest = rest[rest.index("--") + 1 :]

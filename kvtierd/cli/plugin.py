@@ -1,4 +1,4 @@
-"""kvtierctl plugin."""
+"""kvtierctl plugin new: generate the skeleton of an engine plugin."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def new(
     name: Annotated[str, typer.Argument(help="Name of the engine driver, like my-engine.")],
     dest: Annotated[
         Path | None,
-        typer.Option("--dest", metavar="DIR", help="Directory to make; default: kvtierd-NAME here."),
+        typer.Option("--dest", metavar="DIR", help="Directory to create; default: kvtierd-NAME here."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

@@ -1,4 +1,4 @@
-"""kvtierctl plugins."""
+"""kvtierctl plugins: list and validate the installed engine plugins."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 def plugins(as_json: JsonOption = False) -> None:
-    """List the installed engine plugins: their drivers, which engines these know, and what is wrong with each.
+    """List the installed engine plugins: their drivers, supported engine versions, and problems.
 
     Exit 1 if one is broken. JSON, a list of plugins: name, distribution, version, drivers, problem ("" when it is
-    fine), warnings (what works now and will not for ever), details: a list of drivers with name, package (the
+    fine), warnings (deprecations), details: a list of drivers with name, package (the
     engine's distribution, null for none), versions (of it, as PEP 440; "" is any), knows (those whose options are on
     record), default_port, api_version, problems.
     """

@@ -1,4 +1,4 @@
-"""kvtierctl why, kvtierctl policy."""
+"""kvtierctl why and policy: explain, show, reset and simulate automatic decisions."""
 
 from __future__ import annotations
 
@@ -34,22 +34,22 @@ if TYPE_CHECKING:
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
 policy_app = typer.Typer(
-    help="What kvtierd may change by itself, what it has changed, and what another policy would do.",
+    help="Show, reset or simulate the policy for automatic actions.",
     no_args_is_help=True,
 )
 
 
 def why(
     unit: Annotated[
-        str, typer.Argument(help="An engine, a pool holder, the MetaService; without one: everything.")
+        str, typer.Argument(help="An engine, a pool holder or the MetaService; default: all.")
     ] = "",
     settings: SettingsOption = None,
     socket: SocketOption = None,
     last: Annotated[int, typer.Option("--last", "-n", min=1, max=500, help="Actions to show.")] = 10,
-    all_rules: Annotated[bool, typer.Option("--all", "-a", help="Also rules that see nothing.")] = False,
+    all_rules: Annotated[bool, typer.Option("--all", "-a", help="Include inactive rules.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Why a unit is as it is, and why kvtierd does or does not act: what each rule sees, and what was done lately.
+    """Explain a unit's state and why kvtierd does or does not act: rule evaluations and recent actions.
 
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
     rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts.
@@ -83,7 +83,7 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
         lines.append(f"    {then}{rule.verdict}{later}")
     if not shown:
         quiet = len(reply.rules)
-        lines.append(f"  nothing to act on ({quiet} looked at; --all shows them)" if quiet else "  nothing")
+        lines.append(f"  nothing to act on ({quiet} evaluated; --all shows them)" if quiet else "  nothing")
     lines += ["", "what was done:"]
     for action in reply.actions:
         lines.append(f"  {_when(action.at)}  {action.what}: {action.state}")
@@ -101,7 +101,7 @@ def show(
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """The policy in force, and what it has changed beside the settings.
+    """Show the current policy and the adjustments it has made on top of the settings.
 
     JSON: policy {every key of [policy]}, adjustments {evict_high, evict_low, holders [{index, dram_bytes}]}, problems.
     """
@@ -125,7 +125,7 @@ def policy_lines(policy: dict[str, Any], adjusted: dict[str, Any], problems: lis
         f"{'*' if policy[key] != defaults.get(key) else ' '} {key:<{width}}  {_shown(key, policy[key])}"
         for key in policy
     ]
-    lines += ["", "changed beside the settings:"]
+    lines += ["", "adjustments on top of the settings:"]
     changed = []
     if adjusted.get("evict_high") is not None:
         changed.append(f"  thresholds {adjusted['evict_high']}/{adjusted['evict_low']} %")
@@ -138,7 +138,7 @@ def policy_lines(policy: dict[str, Any], adjusted: dict[str, Any], problems: lis
 
 
 def _shown(key: str, value: Any) -> str:
-    """As one would write it in the settings."""
+    """Formats a value as it is written in the settings."""
     from kvtierd.settings.policy import PolicySettings
 
     field = PolicySettings.model_fields.get(key)
@@ -152,7 +152,7 @@ def _shown(key: str, value: Any) -> str:
 
 @policy_app.command()
 def reset(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
-    """Take back everything that the policy has changed beside the settings; added holders lose their keys.
+    """Revert all adjustments made by the policy. Blocks in the pool holders it added are lost.
 
     JSON: undone, problems.
     """
@@ -166,16 +166,18 @@ def reset(settings: SettingsOption = None, socket: SocketOption = None, as_json:
 
 @policy_app.command()
 def record(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Is written anew.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Output file; overwritten.")],
     settings: SettingsOption = None,
     socket: SocketOption = None,
 ) -> None:
-    """Write what this node saw in the last hour, one snapshot a line: for kvtierctl policy simulate."""
+    """Save this node's snapshots of the last hour, one per line, for kvtierctl policy simulate."""
     count = 0
     try:
         with connect(settings, socket) as client:
             lines = (snapshot.line for snapshot in client.pictures())
-            first = next(lines, None)  # before the file: without a daemon an earlier recording stays
+            first = next(
+                lines, None
+            )  # before opening the file, so that a failed call keeps an earlier recording
             with file.open("w", encoding="utf-8") as out:
                 for line in chain(() if first is None else (first,), lines):
                     out.write(line + "\n")
@@ -191,9 +193,9 @@ def simulate(
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """What the policy of a settings file would have decided on what was recorded. Touches nothing.
+    """Show what the policy of a settings file would have decided on a recording. Changes nothing.
 
-    The recording does not react: what would have come of an action is not in it.
+    The effects of the actions are not simulated.
 
     JSON: pictures, first_seconds, last_seconds; decided [{at_seconds, rule, target, severity, disruptive, action, text,
     reason, numbers}]; kept_back {rule: {why: snapshots}}.
@@ -233,13 +235,13 @@ def replay_lines(played: Replay) -> list[str]:
     if not played.decided:
         lines.append("nothing would have been done")
     for rule, reasons in sorted(played.kept_back.items()):
-        told = "; ".join(f"{why} ({count} snapshots)" for why, count in Counter(reasons).most_common(3))
-        lines.append(f"kept back: {rule}: {told}")
+        summary = "; ".join(f"{why} ({count} snapshots)" for why, count in Counter(reasons).most_common(3))
+        lines.append(f"kept back: {rule}: {summary}")
     return lines
 
 
 def fitted(lines: list[str]) -> list[str]:
-    """The lines as wide as the terminal, what follows further in; for a file or a pipe as they are."""
+    """Wraps lines to the terminal with a hanging indent; leaves them unchanged for a file or a pipe."""
     if not os.isatty(1) and not os.environ.get("COLUMNS"):
         return lines
     width = max(40, shutil.get_terminal_size().columns)

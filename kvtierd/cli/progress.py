@@ -1,4 +1,4 @@
-"""Saying on stderr what is being waited for."""
+"""Progress messages on stderr."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvtierd.cli.common import print_text
 
 
 class progress:  # noqa: N801 - used like a function
-    """A line that says what is being waited for: rewritten on a terminal, one line a change elsewhere."""
+    """A progress line: updated in place on a terminal, otherwise one line per change."""
 
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
@@ -22,7 +22,7 @@ class progress:  # noqa: N801 - used like a function
 
     @property
     def terminal(self) -> bool:
-        """Somebody watches: what changes often may be shown."""
+        """Whether output goes to a terminal, where frequent updates are acceptable."""
         return self._terminal and not self._quiet
 
     def __enter__(self) -> Callable[[str], None]:

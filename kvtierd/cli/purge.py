@@ -1,4 +1,4 @@
-"""kvtierctl purge."""
+"""kvtierctl purge: drop all cached blocks from the pool."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ def purge(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Do it: all cached blocks of all engines are dropped.")
+        bool, typer.Option("--yes", help="Confirm that all cached blocks of all engines are dropped.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Empty the pool: every cached block of every engine. Engines go on and recompute.
+    """Empty the pool: every cached block of every engine. Engines keep running and recompute.
 
     JSON: seconds.
     """

@@ -1,4 +1,4 @@
-"""kvtierctl size."""
+"""kvtierctl size: estimate KV cache bytes per token and the pool size for a workload."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Series(enum.StrEnum):
-    """Hardware."""
+    """The hardware series that --series accepts."""
 
     I300_A2 = "300I-A2"
     I800_A2 = "800I-A2"
@@ -32,7 +32,7 @@ class Series(enum.StrEnum):
 
 
 class Form(enum.StrEnum):
-    """Forms of traces."""
+    """The trace formats that --form accepts."""
 
     QA = "qa"
     SHAREGPT = "sharegpt"
@@ -58,7 +58,7 @@ def size(
         typer.Option("--metrics", metavar="URL", help="A running engine, or a scrape of it.", rich_help_panel=_FROM),
     ] = None,
     bytes_per_token: Annotated[
-        float | None, typer.Option("--bytes-per-token", min=0.001, help="Known already.", rich_help_panel=_FROM)
+        float | None, typer.Option("--bytes-per-token", min=0.001, help="The value, if known.", rich_help_panel=_FROM)
     ] = None,
     gb_per_1k: Annotated[
         float | None,
@@ -79,7 +79,7 @@ def size(
     ] = None,
     block_size: Annotated[
         int | None,
-        typer.Option("--block-size", min=1, max=65536, help="Tokens in a block; 128.", rich_help_panel=_HOW),
+        typer.Option("--block-size", min=1, max=65536, help="Tokens per block; default 128.", rich_help_panel=_HOW),
     ] = None,
     requests: Annotated[
         int | None, typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND)
@@ -95,39 +95,41 @@ def size(
         typer.Option("--trace", metavar="FILE", help="Dataset, trace, or log of requests.", rich_help_panel=_TRACE),
     ] = None,
     form: Annotated[
-        Form | None, typer.Option("--form", help="Default: told by its content.", rich_help_panel=_TRACE)
+        Form | None, typer.Option("--form", help="Trace format; default: detected.", rich_help_panel=_TRACE)
     ] = None,
     tokenizer: Annotated[
         Path | None,
-        typer.Option("--tokenizer", metavar="PATH", help="The model's; default: bytes.", rich_help_panel=_TRACE),
+        typer.Option("--tokenizer", metavar="PATH", help="Tokenizer; default: count bytes.", rich_help_panel=_TRACE),
     ] = None,
     concurrent: Annotated[
         int, typer.Option("--concurrent", min=1, max=100_000, help="Conversations at a time.", rich_help_panel=_TRACE)
     ] = 1,
     sample: Annotated[
         float | None,
-        typer.Option("--sample", min=1e-6, max=1.0, help="Share of blocks to look at.", rich_help_panel=_TRACE),
+        typer.Option("--sample", min=1e-6, max=1.0, help="Share of blocks to sample.", rich_help_panel=_TRACE),
     ] = None,
     share: Annotated[
         float,
-        typer.Option("--share", min=0.01, max=1.0, help="Of an endless pool's hits.", rich_help_panel=_TRACE),
+        typer.Option("--share", min=0.01, max=1.0, help="Target share of all possible hits.", rich_help_panel=_TRACE),
     ] = 0.9,
     plot: Annotated[
         Path | None, typer.Option("--plot", metavar="FILE", help="The curve as .png or .svg.", rich_help_panel=_TRACE)
     ] = None,
-    series: Annotated[Series, typer.Option("--series", help="Hardware.", rich_help_panel=_POOL)] = Series.I800_A2,
+    series: Annotated[Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL)] = Series.I800_A2,
     nodes: Annotated[
-        int, typer.Option("--nodes", min=1, max=1024, help="Hosts alike that share the pool.", rich_help_panel=_POOL)
+        int, typer.Option("--nodes", min=1, max=1024, help="Identical hosts sharing the pool.", rich_help_panel=_POOL)
     ] = 1,
-    evict_high: Annotated[int | None, typer.Option("--evict-high", help="Default 90.", rich_help_panel=_POOL)] = None,
+    evict_high: Annotated[
+        int | None, typer.Option("--evict-high", help="Eviction starts at this %; default 90.", rich_help_panel=_POOL)
+    ] = None,
     evict_low: Annotated[
-        int | None, typer.Option("--evict-low", help="Default 10 below it.", rich_help_panel=_POOL)
+        int | None, typer.Option("--evict-low", help="Eviction stops at this %; default 10 less.", rich_help_panel=_POOL)
     ] = None,
     as_json: JsonOption = False,
 ) -> None:  # fmt: skip
-    """How much memory KV cache takes for each token, and how large the pool has to be.
+    """Estimate the KV cache memory per token and the required pool size.
 
-    Bytes per token from a log, a config.json, a running engine, or several of them (disagreements are said). Then the pool
+    Bytes per token from a log, a config.json, a running engine, or several of them (disagreements are shown). Then the pool
     for a number of requests, or the hit rate against its size for a trace.
 
     JSON: bytes_per_token, gb_per_1k_tokens (10^9), kv_tokens, kv_bytes (all cards of one engine), source, details;
@@ -205,7 +207,7 @@ def _figures(
     dtype: str | None,
     block_size: int | None,
 ) -> list[TokenFigure]:
-    """What each source that was named says."""
+    """Bytes per token according to each given source."""
     from kvtierd.workload.sizing.ask import ask_config, ask_log, ask_metrics
     from kvtierd.workload.sizing.figures import TokenFigure
     from kvtierd.workload.sizing.from_config import Spread
@@ -342,11 +344,11 @@ def _traced(
         )
     if facts.backwards:
         notes.append(
-            f"{facts.backwards:,} requests lie before the one in front of them; the file's order was kept"
+            f"{facts.backwards:,} requests have an earlier timestamp than the previous one; the file's order was kept"
         )
     if rates.error is not None:
         notes.append(
-            f"{rates.rate:.3%} of the blocks were looked at; hit rates are within {100 * rates.error:.1f} points (95 %)"
+            f"{rates.rate:.3%} of the blocks were sampled; hit rates are within {100 * rates.error:.1f} points (95 %)"
         )
     notes += [f"left out or changed: {line}" for line in skips.lines()]
     answer |= {
@@ -421,6 +423,3 @@ def _put_pool(pool: PoolSize, answer: dict[str, Any]) -> None:
         "settings": pool.settings,
     }
     answer["notes"] += pool.notes
-
-
-# -- for people ----------------------------------------------------------------------------------------------------------

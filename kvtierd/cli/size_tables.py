@@ -1,4 +1,4 @@
-"""What kvtierctl size shows to people."""
+"""Renders the result of kvtierctl size as tables."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def show(
     answer: dict[str, Any],
     plot: Path | None,
 ) -> None:
-    """Sources, disagreements, curve, pool and settings, at 80 columns where nobody watches."""
+    """Prints sources, disagreements, curve, pool and settings; 80 columns wide in a file or a pipe."""
     from kvtierd.cli.console import Console, styled
 
     console = Console(piped_width=80)

@@ -1,4 +1,4 @@
-"""kvtierctl status."""
+"""kvtierctl status: render the state of tiers, units and clients."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ _STYLES = {
 def status(
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Renew it every second until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every second until Ctrl-C.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show tiers, units and problems of this node. Exit 1 when something is not as it should be.
+    """Show tiers, units and problems of this node. Exit 1 when there is a problem.
 
     JSON: node, series, emulated, epoch, master, backend, version, memcache_version, tier_state, tier_reasons;
     tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, age_seconds, ...}];
     units [{id, kind, name, state, reason, remark, pid, since, restarts, last_lines, ...}]; clients of the endpoint;
     hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
-    view_age_seconds (since the master itself said so), paused; started and at (unix seconds); last_decision {rule, what,
+    view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,
     why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run. null is unknown.
     """
     with connect(settings, socket) as client:
@@ -78,7 +78,7 @@ def _watch(client: Any) -> None:
 
 
 def render(reply: pb.StatusReply) -> RenderableType:
-    """The status for people."""
+    """The status as tables for a terminal."""
     from rich.console import Group
 
     from kvtierd.cli.console import styled
@@ -92,7 +92,7 @@ def render(reply: pb.StatusReply) -> RenderableType:
     )
     parts: list[RenderableType] = [head]
     if reply.role:
-        parts.append(styled(_part_in_cluster(reply), style="" if reply.master else "yellow"))
+        parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
     parts += [_tiers(reply), _units(reply)]
     if reply.clients:
         parts.append(_clients(reply))
@@ -126,7 +126,7 @@ def _decisions(reply: pb.StatusReply) -> list[str]:
     return lines
 
 
-def _part_in_cluster(reply: pb.StatusReply) -> str:
+def _role_line(reply: pb.StatusReply) -> str:
     if not reply.master:
         return f"no master is known: {reply.master_why}"
     if reply.role == "master":

@@ -1,4 +1,4 @@
-"""kvtierctl support-bundle."""
+"""kvtierctl support-bundle: collect diagnostics into an archive."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def support_bundle(
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Gather settings, plan, status, events, journal, logs' ends, metrics and doctor's findings, without secrets.
+    """Gather settings, plan, status, events, journal, log tails, metrics and doctor's findings, without secrets.
 
     Engines' logs may hold prompts: read the listing, and the file, before you send it.
     JSON: output, size_bytes, files [{name, size_bytes, problem}], note (what may still be in it).

@@ -1,4 +1,4 @@
-"""kvtierctl start, stop and restart."""
+"""kvtierctl start, stop, restart and drain: control the units of this node."""
 
 from __future__ import annotations
 
@@ -101,12 +101,12 @@ def drain(
     deadline: Annotated[
         float,
         typer.Option(
-            "--deadline", metavar="SECONDS", min=0, max=600, help="The longest to wait for its requests."
+            "--deadline", metavar="SECONDS", min=0, max=600, help="Maximum time to wait for its requests."
         ),
     ] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Wait until an engine has no requests, then stop it; say what was cut off. Take it out of your balancer first.
+    """Wait until an engine is idle, then stop it and report aborted requests. Remove it from your load balancer first.
 
     JSON: as start, and note.
     """

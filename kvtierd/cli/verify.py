@@ -39,22 +39,22 @@ def verify(
     ] = "",
     env: Annotated[
         list[str] | None,
-        typer.Option("--env", metavar="NAME=VALUE", help="With --url: what the server was started with."),
+        typer.Option("--env", metavar="NAME=VALUE", help="With --url: the server's environment variables."),
     ] = None,
     api_key_file: Annotated[
         Path | None, typer.Option(help="File whose last word is the server's API key.")
     ] = None,
     seed: Annotated[
-        int | None, typer.Option(min=0, help="The prompt's; the same seed gives the same prompt.")
+        int | None, typer.Option(min=0, help="Random seed; the same seed gives the same prompt.")
     ] = None,
     length: Annotated[int, typer.Option(min=200, max=2_000_000, help="Characters of the prompt.")] = 3000,
     max_tokens: Annotated[int, typer.Option(min=1, max=4096, help="Tokens to generate.")] = 16,
     model: Annotated[str, typer.Option(help="The model's name; default: the first that is served.")] = "",
-    deadline: Annotated[float, typer.Option(metavar="SECONDS", min=1, help="For everything.")] = 180.0,
+    deadline: Annotated[float, typer.Option(metavar="SECONDS", min=1, help="Overall time limit.")] = 180.0,
     settle: Annotated[
         float,
         typer.Option(
-            metavar="SECONDS", min=0, help="Wait so long for L3 when the engine does not say what it wrote."
+            metavar="SECONDS", min=0, help="Time to wait for L3 if the engine does not report its writes."
         ),
     ] = 5.0,
     restart: Annotated[
@@ -65,15 +65,15 @@ def verify(
         ),
     ] = False,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Others may lose what L1 and L2 have cached for them.")
+        bool, typer.Option("--yes", help="Confirm that L1 and L2 may be emptied for all users.")
     ] = False,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Prove the tiers: ask, ask again (L1), empty L1 and L2, ask (L3), ask again (L1); the same text each time.
+    """Verify the tiers: send a prompt, repeat it (L1), empty L1 and L2, repeat it (L3, then L1); outputs must match.
 
-    Without L3 only L1 is proved. Exit 1 when a step fails; the reason is exact. JSON: engine, seed, ok, l1_only, reason
+    Without L3 only L1 is verified. Exit 1 when a step fails. JSON: engine, seed, ok, l1_only, reason
     {code, message, hint}, steps [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks.
     """
     from kvtierd.workload.verify.proof import ProofOptions, prove

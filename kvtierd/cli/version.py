@@ -1,4 +1,4 @@
-"""kvtierctl version."""
+"""kvtierctl version: print the installed and the running versions."""
 
 from __future__ import annotations
 

@@ -2,5 +2,5 @@
 
 import os
 
-# Before grpc is imported: the daemon starts processes beside it, and gRPC's fork handlers would only get in the way.
+# Set before grpc is imported: the daemon spawns processes, and gRPC's fork handlers would interfere.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -1,4 +1,4 @@
-"""Who calls: an operator, or a process of a unit, which may run as the same user and in the same group."""
+"""Distinguishes operators from processes of units, which may run as the same user and in the same group."""
 
 from __future__ import annotations
 
@@ -25,35 +25,35 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
     """Whether the process that made this connection is neither a unit's nor one that the daemon runs as a unit's user.
 
     Args:
-        link: The daemon's end.
+        link: The daemon's end of the connection.
         runtime: The daemon's runtime directory.
     """
     pid, uid, _ = struct.unpack("3i", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     if pid == 0:  # the daemon and its units are in a container, and the caller is outside
         return True
-    line = procfs.ancestors(pid)
+    ancestors = procfs.ancestors(pid)
     refused = (
-        is_owned(line, runtime)
-        # Interpreters that are looked at, and a purge: they run what the unit's user has put there.
-        or (uid != os.geteuid() and os.getpid() in {stat.pid for stat in line})
-        or await _in_container_of_unit(line, runtime)
+        is_owned(ancestors, runtime)
+        # Interpreter probes and the purge helper run code that the unit's user controls.
+        or (uid != os.geteuid() and os.getpid() in {stat.pid for stat in ancestors})
+        or await _in_container_of_unit(ancestors, runtime)
         or _has_ended(link, pid)
     )
     if refused:
-        log.warning("control.refused", pid=pid, uid=uid, process=line[0].comm if line else "")
+        log.warning("control.refused", pid=pid, uid=uid, process=ancestors[0].comm if ancestors else "")
     return not refused
 
 
-async def _in_container_of_unit(line: Sequence[procfs.Stat], runtime: Path) -> bool:
+async def _in_container_of_unit(ancestors: Sequence[procfs.Stat], runtime: Path) -> bool:
     """Docker is only asked about a process that is in a container."""
-    containers = {procfs.namespace(stat.pid) for stat in line} - {procfs.namespace(os.getpid()), ""}
+    containers = {procfs.namespace(stat.pid) for stat in ancestors} - {procfs.namespace(os.getpid()), ""}
     return bool(containers) and not containers.isdisjoint(
         map(procfs.namespace, await asyncio.to_thread(owned_pids, runtime))
     )
 
 
 def _has_ended(link: socket.socket, pid: int) -> bool:
-    """Whether the process is gone: then its number can be another's, and whoever has its connection is not known."""
+    """Whether the process has exited: its pid may then be reused, and the owner of the connection is unknown."""
     try:
         process = link.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)
     except OSError as error:

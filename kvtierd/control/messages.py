@@ -1,4 +1,4 @@
-"""Messages of the control service as JSON values. Imports no gRPC: kvtierctl starts with it."""
+"""Converts control messages to JSON values. Does not import gRPC, to keep kvtierctl's startup fast."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Accepts the connections to the control socket and passes each on to the server that its caller may use.
 
-gRPC does not tell which process a caller is, so it listens behind this, where only kvtierd's own user can connect.
+gRPC does not expose the caller's pid, so it listens behind this proxy, where only kvtierd's own user can connect.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
 log = structlog.get_logger(__name__)
 
 BACKLOG = 1024
-LAST_WORDS_SECONDS = 1.0
+FLUSH_SECONDS = 1.0
 
 
 class Proxy:
@@ -31,28 +31,25 @@ class Proxy:
         self._all_gone = asyncio.Event()
 
     async def start(self, listener: socket.socket) -> None:
-        """Begins to accept."""
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: ClientConnection(self), sock=listener, backlog=BACKLOG
         )
 
     async def close(self) -> None:
-        """Accepts no more. What the servers, which have ended, said last still reaches the callers."""
+        """Stops accepting, and lets the last replies of the stopped servers reach the callers."""
         if self._server is not None:
             self._server.close()
         if self._connections:
             self._all_gone.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._all_gone.wait(), LAST_WORDS_SECONDS)
+                await asyncio.wait_for(self._all_gone.wait(), FLUSH_SECONDS)
         for connection in list(self._connections):
             connection.cut()
 
     def opened(self, connection: ClientConnection) -> None:
-        """Accepted."""
         self._connections[connection] = asyncio.create_task(self._connect(connection))
 
     def gone(self, connection: ClientConnection) -> None:
-        """Over."""
         self._connections.pop(connection).cancel()
         if not self._connections:
             self._all_gone.set()

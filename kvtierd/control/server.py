@@ -26,7 +26,7 @@ SOCKET_GROUP = "kvtierd"
 
 
 class _RefuseAll(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic for mypy only
-    """Every method there is, for processes of units."""
+    """Refuses every RPC, whatever its name. Processes of units are connected to this handler."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         return grpc.unary_unary_rpc_method_handler(self._refuse)
@@ -47,18 +47,18 @@ class ControlServer:
     def __init__(self, handlers: Mapping[str, Handler], path: Path) -> None:
         self._path = path
         self._proxy = Proxy(self._server_for)
-        # The servers' sockets, with paths no longer than this one: there is a limit.
-        self._behind = path.with_suffix("")
+        # Socket paths have a length limit, so those of the gRPC servers are no longer than the public one.
+        self._private_dir = path.with_suffix("")
         self._health = health_async.HealthServicer()
         served = grpc.aio.server(
             handlers=(grpc_service(handlers),), options=CHANNEL_OPTIONS, maximum_concurrent_rpcs=64
         )
         health_pb2_grpc.add_HealthServicer_to_server(self._health, served)
         refused = grpc.aio.server(handlers=(_RefuseAll(),), options=CHANNEL_OPTIONS)
-        self._servers = {self._behind / "all": served, self._behind / "none": refused}
+        self._servers = {self._private_dir / "all": served, self._private_dir / "none": refused}
 
     async def start(self) -> None:
-        """Listens.
+        """Creates the sockets and starts serving.
 
         Raises:
             StateError: the path is too long for a socket, or cannot be used.
@@ -74,8 +74,8 @@ class ControlServer:
         umask = os.umask(0o117)
         try:
             listener.bind(str(self._path))
-            self._behind.mkdir(exist_ok=True)
-            self._behind.chmod(0o700)
+            self._private_dir.mkdir(exist_ok=True)
+            self._private_dir.chmod(0o700)
             for path, server in self._servers.items():
                 server.add_insecure_port(f"unix:{path}")
         except (OSError, RuntimeError) as error:
@@ -97,13 +97,13 @@ class ControlServer:
         await self._health.enter_graceful_shutdown()
         await asyncio.gather(*(server.stop(grace_seconds) for server in self._servers.values()))
         await self._proxy.close()
-        shutil.rmtree(self._behind, ignore_errors=True)
+        shutil.rmtree(self._private_dir, ignore_errors=True)
 
     async def _server_for(self, link: socket.socket) -> Path:
-        return self._behind / ("all" if await is_operator(link, self._path.parent) else "none")
+        return self._private_dir / ("all" if await is_operator(link, self._path.parent) else "none")
 
     def _remove_stale(self) -> None:
-        """A socket nobody answers is left from a daemon that was killed; the directory lock guards the rest."""
+        """Removes the socket that a killed daemon left behind. The directory lock prevents races."""
         if not self._path.is_socket():
             return
         with socket.socket(socket.AF_UNIX) as probe:

@@ -1,4 +1,4 @@
-"""How errors of ours cross gRPC: the stable code, reason and hint travel as trailing metadata."""
+"""Channel options, and the encoding of ``KvtierError`` (code, reason, hint) as gRPC trailing metadata."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def pack(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
 
 
 def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
-    """The error that travelled, if one did."""
+    """The error in the trailing metadata, if there is one."""
     for key, value in metadata or ():
         if key == METADATA_KEY:
             text = value.decode() if isinstance(value, bytes) else value

@@ -1,4 +1,4 @@
-"""A daemon for kvtierctl to ask: it answers every call of the control service with all fields of the reply filled in."""
+"""A fake control service that answers every RPC with all fields of the reply filled in."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ def _handler(method: Any, reply: Any) -> grpc.RpcMethodHandler:
 
 @contextlib.contextmanager
 def fake_daemon(socket: Path, texts: Mapping[str, str]) -> Iterator[None]:
-    """Listens on this socket."""
     service = next(f.services_by_name[SERVICE] for f in files() if SERVICE in f.services_by_name)
     handlers = {
         method.name: _handler(method, filled(method.output_type, texts)) for method in service.methods

@@ -75,49 +75,49 @@ class PeersServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Elect(self, request, context):
-        """One message to a voter; the answers that its elector has for the sender come back.
+        """Delivers an election message to a voter and returns its responses.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchView(self, request, context):
-        """The newest view this node has: at once, with every change, and every few seconds as a sign of life.
+        """The newest view this node has: at once, with every change, and every few seconds as a keepalive.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Hello(self, request, context):
-        """Who are you, what do you run, what time is it, and do you know of a later master?
+        """Heartbeat: exchanges node facts, clock readings and the newest known master.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TakeOver(self, request, context):
-        """Mode static: become the master after me. The reply comes when the new epoch is on disk.
+        """Mode static: the receiver succeeds the sender as master. The reply comes when the new epoch is on disk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Prepare(self, request, context):
-        """A switchover is about to come: start a MetaService, though nobody uses it yet. The reply comes when it answers.
+        """Starts a standby MetaService ahead of a switchover. The reply comes when it answers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """What happened on the node, for an operator who looks at all nodes from one.
+        """The node's events, for `kvtierctl events --cluster`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeHolders(self, request, context):
-        """The master has a pool holder added or removed on the node. The reply comes when it is there, or gone, or could not be.
+        """The master adds or removes a pool holder on the node. The reply comes when that has succeeded or failed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

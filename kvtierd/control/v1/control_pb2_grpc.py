@@ -147,14 +147,14 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetPlan(self, request, context):
-        """The plan the daemon works to, as the JSON that `kvtierctl plan --json` prints.
+        """The current plan, as the JSON that `kvtierctl plan --json` prints.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reload(self, request, context):
-        """Reads the settings again and takes over what needs no restart; units whose specification changed are
+        """Reads the settings again and applies what needs no restart; units whose specification changed are
         marked stale. With restart_changed they are restarted too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -202,7 +202,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SwitchL3(self, request, context):
-        """Takes an engine's L3 off or on while it runs. Waits until the engine has no requests where it needs that.
+        """Attaches or detaches the L3 of a running engine. Waits for the engine to be idle if it needs to be.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -216,14 +216,14 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Switchover(self, request, context):
-        """On the master: gives mastership to the named node, in order, keys kept.
+        """On the master: hands mastership over to the named node; cached blocks are kept.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Promote(self, request, context):
-        """Makes this node the master by an operator's word; only where nothing elects.
+        """Forces this node to become the master; only in mode static.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,28 +237,28 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Why(self, request, context):
-        """What every rule sees now, why it acts or does not, and what was done lately; of a unit, or of everything.
+        """Rule evaluations and recent actions, for one unit or for all.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Policy(self, request, context):
-        """The policy in force, and what was changed by it beside the settings.
+        """The current policy, and its adjustments on top of the settings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResetPolicy(self, request, context):
-        """Takes everything back that the policy has changed beside the settings.
+        """Reverts all adjustments made by the policy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pictures(self, request, context):
-        """What was seen in the last hour, to try a policy on.
+        """The snapshots of the last hour, for simulating a policy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

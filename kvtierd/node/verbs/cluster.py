@@ -1,9 +1,10 @@
-"""What operators can ask of a node as a part of its cluster: peers, switchover, promote, pause."""
+"""The cluster verbs: peers, switchover, promote and pause."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.cluster.peers.facts import differences
@@ -18,11 +19,9 @@ from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.units.guard_file import now_seconds
 
-CONTACT_SECONDS = 15.0  # a peer that was not heard of for longer is not reached: greetings come every 10 s
+CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
 POLL_SECONDS = 0.01
-PERMIT_SECONDS = (
-    40.0  # for so long the target of a switchover may run its MetaService before it is the master
-)
+PERMIT_SECONDS = 40.0  # how long the target of a switchover may run its MetaService before it is the master
 PAUSE_FILE = "paused"
 
 
@@ -116,7 +115,7 @@ class ClusterVerbs:
         return await self._hand_over(node, wait_seconds)
 
     async def _hand_over(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:
-        """Gives mastership to another node, in order.
+        """Gives mastership to another node gracefully.
 
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
@@ -200,9 +199,9 @@ class ClusterVerbs:
         self._node.events.add("warning", "cluster.promoted", "an operator made this node the master")
         return self.peers()
 
-    async def _until(self, condition: object, seconds: float) -> bool:
+    async def _until(self, condition: Callable[[], bool], seconds: float) -> bool:
         deadline = time.monotonic() + seconds
-        while not condition():  # type: ignore[operator]
+        while not condition():
             if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(POLL_SECONDS)
@@ -212,10 +211,10 @@ class ClusterVerbs:
 
     @verb("Pause")
     def pause(self, *, on: bool, reason: str) -> pb.PeersReply:
-        """Keeps this node from becoming the master; outlives the daemon.
+        """Keeps this node from becoming the master. Persists across daemon restarts.
 
         Raises:
-            StateError: it cannot be written down.
+            StateError: the pause file cannot be written.
         """
         file = self._node.state / PAUSE_FILE
         try:

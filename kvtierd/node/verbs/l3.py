@@ -1,4 +1,4 @@
-"""An engine's L3 is taken off, or put on again: by an operator (``kvtierctl l3``), or by the policy."""
+"""Detaches and attaches the L3 of a running engine, for an operator (``kvtierctl l3``) or for the policy."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class L3Verbs:
     async def switch(
         self, unit: str, *, on: bool, wait_seconds: float, by: str = OPERATOR
     ) -> pb.SwitchL3Reply:
-        """Takes L3 of an engine off or on, waiting up to ``wait_seconds`` for a moment without requests.
+        """Attaches or detaches L3, waiting up to ``wait_seconds`` for the engine to be idle.
 
         Raises:
-            UnitError: it cannot, does not run, was busy all the time, refused, or restarted meanwhile.
+            UnitError: the engine does not support it, is not running, stayed busy, refused, or restarted meanwhile.
         """
         node = self._node
         unit_id = node.resolve(unit)
@@ -43,7 +43,7 @@ class L3Verbs:
         lock = self._locks.setdefault(unit_id, asyncio.Lock())
         if lock.locked():
             raise UnitError(
-                f"the L3 of {unit_id} is being taken off or on already",
+                f"the L3 of {unit_id} is already being attached or detached",
                 hint="wait for that, and look at kvtierctl status",
                 code="engine.l3-busy",
             )
@@ -56,7 +56,7 @@ class L3Verbs:
         node, result = self._node, "attached" if on else "detached"
         instance = self._instance(spec.id)
 
-        async def make(call: HttpCall) -> bytes:
+        async def send(call: HttpCall) -> bytes:
             if self._instance(spec.id) != instance:
                 raise UnitError(
                     f"{spec.id} restarted meanwhile: it has its L3 as at every start",
@@ -64,11 +64,11 @@ class L3Verbs:
                 )
             return await ask(spec, call, timeout_seconds=CALL_SECONDS)
 
-        async def look() -> EngineObservation | None:
+        async def sample() -> EngineObservation | None:
             return await node.observer.observe_now(spec.id)
 
         try:
-            done = await switch(spec.id, calls, make, look, deadline_seconds=wait_seconds)
+            done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
         except UnitError as error:
             why = f" ({error.why})" if error.why else ""
             node.events.add(
@@ -84,7 +84,7 @@ class L3Verbs:
         return pb.SwitchL3Reply(unit=spec.id, on=on, seconds=done.seconds, note=note)
 
     def _instance(self, unit_id: str) -> str:
-        """The engine's run, which must be one that answers.
+        """The instance id of the engine, which must be running.
 
         Raises:
             UnitError: ``engine.not-running``.
@@ -93,7 +93,7 @@ class L3Verbs:
         if view is None or view.instance is None or view.state not in RUNNING:
             state = view.state if view is not None else "not there"
             raise UnitError(
-                f"{unit_id} is {state}: L3 is taken off and on while an engine runs",
+                f"{unit_id} is {state}: L3 can only be attached or detached while the engine runs",
                 hint="an engine starts with its L3",
                 code="engine.not-running",
             )

@@ -1,4 +1,4 @@
-"""What operators can ask of the policy: why, show, reset, and what was seen; over the running pilot."""
+"""The policy verbs: why, show, reset, and the export of recent snapshots."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvtierd.plan.units import META_ID, pool_id
 MAX_ENTRIES = 500
 MAX_EVENTS = 20
 _WORDS = re.compile(r"[\w.-]+")
-_OF_POOL = frozenset(
+_POOL_RULES = frozenset(
     {
         "host-short",
         "idle-memory",
@@ -36,45 +36,44 @@ _OF_POOL = frozenset(
         "meta-hung",
         "alloc-failing",
     }
-)  # whose keys are hosts and directions
+)  # their keys name hosts and directions, not units
 _ORDER = {"holds": 0, "between": 1, "unknown": 2, "clear": 3, "off": 4}
 
 
 class RunningController(Protocol):
-    """What is needed of the pilot."""
+    """What the verbs need from the policy controller."""
 
     decider: Decider
     journal: ActionJournal
 
     @property
     def snapshots(self) -> Iterable[Snapshot]:
-        """Of the last hour."""
+        """The snapshots of the last hour."""
         ...
 
     @property
     def acting(self) -> bool:
-        """Something is being carried out."""
+        """Whether an action is in progress."""
         ...
 
     async def undo_all(self) -> list[str]:
-        """Takes back all adjustments; what was taken back."""
+        """Reverts all adjustments and returns a description of each."""
         ...
 
 
 class PolicyVerbs:
-    """The policy's verbs. ``attach`` is called when the daemon has begun to look."""
+    """The policy's verbs. ``attach`` is called when the policy controller has started."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._controller: RunningController | None = None
 
     def attach(self, controller: RunningController) -> None:
-        """The daemon looks and decides from now on."""
         self._controller = controller
 
     @verb("Why")
     async def why(self, unit: str, last: int) -> pb.WhyReply:
-        """What rules see and do, of a unit or of everything. Raises ``UnitError``, ``ActionError``."""
+        """Rule evaluations and recent actions, for one unit or for all. Raises ``UnitError``, ``ActionError``."""
         controller, node = self._attached(), self._node
         reply = pb.WhyReply()
         if unit:
@@ -88,9 +87,9 @@ class PolicyVerbs:
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
         now = boottime_seconds()
         about = _targets(reply.unit)
-        told = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]
-        told.sort(key=lambda e: _ORDER.get(e.state, 9))
-        reply.rules.extend(_explanation(e, now) for e in told)
+        explained = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]
+        explained.sort(key=lambda e: _ORDER.get(e.state, 9))
+        reply.rules.extend(_explanation(e, now) for e in explained)
         count = min(last or 10, MAX_ENTRIES)
         found = [await asyncio.to_thread(controller.journal.last, count, target=t) for t in about or ("",)]
         entries = sorted((e for some in found for e in some), key=lambda e: e.id)
@@ -115,7 +114,7 @@ class PolicyVerbs:
     @verb("ResetPolicy")
     @shielded
     async def reset(self) -> pb.PolicyReply:
-        """Takes everything back. Raises ``ActionError``: something is being carried out."""
+        """Reverts all adjustments. Raises ``ActionError`` while an action is in progress."""
         controller = self._attached()
         if controller.acting:
             raise ActionError(
@@ -134,7 +133,7 @@ class PolicyVerbs:
             yield pb.Picture(line=snapshot_line(snapshot))
 
     def decisions(self, reply: pb.StatusReply) -> None:
-        """The last decision and the next possible one, into a status."""
+        """Adds the last decision and the next possible one to a status reply."""
         reply.dry_run = self._node.settings.policy.dry_run
         if self._controller is None:
             return
@@ -161,13 +160,15 @@ class PolicyVerbs:
     def _attached(self) -> RunningController:
         if self._controller is None:
             raise ActionError(
-                "this kvtierd has not begun to look yet", hint="kvtierctl status says why", code="act.not-yet"
+                "this kvtierd has not started its policy controller yet",
+                hint="kvtierctl status says why",
+                code="act.not-yet",
             )
         return self._controller
 
 
 def _targets(unit: str) -> tuple[str, ...]:
-    """What concerns a unit: it, and the pool for those that are the pool; () for everything."""
+    """The action targets of a unit: itself, plus the pool for the MetaService and pool holders; () for all."""
     if not unit:
         return ()
     return (unit, POOL) if unit == META_ID or unit.startswith(pool_id("")) else (unit,)
@@ -179,20 +180,20 @@ def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
         return True
     # A key names its target, alone or with more: "kvtier-engine-a first", a host for the pool's rules.
     words = set(_WORDS.findall(explanation.key))
-    return any(t in words for t in targets) or (POOL in targets and explanation.rule in _OF_POOL)
+    return any(t in words for t in targets) or (POOL in targets and explanation.rule in _POOL_RULES)
 
 
-def _explanation(told: Explanation, now: float) -> pb.Explanation:
+def _explanation(explained: Explanation, now: float) -> pb.Explanation:
     shown = pb.Explanation(
-        rule=told.rule,
-        about=told.key,
-        state=str(told.state),
-        sees=told.text,
-        verdict=told.verdict,
-        would=told.proposal.action.text if told.proposal is not None else "",
+        rule=explained.rule,
+        about=explained.key,
+        state=str(explained.state),
+        sees=explained.text,
+        verdict=explained.verdict,
+        would=explained.proposal.action.text if explained.proposal is not None else "",
     )
-    if told.next_seconds is not None:
-        shown.next_in_seconds = max(0.0, told.next_seconds - now)
+    if explained.next_seconds is not None:
+        shown.next_in_seconds = max(0.0, explained.next_seconds - now)
     return shown
 
 

@@ -1,6 +1,6 @@
-"""What operators can ask of the running node: the control service's verbs, apart from reloading.
+"""Assembles the control service, and implements its verbs for the node and its units.
 
-Verbs that change something only say what is wanted; the loop's next round does it.
+Verbs that start or stop units only record the desired state; the daemon's loop acts on it.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ _ACTIONS = {
 Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
 
 
-def _is_news(action: str, before: UnitView | None, view: UnitView) -> bool:
-    """Whether what is seen came after the request: the state from before it says nothing of its outcome."""
+def _is_outcome(action: str, before: UnitView | None, view: UnitView) -> bool:
+    """Whether the unit reached its state after the request. An older state says nothing about the outcome."""
     if before is None or action == "stop":
         return True
     if view.state in {"failed", "stopped"}:
@@ -69,7 +69,7 @@ class NodeVerbs:
 
     @verb("GetPlan")
     def get_plan(self) -> pb.GetPlanReply:
-        """The plan in force, as it may be shown."""
+        """The current plan, with secrets redacted."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")
         return pb.GetPlanReply(plan_json=self._node.plan.shown().model_dump_json())
@@ -97,7 +97,7 @@ class NodeVerbs:
         )
 
     async def _control(self, unit: str, action: str, wait_seconds: float, *, force: bool = False) -> pb.Unit:
-        """start, stop or restart a unit, and wait until it has settled.
+        """Starts, stops or restarts a unit, and waits until it has settled.
 
         Raises:
             UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.
@@ -121,7 +121,7 @@ class NodeVerbs:
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
-            settled = view.state in wanted and _is_news(action, before, view)
+            settled = view.state in wanted and _is_outcome(action, before, view)
             held = view.port_held and action != "stop" and (restart is None or restart.state != "waiting")
             if settled or held or time.monotonic() >= deadline:
                 if restart is not None and restart.state == "waiting" and restart.detail:
@@ -158,13 +158,13 @@ class NodeVerbs:
                 f"{unit_id} is not an engine: only engines have requests to drain", code="unit.not-engine"
             )
 
-        async def look() -> EngineObservation | None:
+        async def sample() -> EngineObservation | None:
             return await node.observer.observe_now(unit_id)
 
-        return await drain(look, deadline_seconds=deadline_seconds)
+        return await drain(sample, deadline_seconds=deadline_seconds)
 
     async def quiesce(self, unit_id: str) -> None:
-        """Before a stop. A MetaService stopped with requests in flight leaves clients hanging and values in doubt."""
+        """Prepares a stop: a MetaService stopped with requests in flight leaves clients hanging and values in doubt."""
         node, view = self._node, self._node.view(unit_id)
         if (
             view
@@ -204,7 +204,7 @@ class NodeVerbs:
 
     @verb("Purge")
     async def purge(self, *, by: str = OPERATOR) -> pb.PurgeReply:
-        """Empties the pool."""
+        """Drops every cached block. ``by`` names the initiator in the event."""
         node = self._node
         if node.keeper is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")

@@ -134,7 +134,7 @@ def test_why_when_there_is_nothing_to_say():
         "  nothing happened to it lately",
         "",
         "what the rules see now:",
-        "  nothing to act on (1 looked at; --all shows them)",
+        "  nothing to act on (1 evaluated; --all shows them)",
     ]
 
 
@@ -180,7 +180,7 @@ def test_policy_show_marks_what_is_not_the_default(run):
     assert all(re.fullmatch(r"[* ] [a-z_0-9]+ +\S.*", line) for line in keys)
     assert len({len(re.match(r"[* ] \w+ +", line)[0]) for line in keys}) == 1, "one column"
     assert max(map(len, keys)) <= 80
-    assert lines[lines.index("") :] == ["", "changed beside the settings:", "  nothing"]
+    assert lines[lines.index("") :] == ["", "adjustments on top of the settings:", "  nothing"]
 
 
 def test_policy_show_tells_what_was_changed_and_what_is_wrong():
@@ -189,7 +189,7 @@ def test_policy_show_tells_what_was_changed_and_what_is_wrong():
         "[policy] in force (* not the default):",
         "  dry_run  false",
         "",
-        "changed beside the settings:",
+        "adjustments on top of the settings:",
         "  thresholds 71/51 %",
         "  pool holder added-2 of 4 GiB",
         "  kvtierctl policy reset takes it back",

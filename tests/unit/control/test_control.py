@@ -82,7 +82,7 @@ class FakeNode:
     @verb("Pictures")
     async def snapshots(self):
         if self.calls:
-            raise ActionError("this kvtierd has not begun to look yet", code="act.not-yet")
+            raise ActionError("this kvtierd has not started its policy controller yet", code="act.not-yet")
         for line in ("{}", "x" * 200_000):
             yield pb.Picture(line=line)
 
@@ -192,7 +192,7 @@ async def test_why_and_the_policy(served):
 async def test_snapshots_are_streamed_and_a_refusal_crosses(served):
     assert [len(snapshot.line) for snapshot in await call(served[1], "pictures")] == [2, 200_000]
     served[0].calls.append("begun")
-    with pytest.raises(KvtierError, match="has not begun to look") as raised:
+    with pytest.raises(KvtierError, match="has not started its policy controller") as raised:
         await call(served[1], "pictures")
     assert raised.value.stable_code == "act.not-yet"
 

@@ -33,7 +33,7 @@ FAILING = snapshot(
 
 
 class RunningController:
-    """A pilot that has seen one snapshot."""
+    """A policy controller that has seen one snapshot."""
 
     def __init__(self, directory: Path) -> None:
         self.decider = Decider(policy(failed_loads="advise"))
@@ -73,10 +73,10 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 async def test_before_the_daemon_looks_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     verbs = PolicyVerbs(World(tmp_path, monkeypatch).node)
     for ask in (verbs.why("", 0), verbs.reset()):
-        with pytest.raises(ActionError, match="has not begun to look yet") as raised:
+        with pytest.raises(ActionError, match="has not started its policy controller yet") as raised:
             await ask
         assert raised.value.stable_code == "act.not-yet"
-    with pytest.raises(ActionError, match="has not begun to look yet"):
+    with pytest.raises(ActionError, match="has not started its policy controller yet"):
         await anext(verbs.snapshots())
     reply = pb.StatusReply()
     verbs.decisions(reply)

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from kvtierd.node.verbs.service import _is_news
+from kvtierd.node.verbs.service import _is_outcome
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -33,4 +33,4 @@ def now(**changes):
     ],
 )
 def test_a_state_from_before_the_request_is_not_its_outcome(action, seen, news):
-    assert _is_news(action, BEFORE, seen) is news
+    assert _is_outcome(action, BEFORE, seen) is news
