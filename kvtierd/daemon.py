@@ -130,7 +130,7 @@ class NodeDaemon:
             KvtierError: the control socket cannot be used, or the units cannot be looked at.
         """
         node = self.node
-        server = ControlServer(self._verbs, node.runtime / SOCKET_NAME)
+        server = ControlServer(self._verbs.handlers, node.runtime / SOCKET_NAME)
         try:
             adopted = await node.supervisor.adopt()
             node.plan = last_plan(node.settings, node.events.damaged)

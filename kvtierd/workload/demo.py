@@ -150,7 +150,7 @@ class DemoNode:
 
     def restart_engine(self) -> None:
         """Restarts the engine and waits until it is ready."""
-        unit = self.client.control_unit(ENGINE, "restart", self._ready_seconds)
+        unit = self.client.control_unit(ENGINE, "ACTION_RESTART", self._ready_seconds).unit
         if unit.state != "ready":
             raise KvtierError(
                 f"the engine did not come back: it is {unit.state}: {unit.reason}",

@@ -36,7 +36,7 @@ def wait_well(lab: Cluster, master: str, seconds: float = 240.0, *, but: tuple[s
         nodes = lab.living(but=but)
         if LOST_ROLE_REMEDY in lab[master].status().tier_reasons:
             print("MemCache lost an engine's role report: following the advice")
-            lab[master].client.control_unit("meta", "restart", 60.0)
+            lab[master].client.control_unit("meta", "ACTION_RESTART", 60.0)
         return all(
             s.tier_state == "joinable"
             and s.master == master

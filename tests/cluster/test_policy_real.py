@@ -84,7 +84,7 @@ class Traffic:
 
 def newest(node: DemoNode) -> dict[str, Any]:
     """The newest snapshot kept."""
-    lines = list(node.client.snapshots())
+    lines = [snapshot.line for snapshot in node.client.pictures()]
     return dict(json.loads(lines[-1])) if lines else {}
 
 
@@ -202,7 +202,7 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
         assert "snapshots over" in simulated
         change(node, r'^host_free = ".*"$', 'host_free = "64MiB"')
         ctl(node, "policy", "reset")
-        assert "nothing" in ctl(node, "policy", "show").split("changed beside the settings:")[1]
+        assert "nothing" in ctl(node, "policy", "show").split("on top of the settings:")[1]
 
 
 def _answers(node: DemoNode) -> bool:
@@ -282,8 +282,8 @@ def test_values_that_fail_above_the_threshold_lower_it_live_with_proof() -> None
         print(done)
         assert "as its log says" in done
         assert next(u.pid for u in node.status().units if u.kind == "meta") == meta, "live, without a restart"
-        assert "thresholds" in ctl(node, "policy", "show").split("changed beside the settings:")[1]
+        assert "thresholds" in ctl(node, "policy", "show").split("on top of the settings:")[1]
         assert traffic.failed == []
         assert traffic.wrong == []
         ctl(node, "policy", "reset")
-        assert "nothing" in ctl(node, "policy", "show").split("changed beside the settings:")[1]
+        assert "nothing" in ctl(node, "policy", "show").split("on top of the settings:")[1]

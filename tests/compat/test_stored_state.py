@@ -188,11 +188,13 @@ async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
 
 
 def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
-    begin = list(node.client.logs(ENGINE, lines=50))
+    begin = [line.text for line in node.client.logs(ENGINE, lines=50)]
     assert any("ready: model tiny" in line for line in begin)
     stop = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), "stop", "ref"]
     subprocess.run(stop, check=True, capture_output=True, timeout=60)
     unit = node.unit(ENGINE)
     assert (unit.state, unit.last_exit) == ("stopped", "exit 0")
-    assert "told to stop by SIGTERM" in "".join(list(node.client.logs(ENGINE, lines=50))[len(begin) :])
+    assert "told to stop by SIGTERM" in "".join(
+        [line.text for line in node.client.logs(ENGINE, lines=50)][len(begin) :]
+    )
     assert not psutil.pid_exists(node.runs[ENGINE]["pid"])

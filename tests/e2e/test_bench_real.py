@@ -73,7 +73,7 @@ def test_the_three_modes_of_one_engine(tmp_path):
         "".join(json.dumps({"question": question(n)[:700], "answer": ""}) + "\n" for n in range(3))
     )
     with DemoNode(lambda _: None, engine=SMALL, orderly=False) as node:
-        before = node.client.plan_json()
+        before = node.client.get_plan().plan_json
         asked = [
             "compare",
             "ref",
@@ -87,10 +87,10 @@ def test_the_three_modes_of_one_engine(tmp_path):
         ]
         refused = bench(node, *asked)
         assert refused.returncode == 2
-        assert node.client.plan_json() == before
+        assert node.client.get_plan().plan_json == before
         done = bench(node, *asked, "--yes")
         assert done.returncode == 0, done.stdout + done.stderr
-        assert node.client.plan_json() == before
+        assert node.client.get_plan().plan_json == before
         assert not (node.directory / "conf.d").exists()
         assert all(u.state == "ready" and not u.stale for u in node.status().units)
     made = json.loads(done.stdout)

@@ -96,7 +96,7 @@ def test_a_drain_waits_for_the_running_request_and_says_so(pair):
     client = threading.Thread(target=ask)
     client.start()
     time.sleep(0.5)
-    reply = node.client.drain("ref", 60.0)
+    reply = node.client.control_unit("ref", "ACTION_DRAIN", 60.0)
     client.join()
     assert len(answers) == 1, "the request was not cut off"
     assert "drained in" in reply.note
@@ -107,7 +107,7 @@ def test_a_drain_waits_for_the_running_request_and_says_so(pair):
 
 def test_only_engines_can_be_drained(pair):
     with pytest.raises(KvtierError, match="not an engine"):
-        pair[0].client.drain("meta", 1.0)
+        pair[0].client.control_unit("meta", "ACTION_DRAIN", 1.0)
 
 
 def test_an_engine_that_hangs_but_keeps_its_port_open_is_degraded_and_a_stop_leaves_nothing(pair):
@@ -119,7 +119,7 @@ def test_an_engine_that_hangs_but_keeps_its_port_open_is_degraded_and_a_stop_lea
         assert time.monotonic() < deadline
         time.sleep(0.2)
     assert any("two" in p for p in node.status().problems)
-    node.client.control_unit("two", "stop", 60.0)
+    node.client.control_unit("two", "ACTION_STOP", 60.0)
     assert not psutil.pid_exists(pid)
     assert states(node)["ref"] == "ready"
 

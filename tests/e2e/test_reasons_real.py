@@ -43,7 +43,7 @@ def kvtierctl(node, *words):
 
 
 def test_a_held_port_is_the_reason_and_the_unit_starts_when_it_is_free(node):
-    restarts = node.client.control_unit("ref", "stop", 30).restarts
+    restarts = node.client.control_unit("ref", "ACTION_STOP", 30).unit.restarts
     with socket.create_server(("127.0.0.1", node.engine_port)):
         code, text = kvtierctl(node, "start", "ref")
         assert code != 0

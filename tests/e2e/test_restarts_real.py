@@ -71,5 +71,5 @@ def test_a_holder_that_lives_without_its_memory_is_replaced_and_a_stopped_one_is
     )
     print(f"the pool had its memory again after {time.monotonic() - began:.1f} s")
     assert [name for name, pid in before.items() if unit(node, name).pid != pid] == ["pool-0"]
-    node.client.control_unit("pool-0", "stop", 30.0)
+    node.client.control_unit("pool-0", "ACTION_STOP", 30.0)
     until(node, lambda: any("kvtierctl start kvtier-pool-0" in text for text in node.status().problems))

@@ -81,7 +81,7 @@ def test_no_secret_is_shown_or_leaves_the_node(node, tmp_path):
             m.name.partition("/")[2]: archive.extractfile(m).read().decode() for m in archive.getmembers()
         }
     shown = {verb: kvtierctl(node, *verb.split()) for verb in ("plan", "plan --json", "why open")}
-    shown |= {"status": status, "GetPlan": node.client.plan_json(), **files}
+    shown |= {"status": status, "GetPlan": node.client.get_plan().plan_json, **files}
     for where, text in shown.items():
         assert not [secret for secret in SECRETS if secret in text or json.dumps(secret)[1:-1] in text], where
     # All that is not secret is there, and the daemon itself has kept what it needs.

@@ -61,7 +61,7 @@ def stream_through_restart(node: DemoNode, *, max_tokens: int, choices: int = 1)
         client.sock.settimeout(MAX_SILENCE_SECONDS)
         started = time.monotonic()
         # kvtierctl's own request: a short stream would end before the program has started.
-        node.client.control_unit(ENGINE, "restart", 0)
+        node.client.control_unit(ENGINE, "ACTION_RESTART", 0)
         try:
             text = (first + response.read()).decode()
         finally:

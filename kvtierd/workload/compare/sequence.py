@@ -180,7 +180,7 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
     """Takes over the settings, starts the engine anew in any case, and waits until it is ready."""
     # Not restarted by the reload: that drains first, one engine after the other, and says nothing when it is done.
     client.reload(restart_changed=False)
-    client.control_unit(unit_id, "restart", comparison.ready_seconds)
+    client.control_unit(unit_id, "ACTION_RESTART", comparison.ready_seconds)
     unit = next((u for u in client.status().units if u.id == unit_id), None)
     if unit is None or unit.state != "ready" or unit.stale:
         what = "is gone" if unit is None else f"is {unit.state}: {unit.reason}"

@@ -57,7 +57,7 @@ def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
     Raises:
         UnitError: there is none.
     """
-    units = [u for u in json.loads(client.plan_json()).get("units", []) if u.get("kind") == "engine"]
+    units = [u for u in json.loads(client.get_plan().plan_json).get("units", []) if u.get("kind") == "engine"]
     for unit in units:
         if name in {
             unit["id"],

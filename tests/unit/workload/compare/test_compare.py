@@ -68,7 +68,7 @@ class FakeDaemon:
         return SimpleNamespace(stale_units=[])
 
     def control_unit(self, unit, action, wait_seconds):
-        self._call(f"{action}")
+        self._call(action.removeprefix("ACTION_").lower())
         self.args = self.planned
         return SimpleNamespace(state=self.state)
 
@@ -81,12 +81,12 @@ class FakeDaemon:
     def purge(self):
         self._call("purge")
 
-    def plan_json(self):
+    def get_plan(self):
         unit = {
             "id": "kvtier-engine-ref", "kind": "engine", "plugin": "refengine", "talk": {"base_url": self.url},
             "metrics_url": f"{self.url}/metrics", "uses_pool": self.planned.get("l3") != "off",
         }  # fmt: skip
-        return json.dumps({"units": [unit]})
+        return SimpleNamespace(plan_json=json.dumps({"units": [unit]}))
 
 
 @pytest.fixture
