@@ -129,7 +129,7 @@ class NodeDaemon:
         Raises:
             KvtierError: the control socket cannot be used, or the units cannot be listed.
         """
-        server = ControlServer(self._verbs, self.node.runtime / SOCKET_NAME)
+        server = ControlServer(self._verbs.handlers, self.node.runtime / SOCKET_NAME)
         try:
             await self._start(server, service)
             await self._loop(service)

@@ -1,12 +1,14 @@
-"""What operators can ask of a node as a part of its cluster: peers, switchover, promote, pause."""
+"""The cluster verbs: peers, switchover, promote and pause."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.cluster.peers.facts import differences
+from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.files import write_atomic
@@ -16,11 +18,9 @@ from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.units.guard_file import now_seconds
 
-CONTACT_SECONDS = 15.0  # a peer that was not heard of for longer is not reached: greetings come every 10 s
+CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
 POLL_SECONDS = 0.01
-PERMIT_SECONDS = (
-    40.0  # for so long the target of a switchover may run its MetaService before it is the master
-)
+PERMIT_SECONDS = 40.0  # how long the target of a switchover may run its MetaService before it is the master
 PAUSE_FILE = "paused"
 
 
@@ -33,6 +33,7 @@ class ClusterVerbs:
 
     # -- peers
 
+    @verb("Peers")
     def peers(self) -> pb.PeersReply:
         """The nodes of the cluster as this one sees them."""
         node, cluster = self._node, self._node.settings.cluster
@@ -100,8 +101,13 @@ class ClusterVerbs:
 
     # -- switchover, promote
 
-    async def switchover(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:
-        """Gives mastership to another node, in order.
+    @verb("Switchover")
+    @shielded
+    async def switchover(self, node: str, wait_seconds: float) -> pb.SwitchoverReply:
+        return await self._hand_over(node, wait_seconds)
+
+    async def _hand_over(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:
+        """Gives mastership to another node gracefully.
 
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
@@ -180,6 +186,8 @@ class ClusterVerbs:
                 f"{to} is not fit to become the master: {'; '.join(wrong)}", code="cluster.not-fit"
             )
 
+    @verb("Promote")
+    @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
         """Makes this node the master by an operator's word."""
         mastership = self._taking_part()
@@ -189,9 +197,9 @@ class ClusterVerbs:
         self._node.events.add("warning", "cluster.promoted", "an operator made this node the master")
         return self.peers()
 
-    async def _until(self, condition: object, seconds: float) -> bool:
+    async def _until(self, condition: Callable[[], bool], seconds: float) -> bool:
         deadline = time.monotonic() + seconds
-        while not condition():  # type: ignore[operator]
+        while not condition():
             if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(POLL_SECONDS)
@@ -199,11 +207,12 @@ class ClusterVerbs:
 
     # -- pause
 
+    @verb("Pause")
     def pause(self, *, on: bool, reason: str) -> pb.PeersReply:
-        """Keeps this node from becoming the master; outlives the daemon.
+        """Keeps this node from becoming the master. Persists across daemon restarts.
 
         Raises:
-            StateError: it cannot be written down.
+            StateError: the pause file cannot be written.
         """
         file = self._node.state / PAUSE_FILE
         try:

@@ -33,7 +33,7 @@ FAILING = snapshot(
 
 
 class RunningController:
-    """A pilot that has seen one snapshot."""
+    """A policy controller that has seen one snapshot."""
 
     def __init__(self, directory: Path) -> None:
         self.decider = Decider(policy(failed_loads="advise"))
@@ -73,11 +73,11 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 async def test_before_the_daemon_looks_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     verbs = PolicyVerbs(World(tmp_path, monkeypatch).node)
     for ask in (verbs.why("", 0), verbs.reset()):
-        with pytest.raises(ActionError, match="has not begun to look yet") as raised:
+        with pytest.raises(ActionError, match="has not started its policy controller yet") as raised:
             await ask
         assert raised.value.stable_code == "act.not-yet"
-    with pytest.raises(ActionError, match="has not begun to look yet"):
-        verbs.snapshots()
+    with pytest.raises(ActionError, match="has not started its policy controller yet"):
+        await anext(verbs.snapshots())
     reply = pb.StatusReply()
     verbs.decisions(reply)
     assert not reply.HasField("last_decision")
@@ -163,8 +163,8 @@ async def test_reset_waits_for_what_is_being_carried_out(world: World) -> None:
     assert reply.policy_json
 
 
-def test_snapshots_are_lines_that_can_be_read_again(world: World) -> None:
-    lines = list(world.verbs.snapshots())
+async def test_snapshots_are_lines_that_can_be_read_again(world: World) -> None:
+    lines = [snapshot.line async for snapshot in world.verbs.snapshots()]
     assert [read_line(line, 1) for line in lines] == world.controller.snapshots
 
 
