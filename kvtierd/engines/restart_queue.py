@@ -167,7 +167,7 @@ class RestartQueue:
             or not (restart.pending and _same_instance(restart, unit))
         ):
             return False
-        why = _last_of_group(restart, units) if unit.serving else ""
+        why = _last_of_group(restart, units) if unit.serving and not restart.force else ""
         for other in self.requests:
             if why and other.unit == restart.unit and other.state == "running":
                 other.state, other.detail, other.budgeted = "waiting", why, False

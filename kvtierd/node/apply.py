@@ -306,23 +306,25 @@ class SettingsApplier:
 
     def _running_pool(self) -> PoolPlan | None:
         """The pool in force, while any member of it runs."""
-        plan, running = self.node.plan, self.node.supervisor.running_digests()
-        if plan is not None and any(
-            u.id in running and (u.kind == "pool" or u.uses_pool) for u in plan.units
-        ):
-            return plan.pool
-        return None
+        plan = self.node.plan
+        return plan.pool if plan is not None and self.node.pool_members() else None
 
     def _describe(self, settings: Settings, plan: NodePlan, files: list[str]) -> pb.ReloadReply:
         running = self.node.supervisor.running_digests()
         changes = compare_plans(
             self.node.plan, plan, running, purge_on_unclean=settings.pool.purge_on_unclean
         )
+        notes = [*pending_notes(plan.pool), *(note.message for note in plan.notes)]
+        if members := self.node.incompatible_members(plan):
+            notes.append(
+                f"the size of each pool member changes, so apply stops {', '.join(members)} together (engines after a"
+                " drain): none of them serves until it is ready again"
+            )
         return pb.ReloadReply(
             **dataclasses.asdict(changes),
             changed_files=files,
             pool_pending=bool(plan.pool.pending_bytes),
-            notes=[*pending_notes(plan.pool), *(note.message for note in plan.notes)],
+            notes=notes,
         )
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
@@ -350,6 +352,7 @@ class SettingsApplier:
         written = await asyncio.to_thread(sync_files, plan.files)
         await asyncio.to_thread(save_plan, settings, plan)
         reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
+        node.joined_bytes = node.pool_members()
         node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
         self._gaps = new.gaps
         await self.connect_tier(settings, plan)
@@ -368,9 +371,12 @@ class SettingsApplier:
     def _restart_changed(self, plan: NodePlan) -> None:
         running = self.node.supervisor.running_digests()
         cause = " ".join(u.digest for u in plan.units)
+        together = self.node.incompatible_members(plan)  # one at a time, the first could not join again
         # The MetaService is quiesced through the endpoint, so that goes last.
         for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
-            if running.get(unit.id, unit.digest) != unit.digest:
+            if unit.id in together:
+                self.node.ask_restart(Restart(unit.id, "settings", "the pool is resized", force=True))
+            elif running.get(unit.id, unit.digest) != unit.digest:
                 self.node.ask_restart(Restart(unit.id, "settings", "its specification changed", cause))
             else:
                 self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")

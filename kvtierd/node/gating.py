@@ -49,6 +49,9 @@ class Gates:
             return "waits until this node is the master"  # a newly planned unit is not suspended yet
         if spec.kind in {"pool", "engine"} and node.hugepages.problem:
             return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
+        joins_pool = spec.kind == "pool" or spec.uses_pool
+        if joins_pool and node.plan is not None and (members := node.incompatible_members(node.plan)):
+            return f"waits for {', '.join(members)} to leave the pool of the old size (kvtierctl apply restarts them)"
         for other in spec.after:
             view = views.get(other)
             if view is None or view.state not in {"ready", "degraded"}:

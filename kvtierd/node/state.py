@@ -49,6 +49,7 @@ class Node:
         mastership: Its role in its cluster, which may be a cluster of one.
         restarts: The queue of restart requests.
         recovery: Which of the pool's clients here are connected.
+        joined_bytes: By unit and instance id, the provider size with which members joined the pool under an earlier plan.
         clean_stop_instance: The MetaService instance that was quiesced before its stop.
         master, role, master_why, epoch, view_age_seconds: Of the cluster, as this node sees it; "" and 0 without one.
         master_tier: The tier state published by the master; ``None`` on the master itself.
@@ -75,6 +76,7 @@ class Node:
     keeper: TierKeeper | None = None
     endpoint: EndpointControl | None = None
     endpoint_status: Mapping[str, Any] | None = None
+    joined_bytes: dict[tuple[str, str | None], int] = dataclasses.field(default_factory=dict)
     clean_stop_instance: str | None = None
     master: str = ""
     role: str = ""
@@ -98,6 +100,22 @@ class Node:
     def units(self) -> dict[str, UnitView]:
         """All units as last seen, by id."""
         return {view.id: view for view in self.supervisor.views()}
+
+    def pool_members(self) -> dict[tuple[str, str | None], int]:
+        """The running members of the pool, as ``joined_bytes`` has them."""
+        if self.plan is None:
+            return {}
+        planned = {u.id for u in self.plan.units if u.kind == "pool" or u.uses_pool}
+        return {
+            run: self.joined_bytes.get(run, self.plan.pool.dram_bytes_per_provider)
+            for run in ((v.id, v.instance) for v in self.supervisor.views() if v.pid)
+            if run[0] in planned or run in self.joined_bytes
+        }
+
+    def incompatible_members(self, plan: NodePlan) -> list[str]:
+        """Units that must leave the pool before one of ``plan`` can join: MemCache wants one ``max.dram.size``."""
+        size_bytes = plan.pool.dram_bytes_per_provider
+        return [unit for (unit, _), joined_bytes in self.pool_members().items() if joined_bytes != size_bytes]
 
     def ask_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""

@@ -8,7 +8,7 @@ import signal
 import pytest
 from test_daemon_real import ask, kvtierctl, quiet, units, wait_until
 
-from kvtierd.workload.demo import DemoNode
+from kvtierd.workload.demo import DemoNode, free_ports
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
@@ -25,12 +25,13 @@ def pids(node):
     return {name: unit.pid for name, unit in units(node).items()}
 
 
-def wait_for_engine_after(node, pid):
-    wait_until(lambda: (u := units(node)["engine-ref"]).state == "ready" and u.pid != pid, 90)
+def wait_for_engine_after(node, pid, name="engine-ref"):
+    wait_until(lambda: (u := units(node)[name]).state == "ready" and u.pid != pid, 90)
 
 
 def test_a_pool_waits_for_apply_grows_with_its_blocks_and_shrinks_without():
-    with DemoNode(quiet, pool="64MiB", orderly=False) as node:
+    extra = f'group = "g"\n[[engine]]\nname = "two"\nplugin = "refengine"\ngroup = "g"\nport = {free_ports(1)[0]}\n'
+    with DemoNode(quiet, pool="64MiB", extra=extra, orderly=False) as node:
         cold = ask(node)
         wait_until(lambda: l3(node).used_bytes > 0)
         set_dram(node, 160)
@@ -62,7 +63,13 @@ def test_a_pool_waits_for_apply_grows_with_its_blocks_and_shrinks_without():
         assert before.items() < pids(node).items()
 
         set_dram(node, 32)
-        assert "LOST" in kvtierctl(node, "apply")
+        os.kill(before["engine-two"], signal.SIGSTOP)  # a member that is slow to leave
+        try:
+            assert "LOST" in kvtierctl(node, "apply")
+            wait_until(lambda: "engine-two" in units(node)["pool-0"].reason, 60)
+        finally:
+            os.kill(before["engine-two"], signal.SIGCONT)
+        wait_for_engine_after(node, before["engine-two"], "engine-two")
         wait_for_engine_after(node, before["engine-ref"])
         assert l3(node).capacity_bytes == 32 << 20
         assert units(node)["pool-0"].restarts == 1

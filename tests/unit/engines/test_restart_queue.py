@@ -56,6 +56,15 @@ class Host:
         return [restart.unit for restart in self.queue.step(self.now)]
 
 
+def test_forced_restarts_stop_a_whole_group_after_their_drains():
+    host = Host(a="g", b="g")
+    host.ask("a", force=True)
+    last = host.ask("b", force=True)
+    assert host.step() == ["a", "b"]
+    host.set("a", "stopping")
+    assert host.queue.may_stop(last)
+
+
 @pytest.mark.parametrize("second", CAUSES)
 def test_one_at_a_time_in_a_group(second):
     host = Host(a="g", b="g", c="g")

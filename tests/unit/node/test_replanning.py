@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.cli.hugepages import Action, hugepages
+from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
 from kvtierd.events import EventLog
 from kvtierd.node import apply as applier
@@ -156,5 +156,5 @@ def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     keeper = mock.Mock()
     keeper.reserve.return_value.text.return_value = ""
     monkeypatch.setattr("kvtierd.provision.carry_out.hugepage_keeper", lambda *_: keeper)
-    hugepages(Action.RESERVE, host.file)
+    hugepages(HugepagesAction.RESERVE, host.file)
     keeper.reserve.assert_called_once_with(host.node.plan.hugepages)
