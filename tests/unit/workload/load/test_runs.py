@@ -18,6 +18,7 @@ from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 from kvtierd.workload.load.target import address_target
 
 from .fake_openai import FakeOpenAi, serving
+from .simulated_time import simulated
 
 QA = [f"question {i} " + "alpha beta gamma " * 5 for i in range(12)]
 
@@ -33,11 +34,11 @@ def qa_file(tmp_path, questions=QA):
 
 def load_settings(**more):
     return LoadSettings(
-        **{"model": "fake", "concurrency": 4, "max_tokens": 6, "warm_up": 2, "request_seconds": 5.0} | more
+        **{"model": "fake", "concurrency": 4, "max_tokens": 6, "warm_up": 2, "request_seconds": 60.0} | more
     )
 
 
-def go(tmp_path, server, *, dataset=None, kind=None, key=None, extra=None, salt=None, **load):
+def go(tmp_path, server, *, dataset=None, kind=None, key=None, extra=None, salt=None, serve=serving, **load):
     request = RunRequest(
         dataset=dataset or qa_file(tmp_path),
         output=tmp_path / "out",
@@ -45,7 +46,7 @@ def go(tmp_path, server, *, dataset=None, kind=None, key=None, extra=None, salt=
         salt=salt,
         extra=extra or {},
     )
-    with serving(server) as url:
+    with serve(server) as url:
         return run_load(request, address_target(url, None, kind), api_key=key)
 
 
@@ -60,16 +61,14 @@ def prompt(body):
 
 def test_a_run_measures_what_the_server_did(tmp_path):
     server = FakeOpenAi(ttft=0.08, gap=0.01)
-    result, problem = go(tmp_path, server)
+    result, problem = go(tmp_path, server, serve=simulated)
     assert problem is None
     assert result["complete"] is True
     summary = result["summary"]
     assert (summary["requests"], summary["failed"]) == (12, 0)
-    assert 0.08 <= summary["ttft_seconds"]["min"]
-    assert summary["ttft_seconds"]["p50"] < 0.12
-    assert 0.009 <= summary["tpot_seconds"]["p50"] < 0.02
+    for name, seconds in (("ttft_seconds", 0.08), ("tpot_seconds", 0.01), ("e2e_seconds", 0.13)):
+        assert (summary[name]["min"], summary[name]["max"]) == pytest.approx((seconds, seconds))
     assert summary["inter_token_seconds"]["count"] == 12 * 5  # from all gaps, not from means
-    assert summary["e2e_seconds"]["min"] >= 0.13
     assert summary["output_tokens"] == 72
     assert server.most_running == 4
     assert result == read_result(tmp_path / "out")
@@ -211,7 +210,7 @@ def test_a_failed_request_is_counted_by_kind_and_is_in_no_latency(tmp_path, faul
 def test_every_request_has_a_deadline(tmp_path):
     server = FakeOpenAi(fault="hang", every=6)
     server.after = 3
-    result, _ = go(tmp_path, server, request_seconds=0.4)
+    result, _ = go(tmp_path, server, request_seconds=0.4, serve=simulated)
     (error,) = result["summary"]["errors"]
     assert error["kind"] == "timeout"
     assert "0.4 s" in error["example"]
@@ -312,7 +311,7 @@ def test_what_does_not_speak_http(tmp_path):
             connection, _ = listener.accept()
             connection.recv(65536)
             connection.sendall(b"SSH-2.0-OpenSSH_9.2\r\n")
-            time.sleep(0.5)
+            connection.recv(1)  # until the client disconnects
             connection.close()
 
         threading.Thread(target=answer, daemon=True).start()
@@ -355,7 +354,8 @@ def test_an_output_that_is_taken(tmp_path):
 
 
 def test_ctrl_c_keeps_what_was_measured(tmp_path):
-    server = FakeOpenAi(ttft=0.1)
+    server = FakeOpenAi(fault="hang")
+    server.after = 8  # the probe, two warm-ups and five measured requests
     request = RunRequest(qa_file(tmp_path, QA * 20), tmp_path / "out", load_settings(concurrency=2))
 
     def press():
@@ -367,22 +367,22 @@ def test_ctrl_c_keeps_what_was_measured(tmp_path):
         threading.Thread(target=press, daemon=True).start()
         result, _ = run_load(request, address_target(url, None, None))
     assert (result["complete"], result["ended"]) == (False, "interrupted")
-    assert 2 <= result["summary"]["requests"] < 100
+    assert result["summary"]["requests"] == 5
     assert result["sessions"]["cut_off"] == 2
     assert result == read_result(tmp_path / "out")
     assert len(read_requests(tmp_path / "out")) == result["summary"]["requests"]
 
 
 def test_a_deadline_for_the_whole_run(tmp_path):
-    result, _ = go(tmp_path, FakeOpenAi(ttft=1.0), concurrency=1, deadline_seconds=3.5)
+    result, _ = go(tmp_path, FakeOpenAi(ttft=1.0), concurrency=1, deadline_seconds=3.5, serve=simulated)
     assert (result["complete"], result["ended"]) == (False, "deadline")
-    assert 1 <= result["summary"]["requests"] <= 4
+    assert result["summary"]["requests"] == 3
 
 
 def test_a_server_that_dies_in_the_middle_is_given_up(tmp_path):
     server = FakeOpenAi(fault="500")
     server.after = 20
-    result, _ = go(tmp_path, server, dataset=qa_file(tmp_path, QA * 20))
+    result, _ = go(tmp_path, server, dataset=qa_file(tmp_path, QA * 20), serve=simulated)
     assert (result["complete"], result["ended"]) == (False, "gave-up")
     assert result["summary"]["succeeded"] == 17
     assert 20 <= result["summary"]["failed"] < 60
@@ -464,25 +464,22 @@ def starts(tmp_path):
 
 def test_a_rate_does_not_wait_for_answers(tmp_path):
     server = FakeOpenAi(ttft=0.5)
-    result, _ = go(tmp_path, server, concurrency=None, arrival="constant", rate=40.0)
-    assert server.most_running > 8
-    at = starts(tmp_path)
-    assert at[-1] == pytest.approx(11 / 40, abs=0.1)
-    assert result["summary"]["start_lag_seconds"]["max"] < 0.1
+    result, _ = go(tmp_path, server, concurrency=None, arrival="constant", rate=40.0, serve=simulated)
+    assert server.most_running == 12
+    assert starts(tmp_path) == pytest.approx([n / 40 for n in range(12)])
+    assert result["summary"]["start_lag_seconds"]["max"] == 0
 
 
 def test_a_bound_on_what_is_under_way_shows_as_lag(tmp_path):
     server = FakeOpenAi(ttft=0.1)
-    result, _ = go(tmp_path, server, concurrency=2, arrival="constant", rate=100.0)
+    result, _ = go(tmp_path, server, concurrency=2, arrival="constant", rate=100.0, serve=simulated)
     assert server.most_running == 2
-    assert result["summary"]["start_lag_seconds"]["max"] > 0.3
+    assert result["summary"]["start_lag_seconds"]["max"] == pytest.approx(5 * (0.1 - 0.02))
 
 
 def test_a_burst(tmp_path):
-    go(tmp_path, FakeOpenAi(), concurrency=None, arrival="burst", rate=20.0, burst_size=6)
-    at = starts(tmp_path)
-    assert at[5] < 0.1
-    assert at[6] == pytest.approx(0.3, abs=0.08)
+    go(tmp_path, FakeOpenAi(), concurrency=None, arrival="burst", rate=20.0, burst_size=6, serve=simulated)
+    assert starts(tmp_path) == pytest.approx([0] * 6 + [0.3] * 6)
 
 
 def test_a_trace_is_replayed_at_its_times(tmp_path):
@@ -496,10 +493,10 @@ def test_a_trace_is_replayed_at_its_times(tmp_path):
         dataset, tmp_path / "out", load_settings(arrival="trace", concurrency=None, max_tokens=None, speed=2.0),
         trace_block_tokens=16,
     )  # fmt: skip
-    with serving(server) as url:
+    with simulated(server) as url:
         result, _ = run_load(request, address_target(url, None, None))
     assert result["dataset"]["form"] == "mooncake"
-    assert starts(tmp_path) == pytest.approx([0, 0.1, 0.2, 0.3], abs=0.06)
+    assert starts(tmp_path) == pytest.approx([0, 0.1, 0.2, 0.3])
     prompts = [prompt(b) for b in sent(server, 4)]
     assert len({" ".join(p.split()[:34]) for p in prompts}) == 1  # the salt and two shared blocks
     assert len(set(prompts)) == 4

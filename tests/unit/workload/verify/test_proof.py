@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -108,11 +109,19 @@ class Driver:
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    monkeypatch.setattr(proof_module, "REST_SECONDS", 0.05)
-    monkeypatch.setattr(proof_module, "COUNTED_SECONDS", 0.3)
-    real = asyncio.sleep
-    monkeypatch.setattr(proof_module.asyncio, "sleep", lambda seconds: real(min(seconds, 0.02)))
+def simulated_waits(monkeypatch):
+    """Polling loops run on a clock that only their own sleeps advance."""
+    now, real_sleep = 0.0, asyncio.sleep
+
+    async def sleep(seconds):
+        nonlocal now
+        now += seconds
+        await real_sleep(0)
+
+    monkeypatch.setattr(proof_module.asyncio, "sleep", sleep)
+    monkeypatch.setattr(
+        proof_module, "time", SimpleNamespace(monotonic=lambda: now, perf_counter=lambda: now)
+    )
 
 
 async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, traits=None, **options):
@@ -129,7 +138,7 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, trait
     subject = EngineUnderTest(
         spec=spec, driver=Driver(), flush=flush, no_flush="it cannot", restart=restarter, **traits or {}
     )
-    defaults = {"seed": 7, "length": 1050, "deadline_seconds": 5.0, "settle_seconds": 0.01}
+    defaults = {"seed": 7, "length": 1050, "deadline_seconds": 60.0, "settle_seconds": 0.01}
     try:
         return await prove(subject, ProofOptions(**{**defaults, **options}), lambda _: None)
     finally:
@@ -169,7 +178,7 @@ async def test_a_sound_engine_is_proved():
     ids=lambda value: value if isinstance(value, str) else None,
 )
 async def test_each_fault_has_its_reason(engine, expected):
-    proof = await run(engine, deadline_seconds=1.5)
+    proof = await run(engine, deadline_seconds=0.1 if expected == "deadline" else 60.0)
     assert (proof.fault and proof.fault.code) == expected
 
 
