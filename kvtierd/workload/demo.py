@@ -27,6 +27,7 @@ from kvtierd.events import NO_PLAN_EVENT
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend
+from kvtierd.workload.signals import stop_signals_ignored
 
 ENGINE = "ref"
 READY_SECONDS = 60.0
@@ -218,7 +219,7 @@ class DemoNode:
 
     def _clean_up(self) -> None:
         """Ends everything. A second Ctrl-C must not leave half of it."""
-        with _IgnoredInterrupts():
+        with stop_signals_ignored():
             # Who reads it may be gone (head): all the more is to be stopped.
             with contextlib.suppress(OSError):
                 self._say("stopping everything")
@@ -247,20 +248,6 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
         await asyncio.gather(*(backend.forget(u) for u in known), return_exceptions=True)
     finally:
         await backend.close()
-
-
-class _IgnoredInterrupts:
-    """While cleaning up, nothing may interrupt."""
-
-    def __enter__(self) -> None:
-        self._before = {
-            number: signal.signal(number, signal.SIG_IGN)
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        }
-
-    def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
-            signal.signal(number, handler)
 
 
 def _waiting_for(reply: pb.StatusReply) -> str:

@@ -149,10 +149,11 @@ def _kind(field: FieldInfo, *, size: bool, duration: bool) -> str:
     if duration:
         return "duration"
     parts = [_kind_of(each) for each in _alternatives(field.annotation) if each is not type(None)]
-    limits = {
-        name: getattr(part, name) for part in field.metadata for name in ("ge", "le") if hasattr(part, name)
-    }
-    text = " or ".join(parts)
+    return _with_range(" or ".join(parts), field.metadata)
+
+
+def _with_range(text: str, metadata: list[Any]) -> str:
+    limits = {name: getattr(part, name) for part in metadata for name in ("ge", "le") if hasattr(part, name)}
     return f"{text} from {limits['ge']} to {limits['le']}" if {"ge", "le"} <= limits.keys() else text
 
 
@@ -163,9 +164,7 @@ def _kind_of(annotation: Any) -> str:
         for part in metadata:
             if isinstance(part, FieldInfo):
                 metadata += part.metadata
-        limits = {n: getattr(p, n) for p in metadata for n in ("ge", "le") if hasattr(p, n)}
-        text = _kind_of(base)
-        return f"{text} from {limits['ge']} to {limits['le']}" if {"ge", "le"} <= limits.keys() else text
+        return _with_range(_kind_of(base), metadata)
     if origin is Literal:
         return " | ".join(f'"{value}"' for value in typing.get_args(annotation))
     if origin is tuple:

@@ -15,7 +15,6 @@ from pathlib import Path
 from kvpack.stage import X_Y
 
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
-GO_ARCH = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
 DEPENDS_DEB = (f"python{X_Y}", "libc6 (>= 2.28)")
 DEPENDS_RPM = (f"python(abi) = {X_Y}", f"/usr/bin/python{X_Y}")
 SCRIPTS = {
@@ -129,7 +128,7 @@ def configuration(
     signature = {"key_file": str(release.signing_key)} if release.signing_key else None
     config: dict[str, object] = {
         "name": package.name,
-        "arch": GO_ARCH[package.arch],
+        "arch": DEB_ARCH[package.arch],  # nfpm takes Debian's names for both formats
         "version": release.version,
         "version_schema": "none",
         "release": release.release,

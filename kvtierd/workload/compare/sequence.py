@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import secrets
-import signal
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +18,7 @@ from kvtierd.workload.load.results import RESULT
 from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
 from kvtierd.workload.load.target import engine_target, engine_unit
+from kvtierd.workload.signals import stop_signals_ignored
 
 PASSES: Final = ("cold", "warm")
 
@@ -48,11 +47,6 @@ class Compared:
     def last_passes(self) -> list[Path]:
         """The warm pass of each mode: what is compared."""
         return [directories[-1] for directories in self.runs.values() if directories]
-
-    @property
-    def all_passes(self) -> list[Path]:
-        """All, in the order in which they ran."""
-        return [directory for directories in self.runs.values() for directory in directories]
 
 
 def compare(
@@ -92,7 +86,7 @@ def compare(
             if not _measure(comparison, client, mode, done, api_key, say):
                 break
     finally:
-        with _uninterrupted():
+        with stop_signals_ignored():
             say("putting the settings back")
             _restore(comparison, client, unit["id"], place, changed=changed)
             say("")
@@ -209,18 +203,3 @@ def _restore(
             hint="kvtierctl apply, then kvtierctl status",
             code="compare.not-restored",
         ) from error
-
-
-@contextlib.contextmanager
-def _uninterrupted() -> Iterator[None]:
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    try:
-        before = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}
-    except ValueError:  # not in the main thread
-        yield
-        return
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

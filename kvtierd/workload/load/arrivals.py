@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Iterable, Iterator
 
 
 def constant(rate: float) -> Iterator[float]:
     """One every ``1 / rate`` seconds, for ever."""
-    number = 0
-    while True:
-        yield number / rate
-        number += 1
+    return (number / rate for number in itertools.count())
 
 
 def poisson(rate: float, seed: int) -> Iterator[float]:
@@ -25,11 +23,7 @@ def poisson(rate: float, seed: int) -> Iterator[float]:
 
 def burst(rate: float, size: int) -> Iterator[float]:
     """``size`` at once, then nothing until ``rate`` a second is true on average, for ever."""
-    number = 0
-    while True:
-        for _ in range(size):
-            yield number * size / rate
-        number += 1
+    return (number * size / rate for number in itertools.count() for _ in range(size))
 
 
 def replay(timestamps: Iterable[float | None], speed: float) -> Iterator[float]:

@@ -18,7 +18,6 @@ from kvtierd.workload.load.http_stream import MAX_ERROR_BYTES, Head, HttpFaultEr
 Api = Literal["chat", "completions"]
 Message = Mapping[str, str]
 PATHS: Final[Mapping[str, str]] = {"chat": "/v1/chat/completions", "completions": "/v1/completions"}
-EVENT_STREAM: Final = "text/event-stream"
 MODELS_SECONDS: Final = 10.0
 _SHOWN_CHARS: Final = 300
 

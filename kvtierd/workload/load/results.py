@@ -15,6 +15,7 @@ from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.files import write_atomic
 from kvtierd.workload.load.measure import RequestRecord
 
+KIND: Final = "kvtierd-bench-run"
 RESULT: Final = "result.json"
 REQUESTS: Final = "requests.jsonl"
 MAX_RESULT_BYTES: Final = 64 * 1024**2
@@ -125,7 +126,7 @@ def read_result(directory: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as stream:
             value = json.loads(stream.read(MAX_RESULT_BYTES))
-        if not isinstance(value, dict) or value.get("kind") != "kvtierd-bench-run":
+        if not isinstance(value, dict) or value.get("kind") != KIND:
             raise ValueError("it is not the result of a run")
     except (OSError, ValueError) as error:
         raise WorkloadError(

@@ -6,6 +6,7 @@ import array
 import asyncio
 import dataclasses
 import gc
+import itertools
 import secrets
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -18,9 +19,8 @@ from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedRespon
 from kvtierd.workload.load.counters import Counts, EngineCounters, tier_account, timeline
 from kvtierd.workload.load.measure import RequestRecord, distribution, summarize, time_per_output_token
 from kvtierd.workload.load.prompts import Session, warm_up_text
-from kvtierd.workload.load.results import RunFiles
+from kvtierd.workload.load.results import KIND, RunFiles
 
-KIND: Final = "kvtierd-bench-run"
 DEFAULT_TOKENS: Final = 128
 WARM_UP_TOKENS: Final = 16
 LATE_SECONDS: Final = 0.005  # a generator that is later than this at p99 is told of
@@ -104,7 +104,7 @@ class Run:
         self._before: Counts | None = None
         self._late: array.array[float] = array.array("f")
         self._notes: list[str] = []
-        self._numbers = iter(range(1, 2**62))
+        self._numbers = itertools.count(1)
         self._not_sent = 0
         self._cut_off = 0
         self._failed_in_a_row = 0

@@ -10,7 +10,7 @@ from typing import Any
 from kvtierd.readable import readable
 from kvtierd.workload.report.plots import Plotted
 from kvtierd.workload.report.rows import Row
-from kvtierd.workload.report.table import duration, percent, run_text
+from kvtierd.workload.report.table import row_cells, run_text
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; background: #fff;
@@ -64,13 +64,7 @@ def page(
 
 def _table_row(row: Row) -> str:
     label = _text(row["label"]) + ("" if row["complete"] else " <span class=partial>partial</span>")
-    speed = "-" if row["speed_up"] is None else f"{row['speed_up']:.2f} x"
-    cells = [
-        label, str(row["requests"]), str(row["failed"]), percent(row["hit_rate"]), percent(row["l1_share"]),
-        percent(row["l2_share"]), percent(row["l3_share"]), duration(row["ttft_mean_seconds"]),
-        duration(row["ttft_p50_seconds"]), duration(row["ttft_p99_seconds"]), duration(row["tpot_mean_seconds"]),
-        duration(row["e2e_mean_seconds"]), f"{row['output_tokens_per_second']:.1f}", percent(row["ttft_reduction"]),
-    ]  # fmt: skip
+    *cells, speed = label, *row_cells(row)
     better = " class=better" if (row["speed_up"] or 0) > 1 else ""
     return "<tr>" + "".join(f"<td>{c}" for c in cells) + f"<td{better}>{speed}"
 

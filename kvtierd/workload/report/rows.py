@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 Row = dict[str, Any]
-FAR_APART = 0.05
 
 
 def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:

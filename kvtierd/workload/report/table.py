@@ -49,17 +49,7 @@ def comparison_text(rows: Sequence[Row]) -> str:
         "RUN", "REQUESTS", "FAILED", "HIT RATE", "L1", "L2", "L3", "TTFT", "TTFT P50", "TTFT P99", "TPOT", "E2E",
         "TOKENS/S", "TTFT LESS", "SPEED-UP",
     )  # fmt: skip
-    body = [
-        (
-            row["label"] + ("" if row["complete"] else " (PARTIAL)"),
-            str(row["requests"]), str(row["failed"]), percent(row["hit_rate"]), percent(row["l1_share"]),
-            percent(row["l2_share"]), percent(row["l3_share"]), duration(row["ttft_mean_seconds"]),
-            duration(row["ttft_p50_seconds"]), duration(row["ttft_p99_seconds"]), duration(row["tpot_mean_seconds"]),
-            duration(row["e2e_mean_seconds"]), f"{row['output_tokens_per_second']:.1f}",
-            percent(row["ttft_reduction"]), "-" if row["speed_up"] is None else f"{row['speed_up']:.2f} x",
-        )
-        for row in rows
-    ]  # fmt: skip
+    body = [(row["label"] + ("" if row["complete"] else " (PARTIAL)"), *row_cells(row)) for row in rows]
     lines = grid([head, *body])
     lines += [
         f"no speed-up is told for {row['label']}: {row['no_speed_up_because']}"
@@ -67,6 +57,22 @@ def comparison_text(rows: Sequence[Row]) -> str:
         if row["no_speed_up_because"]
     ]
     return _joined(lines)
+
+
+def row_cells(row: Row) -> list[str]:
+    """The formatted cells that follow a run's label, in the text table and the HTML page."""
+    return [
+        str(row["requests"]),
+        str(row["failed"]),
+        *(percent(row[key]) for key in ("hit_rate", "l1_share", "l2_share", "l3_share")),
+        *(
+            duration(row[f"{key}_seconds"])
+            for key in ("ttft_mean", "ttft_p50", "ttft_p99", "tpot_mean", "e2e_mean")
+        ),
+        f"{row['output_tokens_per_second']:.1f}",
+        percent(row["ttft_reduction"]),
+        "-" if row["speed_up"] is None else f"{row['speed_up']:.2f} x",
+    ]
 
 
 def grid(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:

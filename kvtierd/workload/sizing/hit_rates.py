@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 from typing import Final
 
@@ -65,7 +66,7 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
     most = min(1.0, curve.most_hits * share)
     return HitRates(
         points=tuple(at(blocks) for blocks in sizes),
-        knee=at(_smallest(curve, KNEE_SHARE * curve.most_hits)),
+        knee=at(size_for(curve, KNEE_SHARE)),
         max_hit_rate=most,
         all_bytes=round(curve.most_blocks * block_bytes),
         requests=curve.requests,
@@ -79,18 +80,8 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
 
 def size_for(curve: HitCurve, share_of_most: float) -> int:
     """Blocks of the smallest pool with this share (0 to 1) of an endless pool's hits."""
-    return _smallest(curve, share_of_most * curve.most_hits)
-
-
-def _smallest(curve: HitCurve, hits: float) -> int:
-    low, high = 1, curve.most_blocks
-    while low < high:
-        middle = (low + high) // 2
-        if float(curve.hits(middle)) >= hits * (1 - 1e-12):
-            high = middle
-        else:
-            low = middle + 1
-    return low
+    hits = share_of_most * curve.most_hits * (1 - 1e-12)
+    return bisect.bisect_left(range(curve.most_blocks), hits, lo=1, key=lambda size: float(curve.hits(size)))
 
 
 def _sizes(most: int) -> list[int]:

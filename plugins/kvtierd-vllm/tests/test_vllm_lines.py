@@ -118,17 +118,16 @@ def test_nothing_is_said_where_nothing_is_known(line: str) -> None:
     assert DRIVER.read_line(line) is None
 
 
-def test_a_hybrid_model_s_figures_disagree_and_the_one_by_concurrency_counts() -> None:
+def test_a_hybrid_model_s_figures_disagree() -> None:
     hybrid = lines.kv_size(SHAPES["hybrid"][0])
     assert hybrid is not None
-    assert hybrid.disagrees
-    assert hybrid.usable_tokens() == 1_082_655
+    assert hybrid.tokens != hybrid.by_concurrency
+    assert hybrid.by_concurrency == 1_082_655
     plain = lines.kv_size(
         "CPU KV cache size: 1,048,576 tokens, Maximum concurrency for 8,192 tokens per request: 128.00x"
     )
     assert plain is not None
-    assert not plain.disagrees
-    assert plain.usable_tokens() == 1_048_576
+    assert plain.tokens == plain.by_concurrency == 1_048_576
 
 
 def test_v0_blocks_need_a_block_size_and_swap_is_not_the_cache() -> None:
@@ -139,8 +138,7 @@ def test_v0_blocks_need_a_block_size_and_swap_is_not_the_cache() -> None:
         size = lines.kv_size(line)
         assert size is not None
         assert size.blocks == blocks
-        assert size.usable_tokens() is None
-        assert size.usable_tokens(block_size_tokens=128) == blocks * 128
+        assert size.tokens is None
     assert lines.kv_size("# CPU blocks: 1024") is None
 
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final
 
 MAX_LINE_CHARACTERS: Final = 64 * 1024
-DISAGREEMENT: Final = 0.05  # above this share the two figures for the cache's room are not the same figure
+
 
 _ANSI: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 _COUNT: Final = r"(\d{1,3}(?:,\d{3})+|\d+)"
@@ -75,22 +75,6 @@ class KvSize:
     tokens: int | None = None
     by_concurrency: int | None = None
     blocks: int | None = None
-
-    @property
-    def disagrees(self) -> bool:
-        """Whether the two figures differ by more than 5 %: a hybrid model."""
-        if not self.tokens or self.by_concurrency is None:
-            return False
-        return abs(self.by_concurrency - self.tokens) > DISAGREEMENT * self.tokens
-
-    def usable_tokens(self, block_size_tokens: int | None = None) -> int | None:
-        """The figure to go by, in tokens."""
-        if self.tokens is None or self.disagrees:
-            if self.by_concurrency is not None:
-                return self.by_concurrency
-            if self.tokens is None and self.blocks is not None and block_size_tokens:
-                return self.blocks * block_size_tokens
-        return self.tokens
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

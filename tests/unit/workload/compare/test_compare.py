@@ -116,7 +116,9 @@ def test_all_three_modes(lab):
     done = compare(lab.comparison, lab.daemon)
     assert lab.daemon.calls == ["reload", "restart"] * 3 + ["purge"]
     assert list(done.runs) == ["no cache", "prefix cache", "prefix cache + pool"]
-    results = {d.name: json.loads((d / "result.json").read_text()) for d in done.all_passes}
+    results = {
+        d.name: json.loads((d / "result.json").read_text()) for passes in done.runs.values() for d in passes
+    }
     assert list(results) == [
         f"{m}-{p}" for m in ("no-cache", "prefix-cache", "prefix-cache-and-pool") for p in ("cold", "warm")
     ]
