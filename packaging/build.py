@@ -1,7 +1,7 @@
 """Builds the packages: python packaging/build.py [--arch x86_64] [--out dist]
 
 For the Python X.Y that runs this: a package fits the distributions whose python3 is that one. Needs the development
-environment (make setup) and what packaging/requirements.txt lists; `make packages` sees to both.
+environment (make setup) and what packaging/requirements.txt lists; `make packages` installs both.
 
 SOURCE_DATE_EPOCH is the time written into the packages; without it, the time of the last commit. Two builds of the
 same commit with the same Python are the same, byte for byte.
@@ -45,7 +45,6 @@ PLUGINS = {
 
 
 def main() -> None:
-    """Entry point."""
     parser = argparse.ArgumentParser(description="Builds kvtierd's .deb and .rpm.")
     parser.add_argument("--arch", action="append", choices=sorted(wheels.PLATFORMS), help="default: all")
     parser.add_argument("--form", action="append", choices=["deb", "rpm"], help="default: both")
@@ -77,7 +76,7 @@ def main() -> None:
 
 
 def build_time() -> int:
-    """The time written into everything, unix seconds."""
+    """The Unix timestamp for reproducible builds."""
     given = os.environ.get("SOURCE_DATE_EPOCH")
     if given:
         return int(given)

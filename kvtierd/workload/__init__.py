@@ -1,1 +1,1 @@
-"""Sending real requests to engines and measuring what comes back."""
+"""Workload tools: datasets, load generation, reports, pool sizing, tier verification and the demo."""

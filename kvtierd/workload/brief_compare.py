@@ -1,4 +1,4 @@
-"""A short ``kvtierctl bench compare`` over a demo node: documents that do not fit into the engine's own cache."""
+"""Runs a short ``kvtierctl bench compare`` on the demo node, with more documents than fit into L1."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from kvtierd.workload.report.write import Report, write_report
 
 DOCUMENTS: Final = 4
 WORDS: Final = 130  # about 750 bytes, which are the reference engine's tokens
-L1: Final = "8MiB"  # room for two of them
+L1: Final = "8MiB"  # holds two documents
 MAX_TOKENS: Final = 8
 READY_SECONDS: Final = 120.0
 
 
 def report_directory() -> Path:
-    """Where the report stays after the demo, each time anew."""
+    """The directory of the demo's report; each demo replaces it."""
     return Path(platformdirs.user_cache_dir("kvtierd")) / "demo-report"
 
 
 def compare_briefly(node: DemoNode, say: Say) -> tuple[Compared, Report]:
-    """Four documents, each asked twice, in three modes; writes the report beside the user's other caches.
+    """Sends four documents twice in each cache mode and writes the report to the user's cache directory.
 
     Raises:
         KvtierError: a mode could not be set or measured, or the report cannot be written.

@@ -1,4 +1,4 @@
-"""The demo's node: a daemon with settings of its own in a private directory, and everything gone afterwards."""
+"""Runs a temporary emulated node in a private directory, for the demo and for tests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Say = Callable[[str], None]
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now, below the range the kernel takes for outgoing connections."""
+    """Unused ports below the kernel's ephemeral range."""
     found: list[int] = []
     with contextlib.ExitStack() as held:
         for port in random.sample(range(20000, 32000), 1000):
@@ -52,7 +52,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def hub_environment() -> str:
-    """For an engine's settings: how this shell reaches huggingface.co and where it keeps models. Its token is left out."""
+    """The caller's ``HF_*`` variables, except tokens, as TOML lines for an engine's settings."""
     return "".join(
         f"env.{name} = {json.dumps(value)}\n"
         for name, value in sorted(os.environ.items())
@@ -66,11 +66,11 @@ class DemoNode:
     Args:
         say: called with what is being waited for.
         pool: size of the pool.
-        extra: further settings, TOML text behind what the demo writes.
+        extra: further settings, as TOML appended to the demo's.
         wait: wait until every unit is ready.
         engine: the engine's settings, TOML lines; its port is written by the demo.
         ready_seconds: how long everything may take to be ready.
-        backend: what keeps the units; a demo beside a real kvtierd keeps out of systemd.
+        backend: the unit backend; shims do not collide with the systemd units of a real kvtierd.
         orderly: stop units as kvtierd would; else kill them, which spares the tests ten seconds.
     """
 
@@ -127,7 +127,7 @@ class DemoNode:
     def start_daemon(self) -> None:
         """Starts kvtierd and does not wait."""
         with self._log.open("ab") as log:
-            # A session of its own: Ctrl-C must reach us, not the daemon behind our back.
+            # A new session keeps Ctrl-C from reaching the daemon.
             self._daemon = subprocess.Popen(
                 [sys.executable, "-m", "kvtierd.daemon", "--settings", str(self.settings)],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True,
@@ -135,7 +135,7 @@ class DemoNode:
             )  # fmt: skip
 
     def stop_daemon(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Ends the daemon only; its units go on. The exit status, negative for a signal."""
+        """Stops the daemon but not its units. Returns the exit status, negative for a signal."""
         assert self._daemon is not None
         if self._daemon.poll() is None:
             self._daemon.send_signal(number)
@@ -146,7 +146,6 @@ class DemoNode:
             return self._daemon.wait(5)
 
     def status(self) -> pb.StatusReply:
-        """The node's status."""
         return self.client.status()
 
     def restart_engine(self) -> None:
@@ -159,7 +158,7 @@ class DemoNode:
             )
 
     def wait_ready(self) -> None:
-        """Until every unit is ready and nothing is wrong.
+        """Waits until every unit is ready and the node reports no problem.
 
         Raises:
             KvtierError: there is no plan (with its own code), a unit failed, the daemon ended, or it took too long.
@@ -188,7 +187,7 @@ class DemoNode:
             return None
 
     def _check_plan(self, reply: pb.StatusReply) -> None:
-        """A first plan that failed is final: nobody here reloads. Asked once more, the daemon says why and what to do."""
+        """Raises the planner's error if the first plan failed; a reload returns that error with its hint."""
         if reply.units or not reply.problems:
             return
         if any(event.kind == NO_PLAN_EVENT for event in self.client.events()):
@@ -218,9 +217,9 @@ class DemoNode:
         return ""
 
     def _clean_up(self) -> None:
-        """Ends everything. A second Ctrl-C must not leave half of it."""
+        """Stops all processes and removes the directory. A second Ctrl-C cannot interrupt it."""
         with stop_signals_ignored():
-            # Who reads it may be gone (head): all the more is to be stopped.
+            # The output may be a closed pipe; clean up regardless.
             with contextlib.suppress(OSError):
                 self._say("stopping everything")
             if self._orderly:
@@ -235,7 +234,7 @@ class DemoNode:
 
 
 async def _kill_leftovers(directory: Path, kind: str) -> None:
-    """Units that the daemon could not stop, because it was killed or never came so far."""
+    """Kills the units that the daemon did not stop."""
     backend: UnitBackend = ShimBackend(directory / "run", directory / "logs" / "units")
     if kind == "systemd":
         backend = SystemdBackend(directory / "run")

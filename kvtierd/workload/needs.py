@@ -1,4 +1,4 @@
-"""Packages that only the workload tools need: brought in when used, and named when missing."""
+"""Imports the optional dependencies of the workload tools, with an install hint if one is missing."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvtierd.extras import install_hint
 
 
 def need(module: str, purpose: str) -> Any:
-    """The module, imported.
+    """Imports an optional module.
 
     Args:
         module: Its dotted name, for example ``zstandard``.
-        purpose: What it is for, to stand after "is needed to", for example ``read .zst files``.
+        purpose: Completes the phrase "is needed to", for example ``read .zst files``.
 
     Raises:
         WorkloadError: ``workload.missing-package``.
@@ -32,7 +32,7 @@ def need(module: str, purpose: str) -> Any:
 
 
 def check_demo_packages(plugin: str, *, comparison: bool) -> None:
-    """Names everything that the demo lacks at once, before it starts anything.
+    """Reports all packages that the demo lacks in one error.
 
     Args:
         plugin: Which of kvtierd's own plugins it uses, such as ``refengine``; empty for none.

@@ -1,4 +1,4 @@
-"""One streamed completion against an OpenAI-compatible server, timed.
+"""Sends and times one streamed completion with blocking I/O.
 
 TTFT is the time to the first chunk that carries text; chunks with only a role or only usage do not count.
 """
@@ -20,7 +20,7 @@ READ_BYTES = 64 * 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Completion:
-    """What one request gave. ``usage`` is the server's own account, engine-specific fields included."""
+    """A completion's text and timing, with the server's ``usage`` object."""
 
     text: str
     ttft_seconds: float

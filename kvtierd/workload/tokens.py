@@ -1,4 +1,4 @@
-"""An engine's tokenizer, from the model's own files; nothing is fetched."""
+"""Loads a model's tokenizer from local files."""
 
 from __future__ import annotations
 

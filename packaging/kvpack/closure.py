@@ -1,4 +1,4 @@
-"""Which of the locked requirements an installed kvtierd needs: the lock also has what developers need."""
+"""Selects the runtime dependencies from the lock file, which also lists development tools."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OURS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "kvtierd-sglan
 
 
 def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
-    """Names of all distributions that these need, themselves included, by the metadata of what is installed here.
+    """The names of ``roots`` and their transitive dependencies, from the installed metadata.
 
     Raises:
         importlib.metadata.PackageNotFoundError: one of them is not installed: run ``make setup`` first.

@@ -1,4 +1,4 @@
-"""Completion for bash and zsh: plain shell, nothing is started while the user types."""
+"""Generates static bash and zsh completion scripts, which start no process while the user types."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from kvpack.verbs import PROGRAM, Param, Verb
 
 
 def bash() -> str:
-    """The script for /usr/share/bash-completion/completions."""
     tops = _tops()
     lines = [
         f"# bash completion for {PROGRAM}; written by the build from its command line",

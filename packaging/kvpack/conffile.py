@@ -1,4 +1,4 @@
-"""The settings file the packages install: short enough to read, valid as it is, every key in it."""
+"""Generates the packaged settings file: valid as installed, with every key documented."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ HEAD = """\
 
 
 def render() -> str:
-    """The file's text."""
     parts = [HEAD]
     parts += [_table(table) for table in tables()]
     return "\n".join(parts)
@@ -30,7 +29,7 @@ def render() -> str:
 
 def _table(table: Table) -> str:
     lines = [f"# {line}" for line in textwrap.wrap(_sentence(table.description), WIDTH)]
-    # A header that stands there costs nothing, and a key that is uncommented below it is in the right table.
+    # Keep headers active where that has no effect, so that an uncommented key lands in the right table.
     lines.append(f"#{table.header}" if table.means_something else table.header)
     lines += [line for key in table.keys for line in _key(table, key)]
     return "\n".join(lines) + "\n"

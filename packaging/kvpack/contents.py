@@ -1,4 +1,4 @@
-"""The files of each package beside the interpreter: units, manuals, completion, documentation, the settings file."""
+"""Stages the non-Python files of the packages: units, man pages, completion, documentation and settings."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SETTINGS_FILE = {DEBIAN_ONLY: "usr/share/kvtierd/kvtierd.toml", RPM_ONLY: "etc/k
 
 
 def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
-    """What belongs to both formats of the package kvtierd."""
+    """Stages the files common to the kvtierd .deb and .rpm."""
     for name, target in SYSTEM.items():
         write_text(root / target, (source / "systemd" / name).read_text(encoding="utf-8"))
     text = (source / "packaging/in-container.sh").read_text(encoding="utf-8")
@@ -52,7 +52,7 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
 def stage_format(
     root: Path, source: Path, *, package: str, form: str, full_version: str, maintainer: str, epoch: int
 ) -> None:
-    """What only one format of a package has: where it wants settings, licence, changes and zsh's completion."""
+    """Stages the format-specific files: settings, licence, changelog and zsh completion."""
     if package == "kvtierd":
         zsh = "vendor-completions" if form == DEBIAN_ONLY else "site-functions"
         write_text(root / f"usr/share/zsh/{zsh}/_kvtierctl", completion.zsh())
@@ -88,7 +88,6 @@ BUNDLED = {
 
 
 def copyright_file(package: str, *, bundled: str) -> str:
-    """Debian's machine-readable statement."""
     text = (
         "Format: https://www.debian.org/doc/packaging-manuals/copyright-format/1.0/\n"
         f"Upstream-Name: {package}\n\n"
@@ -103,7 +102,6 @@ def copyright_file(package: str, *, bundled: str) -> str:
 
 
 def project_version(source: Path) -> str:
-    """The version kvtierd gives itself."""
     text = (source / "kvtierd/__init__.py").read_text(encoding="utf-8")
     match = re.search(r'__version__ = "([^"]+)"', text)
     assert match is not None, "kvtierd/__init__.py has no __version__"

@@ -1,4 +1,4 @@
-"""The settings' sections and keys, read from their model: for the manual and the default file."""
+"""Extracts tables and keys from the settings model, for the man page and the default settings file."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Table:
 
     @property
     def repeated(self) -> bool:
-        """Whether the table may stand in the file several times."""
+        """Whether the table may appear in the file several times."""
         return self.header.startswith("[[")
 
 

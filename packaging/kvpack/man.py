@@ -1,4 +1,4 @@
-"""kvtierd(8), kvtierctl(1) and kvtierd.toml(5), from the command lines and the settings' model."""
+"""Generates kvtierd(8), kvtierctl(1) and kvtierd.toml(5) from the argument parsers and the settings model."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvtierd.daemon import argument_parser
 FILES = (
     (
         "/etc/kvtierd/kvtierd.toml",
-        "settings, see `kvtierd.toml`(5); `/etc/kvtierd/conf.d/*.toml` are laid over it",
+        "settings, see `kvtierd.toml`(5); `/etc/kvtierd/conf.d/*.toml` override it",
     ),
     (
         "/var/lib/kvtierd",
@@ -22,7 +22,7 @@ FILES = (
     ("/var/log/kvtierd", "MemCache's logs, and the output of units where no systemd keeps it"),
 )
 ENVIRONMENT = (
-    ("KVTIERD_<SECTION>__<KEY>", "lays a value over the settings, as in `KVTIERD_POOL__DRAM=64GiB`"),
+    ("KVTIERD_<SECTION>__<KEY>", "overrides a setting, as in `KVTIERD_POOL__DRAM=64GiB`"),
     ("KVTIERD_SETTINGS", "the settings file that kvtierctl uses when --settings is not given"),
     ("KVTIERD_SOCKET", "the control socket that kvtierctl uses when --socket is not given"),
 )
@@ -46,7 +46,7 @@ def _kvtierd(version: str, date: str) -> str:
     page.roff(" ".join((bold("kvtierd"), *(f"[{_spelled(a)}]" for a in actions))))
     page.heading("Description")
     page.text(
-        "kvtierd makes this host's part of a tiered KV cache real and keeps it real: HBM in the inference engine, and"
+        "kvtierd sets up and supervises this host's part of a tiered KV cache: HBM in the inference engine, and"
         " a shared DRAM pool over MemCache. From one settings file it makes a plan, reserves hugepages, writes"
         " MemCache's files, and runs the MetaService, the pool holders, a local endpoint and the engines.",
         "Units outlive the daemon. When it stops, is killed or is replaced by a new version, the units go on, and the"
@@ -123,7 +123,7 @@ def _settings(version: str, date: str) -> str:
     page.text("`/etc/kvtierd/kvtierd.toml`, `/etc/kvtierd/conf.d/*.toml`")
     page.heading("Description")
     page.text(
-        "One TOML file. The files of conf.d beside it are laid over it by name, and the environment over those."
+        "One TOML file. The files of conf.d beside it override it in name order, and the environment overrides those."
         " An [[engine]] of a drop-in with a known name changes that engine, one with a new name adds one."
         " `kvtierctl conf check` names the file, line and key of everything that is wrong.",
         'A `size` is text such as "64GiB" or "500MB": KiB, MiB, GiB and TiB count by 1024; kB, MB, GB and TB by'

@@ -1,4 +1,4 @@
-"""nfpm's configuration for one package in one format, and running nfpm."""
+"""Generates nfpm's configuration and runs it to build one .deb or .rpm."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ class Package:
     conflicts: tuple[str, ...] = ()
 
     def description_text(self) -> str:
-        """Summary line and description."""
         return f"{self.summary}\n{self.description}"
 
 
@@ -88,7 +87,7 @@ def make(
     command = [program(), "package", "--config", str(config), "--packager", form, "--target", str(target)]
     environment = {**os.environ, "SOURCE_DATE_EPOCH": str(release.epoch), "TZ": "UTC"}
     # nfpm resolves a symbolic link's target from its working directory and records the size and mode of what it finds.
-    # From here ../../../bin/python leads nowhere, wherever the checkout is.
+    # From here ../../../bin/python does not exist, wherever the checkout is.
     empty = work / "empty/1/2/3"
     empty.mkdir(parents=True, exist_ok=True)
     subprocess.run(command, check=True, cwd=empty, env=environment, stdout=subprocess.DEVNULL)
@@ -123,7 +122,7 @@ def configuration(
     depends = list(DEPENDS_DEB if form == "deb" else DEPENDS_RPM)
     if package.depends_on_base:
         base = f"kvtierd (>= {release.version})" if form == "deb" else f"kvtierd >= {release.version}"
-        # The C library is asked for by those that bring machine code.
+        # Only packages with machine code depend on the C library.
         depends = [base, *(depends if package.arch != "noarch" else depends[:1])]
     signature = {"key_file": str(release.signing_key)} if release.signing_key else None
     config: dict[str, object] = {
@@ -169,7 +168,7 @@ def configuration(
 
 
 def _changelog(package: Package, release: Release, work: Path) -> Path:
-    """What rpm wants as a change log: that there is this version; what changed is in CHANGELOG.md."""
+    """Writes the minimal changelog that rpm requires; it points to CHANGELOG.md."""
     path = work / f"{package.name}-changelog.json"
     notes = [{"note": "what changed is in CHANGELOG.md"}]
     entry = {
@@ -183,7 +182,7 @@ def _changelog(package: Package, release: Release, work: Path) -> Path:
 
 
 def _script(scripts: Path, name: str, form: str, work: Path) -> Path:
-    """A maintainer's script, complete: the shared parts and its own."""
+    """Writes a maintainer script with the shared functions that it uses."""
     own = (scripts / f"{name}.sh").read_text(encoding="utf-8")
     common = (scripts / "common.sh").read_text(encoding="utf-8")
     used = _functions_used(common, own)
@@ -231,7 +230,7 @@ def _contents(root: Path, form: str, epoch: int) -> list[dict[str, object]]:
             elif form == "rpm" and relative.startswith("usr/share/licenses/"):
                 entry["type"] = "license"
             elif form == "rpm" and ".so" in path.suffixes and path.stat().st_size:
-                info["mode"] = 0o755  # the custom there; Debian's is 0644
+                info["mode"] = 0o755  # the RPM convention; Debian's is 0644
         entry["file_info"] = info
         entries.append(entry)
     return entries

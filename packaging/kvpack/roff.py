@@ -1,4 +1,4 @@
-"""Text as man pages want it. Only macros of man(7) that groff and mandoc both have."""
+"""Writes man pages in roff, using only the man(7) macros that groff and mandoc share."""
 
 from __future__ import annotations
 
@@ -8,18 +8,16 @@ from collections.abc import Sequence
 
 
 def escape(text: str) -> str:
-    """Text that prints as it is: backslashes, hyphens that can be copied, no line taken for a macro."""
+    """Escapes backslashes, hyphens and line starts so that roff prints the text literally."""
     text = text.replace("\\", "\\e").replace("-", "\\-").replace("~", "\\(ti").replace("^", "\\(ha")
     return "\n".join(f"\\&{line}" if line[:1] in {".", "'"} else line for line in text.split("\n"))
 
 
 def bold(text: str) -> str:
-    """Text to be typed as it stands."""
     return f"\\fB{escape(text)}\\fR"
 
 
 def italic(text: str) -> str:
-    """A stand-in for what the reader writes."""
     return f"\\fI{escape(text)}\\fR"
 
 
@@ -40,7 +38,6 @@ class Page:
         self._lines.append(f".SH {_quoted(text if text.startswith('[') else text.upper())}")
 
     def subheading(self, text: str) -> None:
-        """A section within one."""
         self._lines.append(f".SS {_quoted(text)}")
 
     def text(self, *paragraphs: str) -> None:
@@ -60,12 +57,11 @@ class Page:
         self._lines.append(line)
 
     def example(self, lines: Sequence[str]) -> None:
-        """Lines that stay as they are."""
+        """Adds a preformatted block."""
         start = [] if self._lines[-1].startswith((".SH", ".SS")) else [".PP"]
         self._lines += [*start, ".nf", ".RS 4", *(escape(line) or "\\&" for line in lines), ".RE", ".fi"]
 
     def render(self) -> str:
-        """The page's source."""
         return "\n".join(self._lines) + "\n"
 
 
@@ -76,7 +72,7 @@ def _quoted(text: str) -> str:
 def _marked(text: str) -> str:
     parts = re.split(r"`([^`]+)`", " ".join(text.split()))
     out = "".join(bold(part) if index % 2 else escape(part) for index, part in enumerate(parts))
-    # A new line for each sentence: what changed can be seen, and roff sets the spaces.
+    # One sentence per line gives readable diffs and lets roff set the spacing.
     sentences = re.sub(r"(?<=[a-z)])\. (?=[A-Z])", ".\n", out).split("\n")
     lines = [
         line

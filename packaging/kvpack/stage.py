@@ -1,7 +1,7 @@
-"""Lays out what a package installs, below a directory that stands for /.
+"""Stages the Python environment of a package under a root directory.
 
 The bundled interpreter directory is a virtual environment at its final path, /usr/lib/kvtierd, without pip and
-activate: ``bin/python`` leads to the distribution's own Python X.Y, so its security updates are the distribution's.
+activate: ``bin/python`` links to the distribution's own Python X.Y, so its security updates are the distribution's.
 """
 
 from __future__ import annotations
@@ -90,13 +90,13 @@ def _set_modes(site: Path) -> None:
             continue
         with path.open("rb") as stream:
             start = stream.read(4)
-        # Programs that a library brings stay programs; libraries and modules are data to the file system.
+        # Only ELF executables keep the execute bit.
         program = start == b"\x7fELF" and ".so" not in path.name and path.stat().st_mode & 0o100
         path.chmod(0o755 if program else 0o644)
 
 
 def _compile(root: Path) -> None:
-    """Byte code beside each module: it is never checked against the source, whose time packages change."""
+    """Compiles unchecked bytecode, since packaging changes the mtimes of the sources."""
     subprocess.run(
         [sys.executable, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
          "-s", str(root), "-p", "/", str(root / HOME / "lib")],
@@ -106,13 +106,13 @@ def _compile(root: Path) -> None:
 
 
 def write_gzip(path: Path, text: str) -> None:
-    """A compressed text without name and time."""
+    """Writes a reproducible gzip file, without name and timestamp."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(gzip.compress(text.encode(), 9, mtime=0))
 
 
 def write_text(path: Path, text: str, mode: int = 0o644) -> None:
-    """A text file and the directories above it."""
+    """Writes a text file, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
     path.chmod(mode)

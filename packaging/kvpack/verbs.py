@@ -1,4 +1,4 @@
-"""kvtierctl's verbs, options and help, read from the command line itself."""
+"""Extracts kvtierctl's commands, options and help texts from its typer application."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ class Verb:
 
     @property
     def options(self) -> tuple[Param, ...]:
-        """What is written with dashes, --help included."""
+        """The options, including --help."""
         return (*(p for p in self.params if p.is_option), HELP)
 
     @property
     def arguments(self) -> tuple[Param, ...]:
-        """What is written by its place."""
+        """The positional arguments."""
         return tuple(p for p in self.params if not p.is_option)
 
     @property
@@ -63,7 +63,6 @@ HELP = Param(("--help", "-h"), "Show help.", "", takes_value=False)
 
 
 def program_help() -> str:
-    """What kvtierctl says about itself."""
     return str(typer.main.get_command(app).help or "")
 
 

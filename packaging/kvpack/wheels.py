@@ -1,4 +1,4 @@
-"""The wheels a package is made of: downloaded by the lock's hashes for the target, or built from the checkout."""
+"""Downloads hash-pinned wheels for the target platform and builds the project's own."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""One engine measured without a cache, with its own, and with the pool: settings changed for it and put back."""
+"""Benchmarks one engine without a cache, with its prefix cache, and with the pool."""

@@ -1,4 +1,4 @@
-"""PURE: what an engine's ``args`` must be for each mode of a comparison, and the drop-in that says so."""
+"""Defines the engine ``args`` of each cache mode and renders them as a settings drop-in. No I/O."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ Args = Mapping[str, Any]
 
 
 class CacheMode(NamedTuple):
-    """One mode: its name for people, for file names, and what is laid over the engine's args."""
+    """A cache mode: its display label, its name in paths, and the overrides of the engine's args."""
 
     label: str
     name: str
     args: Args
 
 
-# Driver (or the beginning of its name) -> args without any cache, and with the engine's own only.
+# Driver family -> (args that disable all caches, args that leave only the prefix cache).
 _SWITCHES: Final[Mapping[str, tuple[Args, Args]]] = MappingProxyType(
     {
         "refengine": ({"l3": "off", "prefix-cache": "off"}, {"l3": "off"}),
@@ -35,14 +35,14 @@ def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
     """The three modes, in the order in which they run. The last one is the engine as the settings have it.
 
     Raises:
-        WorkloadError: it is not known how this kind of engine does without its caches.
+        WorkloadError: the args that disable this driver's caches are unknown.
     """
     found = next(
         (switches for kind, switches in _SWITCHES.items() if plugin.split("-", maxsplit=1)[0] == kind), None
     )
     if found is None:
         raise WorkloadError(
-            f"it is not known how an engine of the driver {plugin!r} does without its caches",
+            f"kvtierctl does not know how to disable the caches of a {plugin!r} engine",
             hint="put it into each mode by hand, kvtierctl bench run in each, then kvtierctl bench report DIR DIR DIR",
             code="compare.driver",
         )
@@ -59,7 +59,7 @@ def drop_in(engine: str, args: Args, written: Args) -> str:
 
     Args:
         engine: the engine's name in the settings.
-        args: what is to be laid over.
+        args: the overrides.
         written: the engine's args as the settings have them.
     """
     spelled = {name.replace("_", "-"): name for name in written}

@@ -1,4 +1,4 @@
-"""The comparison: each mode set, the engine started anew, the pool emptied, the load sent; then the settings put back."""
+"""Runs a comparison. For each mode: restart the engine, purge the pool, send the load. Then restore the settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PASSES: Final = ("cold", "warm")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Comparison:
-    """What to compare.
+    """The parameters of a comparison.
 
     ``request.output`` gets a directory for each pass of each mode. ``settings`` is the file that the daemon reads.
     """
@@ -38,7 +38,7 @@ class Comparison:
 
 @dataclasses.dataclass(slots=True)
 class Compared:
-    """What came of it: directories of the passes by mode, in order, and why it ended early ("" = it did not)."""
+    """The run directories by mode, in order, and why the comparison ended early ("" if it finished)."""
 
     runs: dict[str, list[Path]] = dataclasses.field(default_factory=dict)
     ended: str = ""
@@ -60,10 +60,10 @@ def compare(
     unit = engine_unit(client, comparison.engine)
     modes = modes_for(unit.get("plugin") or "")
     written = _written_args(comparison, unit)
-    place = comparison.settings.parent / DROP_IN_DIRECTORY / DROP_IN
-    if place.exists():
+    drop_in_path = comparison.settings.parent / DROP_IN_DIRECTORY / DROP_IN
+    if drop_in_path.exists():
         raise WorkloadError(
-            f"{place} is left over from a comparison that was killed",
+            f"{drop_in_path} is left over from a comparison that was killed",
             hint="remove it and run kvtierctl apply; then again",
             code="compare.left-over",
         )
@@ -78,7 +78,7 @@ def compare(
     try:
         for mode in modes:
             changed = True
-            _set(comparison, client, unit["id"], place, mode, written, say)
+            _set_mode(comparison, client, unit["id"], drop_in_path, mode, written, say)
             if not mode.args:
                 changed = False
                 say(f"{mode.label}: emptying the pool")
@@ -87,8 +87,8 @@ def compare(
                 break
     finally:
         with stop_signals_ignored():
-            say("putting the settings back")
-            _restore(comparison, client, unit["id"], place, changed=changed)
+            say("restoring the settings")
+            _restore(comparison, client, unit["id"], drop_in_path, changed=changed)
             say("")
     return done
 
@@ -113,10 +113,10 @@ def _measure(
             label=mode.label if which == PASSES[-1] else f"{mode.label}, {which}",
         )
 
-        def tell(text: str, which: str = which) -> None:
+        def progress(text: str, which: str = which) -> None:
             say(f"{mode.label}, {which}: {text}" if text else "")
 
-        result, problem = run_load(request, target, api_key=api_key, say=tell)
+        result, problem = run_load(request, target, api_key=api_key, say=progress)
         done.runs[mode.label].append(request.output)
         if problem is not None:
             raise problem
@@ -145,21 +145,21 @@ def _name_of(comparison: Comparison, unit_id: str) -> str:
     return next(e.name for e in load_settings(comparison.settings).engine if unit_id.endswith(f"-{e.name}"))
 
 
-def _set(
+def _set_mode(
     comparison: Comparison,
     client: ControlClient,
     unit_id: str,
-    place: Path,
+    drop_in_path: Path,
     mode: CacheMode,
     written: Args,
     say: Say,
 ) -> None:
-    say(f"{mode.label}: starting the engine anew")
+    say(f"{mode.label}: restarting the engine")
     if mode.args:
         text = drop_in(_name_of(comparison, unit_id), mode.args, written)
-        write_atomic(place, text.encode())
+        write_atomic(drop_in_path, text.encode())
     else:
-        place.unlink(missing_ok=True)
+        drop_in_path.unlink(missing_ok=True)
     _apply(comparison, client, unit_id)
     planned = engine_unit(client, comparison.engine)
     if mode.args and planned["uses_pool"]:
@@ -171,8 +171,8 @@ def _set(
 
 
 def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
-    """Takes over the settings, starts the engine anew in any case, and waits until it is ready."""
-    # Not restarted by the reload: that drains first, one engine after the other, and says nothing when it is done.
+    """Applies the settings, restarts the engine even if they are unchanged, and waits until it is ready."""
+    # A restart by the reload would drain engines one by one and not report when it is done.
     client.reload(restart_changed=False)
     client.control_unit(unit_id, "restart", comparison.ready_seconds)
     unit = next((u for u in client.status().units if u.id == unit_id), None)
@@ -187,18 +187,18 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
 
 
 def _restore(
-    comparison: Comparison, client: ControlClient, unit_id: str, place: Path, *, changed: bool
+    comparison: Comparison, client: ControlClient, unit_id: str, drop_in_path: Path, *, changed: bool
 ) -> None:
-    place.unlink(missing_ok=True)
+    drop_in_path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):
-        place.parent.rmdir()  # only when it is empty
+        drop_in_path.parent.rmdir()  # only when it is empty
     if not changed:
         return
     try:
         _apply(comparison, client, unit_id)
     except KvtierError as error:
         raise WorkloadError(
-            "the settings are as before, but the engine is not",
+            "the settings were restored, but the engine could not be restarted with them",
             why=error.message,
             hint="kvtierctl apply, then kvtierctl status",
             code="compare.not-restored",

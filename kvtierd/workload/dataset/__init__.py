@@ -1,1 +1,1 @@
-"""Datasets: read the forms people have, convert them, make a small one."""
+"""Reads, converts and generates benchmark datasets."""

@@ -1,4 +1,4 @@
-"""Conversations and request traces out of the forms that datasets come in.
+"""Parses conversations and request traces from the common dataset formats.
 
 QA pairs (``question``, or ``prompt``), ShareGPT (``conversations`` of ``from``/``value``), OpenAI messages
 (``messages`` of ``role``/``content``, also inside a batch file's ``body``), and Mooncake's trace (``timestamp`` in
@@ -38,10 +38,10 @@ class Turn:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Conversation:
-    """Turns in order: perhaps system first, then user and assistant in turn, beginning with user.
+    """An optional system turn, then alternating user and assistant turns, user first.
 
-    ``timestamp_seconds`` is when it was asked, since the trace's beginning; ``output_tokens`` how long the answer is
-    to be. Both only where the record says so.
+    ``timestamp_seconds`` is the arrival time since the start of the trace, ``output_tokens`` the requested output
+    length. Both are optional.
     """
 
     id: str
@@ -51,7 +51,6 @@ class Conversation:
 
     @property
     def questions(self) -> tuple[str, ...]:
-        """The user's messages."""
         return tuple(turn.text for turn in self.turns if turn.role == "user")
 
 
@@ -66,7 +65,7 @@ class TraceRequest:
 
 
 def form_of(record: dict[str, Any]) -> Form | None:
-    """Which form a record has, by its keys."""
+    """Detects a record's format from its keys."""
     if "hash_ids" in record:
         return "mooncake"
     if "messages" in record or (isinstance(record.get("body"), dict) and "messages" in record["body"]):
@@ -77,7 +76,7 @@ def form_of(record: dict[str, Any]) -> Form | None:
 
 
 def dataset_form(path: Path) -> Form | None:
-    """The form of the file's first record that has one. ``None``: none of those here.
+    """The format of the first recognised record, or ``None``.
 
     Raises:
         WorkloadError: as ``read_records``.
@@ -194,7 +193,7 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
 
 
 def _text(value: Any, skips: Skips, where: str) -> str:
-    """A message's text; of OpenAI's list of parts the texts."""
+    """A message's text; OpenAI content parts are concatenated."""
     if isinstance(value, str):
         return value
     if isinstance(value, list):

@@ -1,7 +1,7 @@
-"""Makes a test set out of raw records: choose by length, repeat, and write as QA pairs or conversations.
+"""Builds a test set from raw records: selects by length, repeats, and writes QA pairs or conversations.
 
-For clean input the bytes are those of the conversion script that people have used for this, with the same options and
-defaults. Nothing but one record and eight bytes for each chosen one is in memory: what was chosen waits in a file.
+For clean input the output is byte-identical to that of the commonly used conversion script, with the same options and
+defaults. Selected records are spooled to a file, so memory holds one record plus eight bytes per selected one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ OutputFormat = Literal["qa", "multi-turn", "openai"]
 
 T = TypeVar("T")
 FileProgress = Callable[[Path, int], None]
-"""Is told the input file and how many bytes of it have been taken in."""
+"""Called with the input file and the bytes read from it so far."""
 
 _SUFFIXES: Final = {"qa": ".jsonl", "multi-turn": ".json", "openai": ".jsonl"}
 _WRITE_BYTES: Final = 4 * 1024 * 1024
@@ -56,7 +56,7 @@ class ConvertOptions:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Converted:
-    """What came of it. ``written`` counts questions; ``left_over`` those that did not fill a conversation."""
+    """Counts of a conversion. ``written`` counts questions, ``left_over`` those that did not fill a conversation."""
 
     selected: int
     written: int
@@ -68,8 +68,8 @@ class Converted:
     notes: tuple[str, ...]
 
 
-class _Chosen:
-    """The chosen questions as JSON strings, in a file without a name; read back forwards and backwards."""
+class _Spool:
+    """Spools the selected questions as JSON strings to a temporary file that can be read in both directions."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream, self._ends = stream, array.array("Q", [0])
@@ -90,8 +90,8 @@ class _Chosen:
                 yield os.pread(descriptor, ends[i + 1] - ends[i], ends[i])
 
 
-class _Lengths:
-    """Which lengths were met, for the message when none of them fits."""
+class _LengthRange:
+    """The range of the lengths seen."""
 
     def __init__(self) -> None:
         self.shortest, self.longest = math.inf, -math.inf
@@ -103,7 +103,7 @@ class _Lengths:
 def convert(
     options: ConvertOptions, *, encode: Encode | None = None, progress: FileProgress | None = None
 ) -> Converted:
-    """Reads the inputs and writes the output, whole or not at all.
+    """Reads the inputs and writes the output, atomically.
 
     Raises:
         WorkloadError: a file cannot be read (``dataset.*``); ``dataset.nothing-selected``,
@@ -117,18 +117,18 @@ def convert(
                 hint="name another --output",
                 code="dataset.would-overwrite-input",
             )
-    skips, met, taken = Skips(), _Lengths(), _Lengths()
+    skips, seen, taken = Skips(), _LengthRange(), _LengthRange()
     options.output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryFile(dir=options.output.parent, buffering=_WRITE_BYTES) as spool:
-        chosen = _Chosen(cast("BinaryIO", spool))
-        for text, length in _selected(options, skips, met, encode, progress):
+        chosen = _Spool(cast("BinaryIO", spool))
+        for text, length in _selected(options, skips, seen, encode, progress):
             chosen.add(text)
             taken.add(length)
             if options.count_mode == "valid-only" and len(chosen) >= options.top_n:
                 break
         total = len(chosen) * options.repeat
         rounds = 1 if options.output_format == "qa" else options.rounds
-        _check(options, skips, met, len(chosen), total // rounds)
+        _check(options, skips, seen, len(chosen), total // rounds)
         texts = chosen.passes(options.repeat, alternate=options.alternate_order)
         with replacing(options.output) as stream:
             _WRITERS[options.output_format](stream, texts, rounds)
@@ -145,14 +145,18 @@ def convert(
 
 
 def _selected(
-    options: ConvertOptions, skips: Skips, met: _Lengths, encode: Encode | None, progress: FileProgress | None
+    options: ConvertOptions,
+    skips: Skips,
+    seen: _LengthRange,
+    encode: Encode | None,
+    progress: FileProgress | None,
 ) -> Iterator[tuple[bytes, float]]:
     """The questions that fit, each as a JSON string, with their lengths; for "all-lines" of the first ``top_n``."""
     dumps = need("orjson", "write datasets").dumps
     lines = 0
     for path in options.inputs:
-        told = None if progress is None else lambda size, path=path: progress(path, size)
-        for where, record in read_values(path, skips, progress=told):
+        on_progress = None if progress is None else lambda size, path=path: progress(path, size)
+        for where, record in read_values(path, skips, progress=on_progress):
             if options.count_mode == "all-lines":
                 lines += 1
                 if lines > options.top_n:
@@ -162,7 +166,7 @@ def _selected(
             length: float | None = None
             if encode is None:
                 length = _own_length(record, skips, where)
-                if length is None or not _fits(length, options, skips, met, where):
+                if length is None or not _fits(length, options, skips, seen, where):
                     continue
             question = _question(record, options.source_fields, skips, where)
             if question is None:
@@ -170,7 +174,7 @@ def _selected(
             if length is None:
                 assert encode is not None
                 length = len(encode(question))
-                if not _fits(length, options, skips, met, where):
+                if not _fits(length, options, skips, seen, where):
                     continue
             try:
                 yield dumps(question), length
@@ -179,8 +183,8 @@ def _selected(
                 yield dumps(question.encode("utf-16", "surrogatepass").decode("utf-16", "replace")), length
 
 
-def _fits(length: float, options: ConvertOptions, skips: Skips, met: _Lengths, where: str) -> bool:
-    met.add(length)
+def _fits(length: float, options: ConvertOptions, skips: Skips, seen: _LengthRange, where: str) -> bool:
+    seen.add(length)
     if options.min_length <= length <= options.max_length:
         return True
     skips.add("too short" if length < options.min_length else "too long", where)
@@ -258,10 +262,14 @@ def _groups(items: Iterator[T], size: int) -> Iterator[list[T]]:
         yield group
 
 
-def _check(options: ConvertOptions, skips: Skips, met: _Lengths, selected: int, conversations: int) -> None:
+def _check(
+    options: ConvertOptions, skips: Skips, seen: _LengthRange, selected: int, conversations: int
+) -> None:
     reasons = "; ".join(skips.lines()) or "the input is empty"
     if not selected:
-        lengths = f" Lengths in the input: {met.shortest:g} to {met.longest:g}." if met.longest >= 0 else ""
+        lengths = (
+            f" Lengths in the input: {seen.shortest:g} to {seen.longest:g}." if seen.longest >= 0 else ""
+        )
         raise WorkloadError(
             f"no record has a text in {' or '.join(options.source_fields)} and a length of"
             f" {options.min_length} to {options.max_length}; nothing was written",

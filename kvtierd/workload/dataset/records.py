@@ -1,7 +1,7 @@
-"""Reads the records of a dataset file one after the other, whatever it is packed in, in constant memory.
+"""Streams the records of a dataset file in constant memory.
 
-JSON lines, or one JSON array of objects; plain, gzip or zstd, told by the first bytes and not by the name. What
-cannot be used is counted with its reason and where it was first seen, never dropped without a word.
+Reads JSON lines or one JSON array of objects; gzip and zstd are detected by their magic bytes. Unusable records are
+counted by reason, with their first location.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.needs import need
 
-LONGEST_BYTES: Final = 64 * 1024 * 1024
+MAX_RECORD_BYTES: Final = 64 * 1024 * 1024
 """A line or record beyond this is skipped and counted: no prompt is that long, and memory stays bounded."""
 
 _CHUNK_BYTES: Final = 1024 * 1024
@@ -31,41 +31,38 @@ _UNREADABLE: Final = object()
 _DAMAGE: Final = (OSError, EOFError, zlib.error)
 
 Progress = Callable[[int], None]
-"""Is told how many bytes of the file have been taken in so far."""
+"""Called with the bytes read so far."""
 
 
 class Skips:
-    """What was left out or changed on the way: how often for each reason, and where it was seen first."""
+    """Counts skipped and altered records by reason, with the first location of each."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[int, str]] = {}
 
     def add(self, reason: str, where: str) -> None:
-        """One more; ``where`` is kept for the first only."""
+        """Counts one occurrence; only the first location is kept."""
         count, first = self._seen.get(reason, (0, where))
         self._seen[reason] = (count + 1, first)
 
     @property
     def total(self) -> int:
-        """How often altogether."""
         return sum(count for count, _ in self._seen.values())
 
     def count(self, reason: str) -> int:
-        """How often."""
         return self._seen.get(reason, (0, ""))[0]
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
-        """Reason -> ``{"count", "first"}``."""
         return {reason: {"count": count, "first": first} for reason, (count, first) in self._seen.items()}
 
     def lines(self) -> Iterator[str]:
-        """A line for people for each reason."""
+        """One readable line per reason."""
         for reason, (count, first) in self._seen.items():
             yield f"{count:,} x {reason} (first: {first})"
 
 
 def read_lines(
-    path: Path, skips: Skips, *, longest_bytes: int = LONGEST_BYTES, progress: Progress | None = None
+    path: Path, skips: Skips, *, max_record_bytes: int = MAX_RECORD_BYTES, progress: Progress | None = None
 ) -> Iterator[tuple[int, bytes]]:
     """Number (from 1) and content of each line, without its ending and without a byte order mark.
 
@@ -73,19 +70,19 @@ def read_lines(
         WorkloadError: ``dataset.unreadable``, ``dataset.lfs-pointer``, ``dataset.encoding``, ``dataset.damaged``.
     """
     with _opened(path) as raw:
-        stream, told = _unpacked(raw, path), 0
+        stream, reported = _decompressed(raw, path), 0
         number = 0
         while True:
             try:
-                line = stream.readline(longest_bytes + 1)
+                line = stream.readline(max_record_bytes + 1)
                 if not line:
                     return
                 number += 1
-                if len(line) > longest_bytes and not line.endswith(b"\n"):
+                if len(line) > max_record_bytes and not line.endswith(b"\n"):
                     while rest := stream.readline(_CHUNK_BYTES):
                         if rest.endswith(b"\n"):
                             break
-                    skips.add(f"a line longer than {longest_bytes:,} bytes", f"{path.name}:{number}")
+                    skips.add(f"a line longer than {max_record_bytes:,} bytes", f"{path.name}:{number}")
                     continue
             except _DAMAGE as error:
                 raise _damaged(path, f"after line {number:,}", error) from None
@@ -96,32 +93,32 @@ def read_lines(
                 yield from ((number, part) for part in line.split(b"\r"))
             else:
                 yield number, line
-            if progress is not None and (position := raw.tell()) != told:
-                told = position
+            if progress is not None and (position := raw.tell()) != reported:
+                reported = position
                 progress(position)
 
 
 def read_records(
-    path: Path, skips: Skips, *, longest_bytes: int = LONGEST_BYTES, progress: Progress | None = None
+    path: Path, skips: Skips, *, max_record_bytes: int = MAX_RECORD_BYTES, progress: Progress | None = None
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each JSON object of the file, with where it stands (``FILE:LINE``, ``FILE[INDEX]`` in an array).
+    """Each JSON object of the file, with its location (``FILE:LINE``, ``FILE[INDEX]`` in an array).
 
     Raises:
         WorkloadError: as ``read_lines``, and ``dataset.array`` for an array that is not JSON.
     """
-    for where, value in read_values(path, skips, longest_bytes=longest_bytes, progress=progress):
+    for where, value in read_values(path, skips, max_record_bytes=max_record_bytes, progress=progress):
         if isinstance(value, dict):
             yield where, value
 
 
 def read_values(
-    path: Path, skips: Skips, *, longest_bytes: int = LONGEST_BYTES, progress: Progress | None = None
+    path: Path, skips: Skips, *, max_record_bytes: int = MAX_RECORD_BYTES, progress: Progress | None = None
 ) -> Iterator[tuple[str, dict[str, Any] | None]]:
     """As ``read_records``, with ``None`` for each line that holds something else; that is counted too."""
     if _is_array(path):
-        values = _array_items(path, longest_bytes, progress)
+        values = _array_items(path, max_record_bytes, progress)
     else:
-        values = _line_items(path, skips, longest_bytes, progress)
+        values = _line_items(path, skips, max_record_bytes, progress)
     for where, value in values:
         if isinstance(value, dict):
             yield where, value
@@ -132,16 +129,16 @@ def read_values(
 
 
 def _line_items(
-    path: Path, skips: Skips, longest_bytes: int, progress: Progress | None
+    path: Path, skips: Skips, max_record_bytes: int, progress: Progress | None
 ) -> Iterator[tuple[str, Any]]:
     loads = need("orjson", "read datasets").loads
-    for number, line in read_lines(path, skips, longest_bytes=longest_bytes, progress=progress):
+    for number, line in read_lines(path, skips, max_record_bytes=max_record_bytes, progress=progress):
         where = f"{path.name}:{number}"
         try:
             yield where, loads(line)
         except ValueError:
             try:
-                text = line.decode().strip()  # of more kinds of blanks than those of ASCII
+                text = line.decode().strip()  # also strips non-ASCII whitespace
                 if text:
                     yield where, json.loads(text)  # knows NaN and lone surrogates too
             except UnicodeDecodeError:
@@ -152,12 +149,12 @@ def _line_items(
                 yield where, _UNREADABLE
 
 
-def _array_items(path: Path, longest_bytes: int, progress: Progress | None) -> Iterator[tuple[str, Any]]:
-    """The elements of one array. The text of one element, not of the file, is what memory holds."""
+def _array_items(path: Path, max_record_bytes: int, progress: Progress | None) -> Iterator[tuple[str, Any]]:
+    """Streams the elements of a JSON array, holding one in memory at a time."""
     decoder, decode = json.JSONDecoder(), codecs.getincrementaldecoder("utf-8-sig")("replace")
     text, at, index, ended = "", 0, 0, False
     with _opened(path) as raw:
-        stream = _unpacked(raw, path)
+        stream = _decompressed(raw, path)
 
         def more(size: int = _CHUNK_BYTES) -> bool:
             nonlocal text, at, ended
@@ -181,7 +178,7 @@ def _array_items(path: Path, longest_bytes: int, progress: Progress | None) -> I
                 if not more():
                     raise _not_an_array(path, index, "the file ends inside the array")
 
-        if skip_to_next() != "[":  # pragma: no cover - the caller has looked
+        if skip_to_next() != "[":  # pragma: no cover - the caller has checked
             raise _not_an_array(path, index, "it does not begin with [")
         at += 1
         while skip_to_next() != "]":
@@ -190,9 +187,9 @@ def _array_items(path: Path, longest_bytes: int, progress: Progress | None) -> I
                 try:
                     value, at = decoder.raw_decode(text, at)
                 except json.JSONDecodeError as error:
-                    # More text can mend only an error at the end of what is here; a string cut off is reported
+                    # More text can fix only an error at the end of what is here; a string cut off is reported
                     # at its beginning. Reading twice as much each time keeps the work linear.
-                    if ended or len(text) - at > longest_bytes:
+                    if ended or len(text) - at > max_record_bytes:
                         raise _not_an_array(path, index, error.msg) from None
                     more(size)
                     size *= 2
@@ -205,7 +202,7 @@ def _array_items(path: Path, longest_bytes: int, progress: Progress | None) -> I
 def _is_array(path: Path) -> bool:
     with _opened(path) as raw:
         try:
-            head = _unpacked(raw, path).read(4096)
+            head = _decompressed(raw, path).read(4096)
         except _DAMAGE as error:
             raise _damaged(path, "at its beginning", error) from None
     return head.removeprefix(_BOM).lstrip().startswith(b"[")
@@ -224,8 +221,8 @@ def _opened(path: Path) -> BinaryIO:
         ) from None
 
 
-def _unpacked(raw: BinaryIO, path: Path) -> BinaryIO | io.BufferedReader:
-    """The content behind gzip or zstd, else the file itself."""
+def _decompressed(raw: BinaryIO, path: Path) -> BinaryIO | io.BufferedReader:
+    """A decompressing reader for gzip or zstd, otherwise the file itself."""
     head = raw.read(4096)
     raw.seek(0)
     if head.startswith(_LFS):

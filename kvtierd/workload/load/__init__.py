@@ -1,1 +1,1 @@
-"""Sending a workload to an OpenAI-compatible server and measuring what comes back."""
+"""The load generator: sends a workload to an OpenAI-compatible server and measures the responses."""

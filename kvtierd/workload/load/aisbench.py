@@ -1,4 +1,4 @@
-"""Configuration for AISBench out of the settings of a run, so that both tools can measure the same thing.
+"""Exports a run's settings as AISBench configuration, so that both tools measure the same workload.
 
 Writes a directory for ``ais_bench --config-dir``: a model file, a dataset file, and the prompts in AISBench's form. Written
 for ais-bench-benchmark 3.0 and 3.1.
@@ -114,7 +114,7 @@ kvtierd_datasets = [
 
 
 class AisBench(NamedTuple):
-    """What was written, and the command that uses it (words, no shell)."""
+    """The files written and the argv that runs AISBench on them."""
 
     files: list[Path]
     command: list[str]

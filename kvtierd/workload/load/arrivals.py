@@ -1,4 +1,4 @@
-"""PURE: when requests (or conversations) start, in seconds since the run's start, never going back."""
+"""Arrival processes: non-decreasing start times in seconds since the start of the run. No I/O."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ def constant(rate: float) -> Iterator[float]:
 
 
 def poisson(rate: float, seed: int) -> Iterator[float]:
-    """``rate`` a second on average with exponential gaps, for ever: what many independent users make."""
-    chance = random.Random(seed)
+    """A Poisson process with ``rate`` arrivals per second, which models independent users."""
+    rng = random.Random(seed)
     at = 0.0
     while True:
-        at += chance.expovariate(rate)
+        at += rng.expovariate(rate)
         yield at
 
 
 def burst(rate: float, size: int) -> Iterator[float]:
-    """``size`` at once, then nothing until ``rate`` a second is true on average, for ever."""
+    """Bursts of ``size`` arrivals, spaced to average ``rate`` per second."""
     return (number * size / rate for number in itertools.count() for _ in range(size))
 
 
 def replay(timestamps: Iterable[float | None], speed: float) -> Iterator[float]:
-    """A trace's own times from its first one on, ``speed`` times as fast.
+    """A trace's timestamps relative to its first, ``speed`` times as fast.
 
-    One without a time, or with an earlier one than before (clocks that were set), comes with the one before it.
+    A request with a missing or decreasing timestamp starts together with its predecessor.
     """
     first: float | None = None
     at = 0.0

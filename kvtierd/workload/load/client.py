@@ -1,4 +1,4 @@
-"""An OpenAI-compatible server as the load generator sees it: what it serves, which fields it takes, one timed request."""
+"""A client for OpenAI-compatible servers: lists models, detects supported fields and times streamed requests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Failure:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Dialect:
-    """What a server takes beyond the necessary: known from a first request that is not counted."""
+    """The API and the optional request fields that a server supports."""
 
     api: Api = "chat"
     ignore_eos: bool = True
@@ -43,10 +43,10 @@ class Dialect:
 
 @dataclasses.dataclass(slots=True)
 class TimedResponse:
-    """One answer as it came. Times in seconds on ``time.perf_counter``'s clock, or since ``started`` where so named.
+    """A streamed response. ``started`` is a ``time.perf_counter`` value; ``*_seconds`` are relative to it.
 
-    ``gaps`` are the times between one event with text and the next. ``chunks`` counts events with text. ``last_seconds`` is
-    the last event with text or with the reason of the end.
+    ``chunks`` counts the events with text and ``gaps`` are the times between them. ``last_seconds`` is the time of
+    the last event with text or a finish reason.
     """
 
     started: float
@@ -62,11 +62,11 @@ class TimedResponse:
 
     @property
     def text(self) -> str:
-        """What belongs into the history: the content, or what was thought when there was nothing else."""
+        """The text for the chat history: the content, or the reasoning if there is no content."""
         return "".join(self.content) or "".join(self.reasoning)
 
     def usage_count(self, name: str) -> int | None:
-        """A whole number out of the server's own account."""
+        """A count from the response's ``usage``; ``None`` if missing or invalid."""
         value = self.usage.get(name)
         return value if isinstance(value, int) and not isinstance(value, bool) and value >= 0 else None
 
@@ -79,10 +79,10 @@ class TimedResponse:
 
 
 class OpenAiClient:
-    """Talks to one server.
+    """Sends requests to one server over reused connections.
 
     Args:
-        origin: where it is.
+        origin: the server's address.
         api_key: for ``Authorization``; never shown.
         extra: further fields of every request.
     """
@@ -96,7 +96,6 @@ class OpenAiClient:
         self._extra = dict(extra or {})
 
     def close(self) -> None:
-        """Hangs up."""
         self._streams.close()
 
     async def models(self) -> list[str] | None:
@@ -105,11 +104,11 @@ class OpenAiClient:
         Raises:
             WorkloadError: ``load.unreachable``, ``load.not-openai``, ``load.key``: nothing can be measured there.
         """
-        taken = _Whole()
+        sink = _BufferSink()
         where = self.origin.url
         try:
             async with asyncio.timeout(MODELS_SECONDS):
-                await self._streams.ask("GET", "/v1/models", b"", taken)
+                await self._streams.ask("GET", "/v1/models", b"", sink)
         except TimeoutError:
             raise WorkloadError(
                 f"{where} did not answer within {MODELS_SECONDS:g} s", code="load.unreachable"
@@ -120,23 +119,23 @@ class OpenAiClient:
                 hint="is the server running, and is this its address? kvtierctl status shows engines and their state",
                 code="load.unreachable",
             ) from fault
-        if taken.head.status in {404, 405, 501}:
+        if sink.head.status in {404, 405, 501}:
             return None
-        if taken.head.status in {401, 403}:
+        if sink.head.status in {401, 403}:
             raise WorkloadError(
-                f"{where} wants another key: status {taken.head.status}",
+                f"{where} needs a valid API key: status {sink.head.status}",
                 hint="put it into a file (--api-key-file) or into the variable OPENAI_API_KEY",
                 code="load.key",
             )
         try:
-            if taken.head.status != 200:
-                raise ValueError(f"status {taken.head.status}")
-            return [str(model["id"]) for model in json.loads(taken.body)["data"]]
+            if sink.head.status != 200:
+                raise ValueError(f"status {sink.head.status}")
+            return [str(model["id"]) for model in json.loads(sink.body)["data"]]
         except (ValueError, LookupError, TypeError) as error:
-            shown = taken.body[:_SHOWN_CHARS].decode(errors="replace")
-            kind = "an HTML page" if "html" in taken.head.media_type else f"{error}"
+            shown = sink.body[:_SHOWN_CHARS].decode(errors="replace")
+            kind = "an HTML page" if "html" in sink.head.media_type else f"{error}"
             raise WorkloadError(
-                f"{where} is no OpenAI-compatible server: /v1/models gave {kind}",
+                f"{where} is not an OpenAI-compatible server: /v1/models gave {kind}",
                 why=shown,
                 hint="is this the engine's own port, and not that of a proxy or of metrics?",
                 code="load.not-openai",
@@ -145,7 +144,7 @@ class OpenAiClient:
     async def negotiate(
         self, model: str, prompt: str, *, api: Api, ignore_eos: bool, timeout_seconds: float
     ) -> tuple[Dialect, list[str]]:
-        """Finds out with a request that is not counted what the server takes, and what to tell about it.
+        """Detects the server's dialect with unmeasured requests. Returns it with notes on unsupported fields.
 
         Raises:
             WorkloadError: no form of request gets an answer; the last answer is the reason.
@@ -181,22 +180,22 @@ class OpenAiClient:
         max_tokens: int,
         timeout_seconds: float,
     ) -> TimedResponse:
-        """One streamed request. Never raises for what the server or the network does: that is the answer's ``failure``."""
+        """Sends one streamed request. Server and network errors are returned in ``failure``, not raised."""
         body = json.dumps(
             request_body(dialect, model, messages, max_tokens=max_tokens) | self._extra, ensure_ascii=False
         ).encode("utf-8", errors="replace")
         answer = TimedResponse(time.perf_counter())
-        taken = _Streamed(answer)
+        sink = _StreamSink(answer)
         try:
             async with asyncio.timeout(timeout_seconds):
-                await self._streams.ask("POST", PATHS[dialect.api], body, taken)
-            taken.end()
+                await self._streams.ask("POST", PATHS[dialect.api], body, sink)
+            sink.end()
         except TimeoutError:
-            answer.failure = Failure("timeout", f"no whole answer within {timeout_seconds:g} s")
+            answer.failure = Failure("timeout", f"no complete response within {timeout_seconds:g} s")
         except HttpFaultError as fault:
-            if not taken.complete:  # what comes behind [DONE] is of no interest
+            if not sink.complete:  # errors after [DONE] do not matter
                 answer.failure = Failure(fault.kind, fault.message)
-        except _RefusedError as refused:
+        except _ResponseError as refused:
             answer.failure = refused.failure
         return answer
 
@@ -220,7 +219,7 @@ def request_body(
 
 
 def as_text(messages: Sequence[Message]) -> str:
-    """A chat as one text, in which each turn only appends: the next turn's prompt begins with this one and its answer."""
+    """Flattens a chat so that each turn's prompt is a prefix of the next."""
     if len(messages) == 1:
         return messages[0]["content"]
     turns = "".join(f"{m['role'].capitalize()}: {m['content']}\n" for m in messages)
@@ -228,24 +227,24 @@ def as_text(messages: Sequence[Message]) -> str:
 
 
 def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | None:
-    """What to try next, and what to say of it."""
-    told = failure.text.lower()
-    no_chat = (failure.status in {404, 405, 501} and "model" not in told) or (
-        failure.status == 400 and ("chat template" in told or "chat_template" in told)
+    """The dialect to try after this failure, and a note for the result."""
+    message = failure.text.lower()
+    no_chat = (failure.status in {404, 405, 501} and "model" not in message) or (
+        failure.status == 400 and ("chat template" in message or "chat_template" in message)
     )
     if dialect.api == "chat" and no_chat:
         note = "the server has no chat: measured over /v1/completions, chats as one text"
         return dataclasses.replace(dialect, api="completions"), note
     if failure.status not in {400, 422}:
         return None
-    if dialect.ignore_eos and "ignore_eos" in told:
+    if dialect.ignore_eos and "ignore_eos" in message:
         return dataclasses.replace(dialect, ignore_eos=False), _note("ignore_eos")
-    if dialect.min_tokens and "min_tokens" in told:
+    if dialect.min_tokens and "min_tokens" in message:
         return dataclasses.replace(dialect, min_tokens=False), _note("min_tokens")
-    if dialect.usage and "stream_options" in told:
+    if dialect.usage and "stream_options" in message:
         return dataclasses.replace(dialect, usage=False), _note("stream_options")
     if dialect.ignore_eos or dialect.min_tokens:
-        # It does not say what it dislikes: these are the unusual ones.
+        # The error names no field: drop the non-standard ones.
         note = _note("ignore_eos and min_tokens")
         return dataclasses.replace(dialect, ignore_eos=False, min_tokens=False), note
     return None
@@ -267,14 +266,14 @@ def _hint_for(failure: Failure) -> str:
     return ""
 
 
-class _RefusedError(Exception):
+class _ResponseError(Exception):
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.text)
         self.failure = failure
 
 
-class _Whole:
-    """Keeps a short answer."""
+class _BufferSink:
+    """Buffers a short response."""
 
     def __init__(self) -> None:
         self.head = Head(0, {})
@@ -288,8 +287,8 @@ class _Whole:
             self.body += data
 
 
-class _Streamed:
-    """Takes one streamed answer into an :class:`Answer`."""
+class _StreamSink:
+    """Records a streamed response in a :class:`TimedResponse`."""
 
     def __init__(self, answer: TimedResponse) -> None:
         self._answer = answer
@@ -302,7 +301,7 @@ class _Streamed:
 
     def on_head(self, head: Head) -> None:
         self._status, self._media_type = head.status, head.media_type
-        # Some servers stream under another name; what is no event then shows in the events themselves.
+        # Some servers stream with another media type, so other types are left to the event parser.
         if head.status != 200 or head.media_type in {"text/html", "application/json"}:
             self._refused = bytearray()
 
@@ -316,37 +315,37 @@ class _Streamed:
             return
         try:
             for event in self._parser.feed(data):
-                self._take(event, now)
+                self._on_event(event, now)
         except ValueError as error:
-            raise _RefusedError(
+            raise _ResponseError(
                 Failure("bad-event", f"the stream is not in OpenAI's form: {error}")
             ) from None
 
     def end(self) -> None:
-        """Looks whether the answer was whole."""
+        """Raises ``_ResponseError`` unless the response was complete."""
         if self._refused is not None:
-            raise _RefusedError(self._refusal(bytes(self._refused)))
+            raise _ResponseError(self._refusal(bytes(self._refused)))
         if not self.complete:
             now = time.perf_counter()
             try:
                 for event in self._parser.end():
-                    self._take(event, now)
+                    self._on_event(event, now)
             except ValueError:
                 pass  # half an event: the stream was cut there
         answer = self._answer
         if not self.complete and not answer.finish_reason:
             text = f"the stream ended after {answer.chunks} events with text, without an end"
-            raise _RefusedError(Failure("cut", text))
+            raise _ResponseError(Failure("cut", text))
         if answer.first_seconds is None:
-            raise _RefusedError(Failure("empty", "the answer had no token"))
+            raise _ResponseError(Failure("empty", "the answer had no token"))
 
-    def _take(self, event: bytes, now: float) -> None:
+    def _on_event(self, event: bytes, now: float) -> None:
         if event == DONE:
             self.complete = True
             return
         chunk = read_chunk(event)
         if chunk.error:
-            raise _RefusedError(Failure("server-error", chunk.error[:_SHOWN_CHARS]))
+            raise _ResponseError(Failure("server-error", chunk.error[:_SHOWN_CHARS]))
         answer = self._answer
         if chunk.content or chunk.reasoning:
             since = now - answer.started

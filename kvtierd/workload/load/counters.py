@@ -1,4 +1,4 @@
-"""Hit tokens by tier from an engine's own counters: read before and after, and every second between."""
+"""Computes per-tier hit rates from an engine's metrics, read before, during and after a run."""
 
 from __future__ import annotations
 
@@ -20,14 +20,13 @@ SETTLE_SECONDS: Final = 4.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Counts:
+class TierCounts:
     """Tokens since the engine's start: (looked up, found) for l1, l2, l3. ``None`` is unknown."""
 
     tiers: tuple[tuple[int | None, int | None], ...]
 
     @classmethod
-    def of(cls, seen: EngineObservation) -> Counts:
-        """Those of an observation."""
+    def of(cls, seen: EngineObservation) -> TierCounts:
         return cls(
             (
                 (seen.l1_query_tokens, seen.l1_hit_tokens),
@@ -37,11 +36,11 @@ class Counts:
         )
 
 
-def growth(before: Counts, after: Counts) -> list[dict[str, int | None]]:
-    """By how much each counter grew, in the order of ``TIERS``: query_tokens and hit_tokens.
+def growth(before: TierCounts, after: TierCounts) -> list[dict[str, int | None]]:
+    """The increase of query_tokens and hit_tokens, in the order of ``TIERS``.
 
-    Engines export a counter with its first event: one that was not there and now is has grown from zero. One that went
-    back belongs to an engine that was started anew: by how much it grew is unknown.
+    Engines export a counter only after its first event, so a new one counts from zero. A decrease means that the
+    engine restarted and gives ``None``.
     """
     return [
         {"query_tokens": _grown(b[0], a[0]), "hit_tokens": _grown(b[1], a[1])}
@@ -56,10 +55,10 @@ def _grown(before: int | None, after: int | None) -> int | None:
     return grown if grown >= 0 else None
 
 
-def tier_account(before: Counts, after: Counts) -> dict[str, Any]:
-    """By tier what was looked up and found, its hit rate, and the hit rate of all tiers together.
+def tier_hit_rates(before: TierCounts, after: TierCounts) -> dict[str, Any]:
+    """Queried tokens, hit tokens and hit rate, per tier and overall.
 
-    A tier's ``hit_rate`` is of what that tier was asked for; ``share`` is of all tokens looked up, so shares add up.
+    ``hit_rate`` is relative to the tier's own queries, ``share`` to all queried tokens, so shares add up.
     """
     grown = growth(before, after)
     looked_up = grown[0]["query_tokens"]
@@ -79,11 +78,11 @@ def tier_account(before: Counts, after: Counts) -> dict[str, Any]:
 
 
 class EngineCounters:
-    """One engine's metrics.
+    """Reads the hit counters of one engine.
 
     Args:
         url: of its Prometheus metrics.
-        driver: what can read them.
+        driver: parses them.
     """
 
     def __init__(self, url: str, driver: EngineDriver) -> None:
@@ -92,18 +91,18 @@ class EngineCounters:
 
     @property
     def source(self) -> str:
-        """For people: where the figures come from."""
+        """A readable description of the metrics source."""
         return f"{self.url}, read as {self._driver.name}"
 
-    async def read(self) -> Counts:
-        """The counters now.
+    async def read(self) -> TierCounts:
+        """Scrapes the counters once.
 
         Raises:
             WorkloadError: ``load.metrics``: they cannot be read.
         """
         try:
             text = await fetch_text(self.url, timeout_seconds=5.0)
-            return Counts.of(self._driver.observe(text))
+            return TierCounts.of(self._driver.observe(text))
         except (KvtierError, ValueError) as error:
             raise WorkloadError(
                 f"the hit counters at {self.url} cannot be read: {getattr(error, 'message', error)}",
@@ -112,7 +111,7 @@ class EngineCounters:
                 code="load.metrics",
             ) from error
 
-    async def read_settled(self) -> Counts:
+    async def read_settled(self) -> TierCounts:
         """The counters when two readings in a row are the same, or after four seconds."""
         deadline = time.monotonic() + SETTLE_SECONDS
         before = await self.read()
@@ -136,8 +135,8 @@ def driver_for(kind: str) -> EngineDriver:
     return load_plugins().driver(KINDS.get(kind, kind))
 
 
-def timeline(samples: Sequence[tuple[float, Counts]]) -> list[dict[str, float | None]]:
-    """What was found between one reading and the next: seconds since the run's start, looked-up and hit tokens by tier."""
+def timeline(samples: Sequence[tuple[float, TierCounts]]) -> list[dict[str, float | None]]:
+    """Queried and hit tokens per sampling interval, with the seconds since the start of the run."""
     points: list[dict[str, float | None]] = []
     for (_, before), (at, after) in itertools.pairwise(samples):
         grown = growth(before, after)

@@ -1,4 +1,4 @@
-"""PURE: server-sent events out of bytes, and what one event of an OpenAI-compatible stream says."""
+"""Parses server-sent events and the chunks of an OpenAI-compatible stream. No I/O."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ DONE = b"[DONE]"
 
 
 class EventParser:
-    """Takes a stream's bytes as they come and gives the data of each complete event.
+    """An incremental parser that returns the data of each complete event.
 
     Works on bytes, so that a character cut in two by the network is whole again. Comments (``: ping``), other fields and
-    empty events are passed over; several ``data:`` lines of one event are joined by newlines; lines end with LF, CRLF or CR.
+    empty events are ignored; several ``data:`` lines of one event are joined by newlines; lines end with LF, CRLF or CR.
     """
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class EventParser:
         return self._feed_lines(data)
 
     def end(self) -> list[bytes]:
-        """What the stream's end completes: some servers leave out the blank line behind the last event."""
+        """Flushes the last event: some servers omit its closing blank line."""
         return self._feed_lines(b"\n\n") if self._rest or self._data else []
 
     def _feed_lines(self, data: bytes) -> list[bytes]:
@@ -66,7 +66,7 @@ class EventParser:
 
 
 class Chunk(NamedTuple):
-    """What one event says. ``error`` is the server's own words when the event is an error."""
+    """The content of one event. ``error`` is the server's message if the event is an error."""
 
     content: str = ""
     reasoning: str = ""
@@ -110,7 +110,7 @@ def read_chunk(data: bytes) -> Chunk:
 
 
 def error_text(value: Any) -> str:
-    """The words of an error body: OpenAI's ``{"error": {"message"}}``, FastAPI's ``{"detail"}``, or what is there."""
+    """The message of an error body: OpenAI's ``error.message``, FastAPI's ``detail``, or else the whole body."""
     if isinstance(value, dict):
         found = value.get("error") or value.get("detail") or value.get("message") or value
         if isinstance(found, dict):

@@ -1,7 +1,7 @@
-"""HTTP/1.1 for many streams at once: each piece of an answer is handed on the moment it is read.
+"""An HTTP/1.1 client for many concurrent streams that delivers each chunk as soon as it is read.
 
-A small client of our own on asyncio's protocols. A library that wakes a task for every piece costs twice the CPU time
-(measured: docs/benchmarks.md), and the time at which a piece is seen is then the time at which the task ran.
+It is built directly on asyncio protocols. A library that wakes a task for every chunk takes twice the CPU time
+(docs/benchmarks.md) and adds the task's scheduling delay to each timestamp.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_ERROR_BYTES = 64 * 1024
 
 
 class HttpFaultError(WorkloadError):
-    """A request without a whole answer. ``kind``: connection, tls, protocol, cut."""
+    """A request that got no complete response. ``kind``: connection, tls, protocol or cut."""
 
     code = "load.http"
 
@@ -32,19 +32,18 @@ class HttpFaultError(WorkloadError):
 
 
 class Head(NamedTuple):
-    """Status and headers (names in small letters) of an answer."""
+    """A response's status and headers, with lower-case names."""
 
     status: int
     headers: Mapping[str, str]
 
     @property
     def media_type(self) -> str:
-        """``Content-Type`` without its parameters."""
         return self.headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
 class Sink(Protocol):
-    """Takes an answer as it comes."""
+    """Receives a response incrementally."""
 
     def on_head(self, head: Head) -> None:
         """Called once, before any data."""
@@ -63,18 +62,16 @@ class Origin(NamedTuple):
 
     @property
     def authority(self) -> str:
-        """As in ``Host:``."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
 
     @property
     def url(self) -> str:
-        """``http://HOST:PORT/PREFIX``."""
         return f"{self.scheme}://{self.authority}{self.prefix}"
 
 
 def read_origin(url: str) -> Origin:
-    """Where ``http[s]://HOST[:PORT][/PREFIX][/v1]`` is.
+    """Parses ``http[s]://HOST[:PORT][/PREFIX][/v1]``.
 
     Raises:
         WorkloadError: it is not such an address, or holds a user or a password.
@@ -99,7 +96,7 @@ def read_origin(url: str) -> Origin:
 
 
 class HttpStreams:
-    """Connections to one server, kept alive and used again."""
+    """A pool of keep-alive connections to one server."""
 
     def __init__(self, origin: Origin, *, headers: Mapping[str, str] | None = None) -> None:
         self.origin = origin
@@ -108,9 +105,9 @@ class HttpStreams:
         self._tls = ssl.create_default_context() if origin.scheme == "https" else None
 
     async def ask(self, method: str, path: str, body: bytes, sink: Sink) -> None:
-        """Sends one request and feeds the answer to ``sink``; returns with the answer's end.
+        """Sends one request and feeds the whole response to ``sink``.
 
-        A connection kept from before may have been closed by the server just now; then it is done once more on a new one.
+        If the server has just closed an idle connection, the request is retried on another.
 
         Raises:
             HttpFaultError: no connection, no HTTP, or the answer was cut off.
@@ -128,7 +125,6 @@ class HttpStreams:
         await self._exchange(await self._connect(), request, sink)
 
     def close(self) -> None:
-        """Hangs up everywhere."""
         while self._idle:
             self._idle.pop().abort()
 
@@ -154,7 +150,7 @@ class HttpStreams:
         except ssl.SSLError as error:
             raise HttpFaultError("tls", f"no TLS with {where}: {error.reason or error}") from error
         except OSError as error:
-            raise HttpFaultError("connection", f"{where} cannot be reached: {_told(error)}") from error
+            raise HttpFaultError("connection", f"{where} cannot be reached: {_error_text(error)}") from error
         return connection
 
     async def _exchange(self, connection: _Connection, request: bytes, sink: Sink) -> None:
@@ -170,7 +166,7 @@ class HttpStreams:
 
 
 class _StaleError(Exception):
-    """A kept connection ended before a byte of the answer came."""
+    """A reused connection closed before the first byte of the response."""
 
 
 class _Connection(asyncio.Protocol):
@@ -178,7 +174,7 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._answer: _Answer | None = None
+        self._answer: _ResponseParser | None = None
         self._done: asyncio.Future[None] | None = None
         self._used = False
         self._closed = False
@@ -190,14 +186,14 @@ class _Connection(asyncio.Protocol):
 
     async def exchange(self, request: bytes, sink: Sink) -> None:
         assert self._transport is not None
-        again, self._used = self._used, True
-        answer = self._answer = _Answer(sink)
+        reused, self._used = self._used, True
+        answer = self._answer = _ResponseParser(sink)
         self._done = asyncio.get_running_loop().create_future()
         self._transport.write(request)
         try:
             await self._done
         except HttpFaultError as fault:
-            if again and fault.kind in {"connection", "cut"} and not answer.begun:
+            if reused and fault.kind in {"connection", "cut"} and not answer.begun:
                 raise _StaleError from None
             raise
         finally:
@@ -221,12 +217,12 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._answer is None or self._done is None or self._done.done():
-            self._closed = True  # nobody asked: what it is cannot be known
+            self._closed = True  # unsolicited data: do not reuse the connection
             return
         try:
             if self._answer.feed(data):
                 self._done.set_result(None)
-        except Exception as error:  # noqa: BLE001 - handed to who waits for the answer
+        except Exception as error:  # noqa: BLE001 - raised in the waiting task
             self._done.set_exception(error)
 
     def eof_received(self) -> bool:
@@ -240,7 +236,7 @@ class _Connection(asyncio.Protocol):
             self._done.set_result(None)
             return
         begun = self._answer.begun
-        what = f": {_told(error)}" if isinstance(error, OSError) else ""
+        what = f": {_error_text(error)}" if isinstance(error, OSError) else ""
         self._done.set_exception(
             HttpFaultError("cut", f"the connection ended in the middle of the answer{what}")
             if begun
@@ -248,8 +244,8 @@ class _Connection(asyncio.Protocol):
         )
 
 
-class _Answer:
-    """Takes an answer apart: head, then body by length, by chunks, or up to the connection's end."""
+class _ResponseParser:
+    """Parses a response whose body is delimited by Content-Length, chunked encoding or connection close."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
@@ -257,14 +253,14 @@ class _Answer:
         self._in_body = False
         self._chunked = False
         self._left: int | None = 0  # bytes of the body or of this chunk that are still to come; None: unknown
-        self._chunk_end = False  # the CRLF behind a chunk is still to come
+        self._chunk_end = False  # the CRLF after a chunk is still to come
         self._trailer = False
         self.begun = False
         self.keep_alive = True
 
     @property
     def ends_with_connection(self) -> bool:
-        """The body has no length of its own: the connection's end is its end."""
+        """Whether closing the connection marks the end of the body."""
         return self._in_body and self._left is None
 
     def feed(self, data: bytes) -> bool:
@@ -365,6 +361,6 @@ def _read_head(head: bytes) -> tuple[int, dict[str, str]]:
     return int(rest[:3]), {name.strip().lower(): value.strip() for name, _, value in fields}
 
 
-def _told(error: OSError) -> str:
-    # asyncio's own text for several addresses repeats the address; the kernel's words are enough.
+def _error_text(error: OSError) -> str:
+    # asyncio's own text for several addresses repeats the address; strerror is enough.
     return error.strerror or str(error) or type(error).__name__

@@ -1,4 +1,4 @@
-"""PURE: one record a request, and what a run was like as a whole: quantiles from all values, errors apart.
+"""Per-request records and the summary statistics of a run; failed requests are counted separately. No I/O.
 
 Seconds, tokens and tokens a second throughout. A figure that nothing was measured for is ``None``, never zero.
 """
@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
 
 QUANTILES: Final = (50, 75, 90, 95, 99)
-Counted = Literal["usage", "events"]
+TokenCountSource = Literal["usage", "events"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RequestRecord:
-    """What is kept of one request.
+    """The measurements of one request.
 
     ``started_seconds`` is since the run's start; ``lag_seconds`` how much later than planned it started (0 in a closed
     loop). ``output_tokens`` are the server's own count or, with ``tokens_from`` "events", the events with text.
@@ -33,7 +33,7 @@ class RequestRecord:
     tpot_seconds: float | None
     prompt_tokens: int | None
     output_tokens: int
-    tokens_from: Counted
+    tokens_from: TokenCountSource
     cached_tokens: int | None
     prompt_chars: int
     error: str = ""
@@ -41,16 +41,14 @@ class RequestRecord:
 
     @property
     def ok(self) -> bool:
-        """It has a whole answer."""
         return not self.error
 
     def as_dict(self) -> dict[str, Any]:
-        """A line of requests.jsonl."""
         return dataclasses.asdict(self)
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RequestRecord:
-        """The reverse; unknown fields of a later version are left out.
+        """Reads a line of requests.jsonl, ignoring unknown fields.
 
         Raises:
             TypeError: a field is missing.
@@ -69,7 +67,7 @@ def time_per_output_token(
 
 
 def quantile(ordered: Sequence[float], percent: float) -> float:
-    """Of ascending values, with linear interpolation between neighbours (numpy's default)."""
+    """A percentile of sorted values, with linear interpolation (numpy's default)."""
     position = (len(ordered) - 1) * percent / 100
     below = math.floor(position)
     above = min(below + 1, len(ordered) - 1)
@@ -91,7 +89,7 @@ def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
 def summarize(
     records: Sequence[RequestRecord], gaps_seconds: Iterable[float], *, seconds: float
 ) -> dict[str, Any]:
-    """The run in figures.
+    """Computes throughput, latency distributions and error counts.
 
     Args:
         records: all requests, also those that failed.

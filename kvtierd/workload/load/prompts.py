@@ -1,4 +1,4 @@
-"""PURE: what is sent. Conversations and traces as sessions, the salt in front, and texts that mean nothing."""
+"""Builds the prompts of a run: sessions from conversations and traces, the salt prefix and filler text. No I/O."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _trace_questions(
             break
         parts.append(block_text(identity, min(left, block_tokens), block_tokens, chars_per_token))
         left -= block_tokens
-    if left > 0:  # ids for less than the prompt is long: the rest belongs to nobody else
+    if left > 0:  # the ids cover only part of the prompt: the rest is unique
         parts.append(filler(f"rest-{request.hash_ids}-{request.timestamp_seconds}", left, chars_per_token))
     return ("".join(parts),)
 
@@ -95,11 +95,11 @@ def _block(identity: int, tokens: int, chars_per_token: float | None) -> str:
 
 def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
     """About ``tokens`` tokens of words that depend on ``seed`` only: a word for each, or a text of that many characters."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     if chars_per_token is None:
-        return " ".join(chance.choices(WORDS, k=tokens)) + " "
+        return " ".join(rng.choices(WORDS, k=tokens)) + " "
     length = round(tokens * chars_per_token)
-    return " ".join(chance.choices(WORDS, k=length // 2 + 1))[:length]
+    return " ".join(rng.choices(WORDS, k=length // 2 + 1))[:length]
 
 
 def warm_up_text(seed: str, chars: int) -> str:
@@ -108,5 +108,5 @@ def warm_up_text(seed: str, chars: int) -> str:
 
 
 def salt_text(salt: str) -> str:
-    """What stands in front of every prompt of a run, so that nothing from an earlier run can be hit."""
+    """The prefix of every prompt of a run, which prevents cache hits from earlier runs."""
     return f"[run {salt}] " if salt else ""

@@ -1,4 +1,4 @@
-"""The files of a run: requests.jsonl as requests end, result.json at the beginning (incomplete) and at the end.
+"""Writes and reads a run's files: requests.jsonl as requests finish, result.json at the start and the end.
 
 A run that is killed, or whose disk fills up, leaves what was measured and a result that says that it is not complete.
 """
@@ -52,7 +52,7 @@ class RunFiles:
             ) from error
 
     def add(self, record: RequestRecord) -> None:
-        """One request that has ended. Written when the buffer is full, at the latest at the end."""
+        """Appends a finished request (buffered)."""
         if self._requests is None:
             return
         try:
@@ -61,7 +61,7 @@ class RunFiles:
             self._failed(REQUESTS, error)
 
     def flush(self) -> None:
-        """Hands what was added to the system, so that a killed run has lost little."""
+        """Flushes the buffer, so that a killed run loses few records."""
         if self._requests is None:
             return
         try:
@@ -70,7 +70,7 @@ class RunFiles:
             self._failed(REQUESTS, error)
 
     def discard(self) -> None:
-        """Takes the files away again: the run never began. The directory is kept when something else is in it."""
+        """Removes the files of a run that never started, and the directory if it is then empty."""
         self._close()
         for name in (REQUESTS, RESULT):
             with contextlib.suppress(OSError):
@@ -117,7 +117,7 @@ class RunFiles:
 
 
 def read_result(directory: Path) -> dict[str, Any]:
-    """A run's result.
+    """Reads a run's result.json.
 
     Raises:
         WorkloadError: ``report.no-run``: there is none, or it is damaged.
@@ -138,7 +138,7 @@ def read_result(directory: Path) -> dict[str, Any]:
 
 
 def read_requests(directory: Path) -> list[RequestRecord]:
-    """The requests of a run; a last line that was cut off is left out, a missing file is no request."""
+    """Reads requests.jsonl, skipping a truncated line; a missing file gives an empty list."""
     records: list[RequestRecord] = []
     try:
         with (directory / REQUESTS).open(encoding="utf-8", errors="replace") as stream:

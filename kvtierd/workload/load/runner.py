@@ -1,4 +1,4 @@
-"""A run: warm-up, sessions by concurrency or by rate, counters before and after, a result in any case."""
+"""Executes a run: warms up, sends sessions in a closed or open loop, samples counters and writes the result."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ import kvtierd
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
 from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
-from kvtierd.workload.load.counters import Counts, EngineCounters, tier_account, timeline
+from kvtierd.workload.load.counters import EngineCounters, TierCounts, tier_hit_rates, timeline
 from kvtierd.workload.load.measure import RequestRecord, distribution, summarize, time_per_output_token
 from kvtierd.workload.load.prompts import Session, warm_up_text
 from kvtierd.workload.load.results import KIND, RunFiles
 
 DEFAULT_TOKENS: Final = 128
 WARM_UP_TOKENS: Final = 16
-LATE_SECONDS: Final = 0.005  # a generator that is later than this at p99 is told of
+LATE_SECONDS: Final = 0.005  # a p99 event-loop lag above this adds a note to the result
 SAMPLE_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 0.005
 OTHERS_SHARE: Final = 0.05
@@ -35,10 +35,10 @@ Say = Callable[[str], None]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadSettings:
-    """How the load is made. Seconds, requests a second, tokens.
+    """The parameters of the load, in seconds, requests per second and tokens.
 
-    ``max_tokens`` ``None``: as the dataset says, else 128. ``concurrency`` is the number of sessions at a time: with
-    ``arrival`` "closed" all of them always, else the most of them (``None``: no limit). ``speed`` is for "trace".
+    ``max_tokens`` ``None`` means the dataset's value, or 128. ``concurrency`` is the fixed number of concurrent
+    sessions for ``arrival`` "closed", otherwise an upper limit (``None``: none). ``speed`` applies to "trace".
     """
 
     model: str
@@ -57,8 +57,8 @@ class LoadSettings:
 
 
 @dataclasses.dataclass(slots=True)
-class Live:
-    """What a run has come to, for who watches."""
+class RunProgress:
+    """Counters for the progress display."""
 
     total: int
     done: int = 0
@@ -72,9 +72,9 @@ class Run:
 
     Args:
         client: the server.
-        settings: how.
-        sessions: what, in order.
-        files: where to.
+        settings: the load parameters.
+        sessions: the sessions to send, in order.
+        files: writes the results.
         counters: the engine's metrics, where there are any.
         about: facts about the run that only the caller knows, for the result (dataset, salt, label).
     """
@@ -100,21 +100,21 @@ class Run:
         self._dialect = Dialect(api=settings.api)
         self._records: list[RequestRecord] = []
         self._gaps: array.array[float] = array.array("f")
-        self._samples: list[tuple[float, Counts]] = []
-        self._before: Counts | None = None
-        self._late: array.array[float] = array.array("f")
+        self._samples: list[tuple[float, TierCounts]] = []
+        self._before: TierCounts | None = None
+        self._lags: array.array[float] = array.array("f")
         self._notes: list[str] = []
         self._numbers = itertools.count(1)
         self._not_sent = 0
         self._cut_off = 0
         self._failed_in_a_row = 0
-        self._zero = 0.0
+        self._started = 0.0
         self._first_start: float | None = None
         self._last_end = 0.0
-        self.live = Live(len(sessions))
+        self.live = RunProgress(len(sessions))
 
     async def execute(self, stop: asyncio.Event) -> dict[str, Any]:
-        """The result; it is written as well. ``stop`` ends the run early, with what there is.
+        """Runs the load, then writes and returns the result. Setting ``stop`` gives a partial result.
 
         Raises:
             WorkloadError: nothing could be measured: the server does not answer, or nothing can be written.
@@ -122,7 +122,7 @@ class Run:
         started = time.time()
         self._files.begin(self._result(started, "running"))
         try:
-            await _unless(stop, self._prepare())
+            await _unless_stopped(stop, self._prepare())
         except BaseException:
             self._files.discard()  # nothing was measured
             raise
@@ -138,12 +138,12 @@ class Run:
     async def _execute(self, started: float, stop: asyncio.Event) -> dict[str, Any]:
         self._say("")
         gc.collect()
-        gc.freeze()  # what is loaded by now need not be looked at again in the middle of a measurement
-        self._zero = time.perf_counter()
+        gc.freeze()  # keeps collections during the measurement short
+        self._started = time.perf_counter()
         before = self._before
         if before is not None:
             self._samples.append((0.0, before))
-        watchers = [asyncio.create_task(w) for w in (self._tick(), self._sample(), self._flush())]
+        watchers = [asyncio.create_task(w) for w in (self._measure_lag(), self._sample(), self._flush())]
         try:
             ended = await self._until_ended(stop)
         finally:
@@ -158,15 +158,15 @@ class Run:
             except WorkloadError as error:
                 result["notes"].append(error.message)
             else:
-                self._samples.append((time.perf_counter() - self._zero, after))
-                result["tiers"] = {"source": self._counters.source, **tier_account(before, after)}
+                self._samples.append((time.perf_counter() - self._started, after))
+                result["tiers"] = {"source": self._counters.source, **tier_hit_rates(before, after)}
                 result["timeline"] = timeline(self._samples)
-                result["notes"] += _others(result)
+                result["notes"] += _other_traffic_notes(result)
         self._files.end(result)
         return result
 
     async def _prepare(self) -> None:
-        """Looks whether the model is there, finds the server's dialect, and warms it up with prompts of no use later."""
+        """Checks the model name, detects the server's dialect and warms up with unrelated prompts."""
         self._say("asking the server what it serves")
         served = await self._client.models()
         if not self._settings.model and served is not None and len(served) == 1:
@@ -247,7 +247,7 @@ class Run:
             await asyncio.gather(work, stopped, return_exceptions=True)
 
     async def _closed_loop(self) -> bool:
-        """``concurrency`` sessions at a time, the next one when one is through. True: gave up."""
+        """Keeps ``concurrency`` sessions running. Returns whether it gave up."""
         waiting = iter(self._sessions)
 
         async def worker() -> None:
@@ -263,19 +263,19 @@ class Run:
         return self._gave_up
 
     async def _open_loop(self) -> bool:
-        """Sessions start at their time, however many are under way. True: gave up."""
+        """Starts sessions on schedule without waiting for responses. Returns whether it gave up."""
         limit = asyncio.Semaphore(self._settings.concurrency) if self._settings.concurrency else None
 
         async def one(session: Session, planned: float) -> None:
             try:
-                await self._session(session, max(0.0, time.perf_counter() - self._zero - planned))
+                await self._session(session, max(0.0, time.perf_counter() - self._started - planned))
             finally:
                 if limit is not None:
                     limit.release()
 
         async with asyncio.TaskGroup() as running:
             for session, planned in zip(self._sessions, self._start_times(), strict=False):
-                wait = planned - (time.perf_counter() - self._zero)
+                wait = planned - (time.perf_counter() - self._started)
                 if wait > 0:
                     await asyncio.sleep(wait)
                 if limit is not None:
@@ -297,7 +297,7 @@ class Run:
 
     @property
     def _gave_up(self) -> bool:
-        """Nothing but failures, more in a row than are under way at a time: the server is gone."""
+        """Whether so many consecutive requests failed that the server is presumed dead."""
         return self._failed_in_a_row >= max(20, 2 * (self._settings.concurrency or 1))
 
     async def _session(self, session: Session, lag: float) -> None:
@@ -312,7 +312,7 @@ class Run:
             for turn, question in enumerate(questions, 1):
                 messages.append({"role": "user", "content": question})
                 answer = await self._ask(messages, tokens)
-                self._keep(session, turn, messages, answer, lag if turn == 1 else 0.0)
+                self._record(session, turn, messages, answer, lag if turn == 1 else 0.0)
                 if answer.failure is not None:
                     self._not_sent += len(questions) - turn
                     break
@@ -324,7 +324,7 @@ class Run:
             self.live.running -= 1
         self.live.done += 1
 
-    def _keep(
+    def _record(
         self, session: Session, turn: int, messages: list[dict[str, str]], answer: TimedResponse, lag: float
     ) -> None:
         now = time.perf_counter()
@@ -335,7 +335,7 @@ class Run:
             number=next(self._numbers),
             conversation=session.id,
             turn=turn,
-            started_seconds=round(answer.started - self._zero, 6),
+            started_seconds=round(answer.started - self._started, 6),
             lag_seconds=round(lag, 6),
             ttft_seconds=answer.first_seconds,
             e2e_seconds=answer.last_seconds if failure is None else now - answer.started,
@@ -360,20 +360,20 @@ class Run:
             self._failed_in_a_row += 1
             self.live.failed += 1
 
-    # -- beside the load
+    # -- background tasks
 
-    async def _tick(self) -> None:
-        """How late this process is: what waits for it is measured too long by so much."""
+    async def _measure_lag(self) -> None:
+        """Measures event-loop lag, which inflates the measured latencies."""
         while True:
             due = time.perf_counter() + TICK_SECONDS
             await asyncio.sleep(TICK_SECONDS)
-            self._late.append(max(0.0, time.perf_counter() - due))
+            self._lags.append(max(0.0, time.perf_counter() - due))
 
     async def _sample(self) -> None:
         while self._counters is not None:
             await asyncio.sleep(SAMPLE_SECONDS)
             try:
-                self._samples.append((time.perf_counter() - self._zero, await self._counters.read()))
+                self._samples.append((time.perf_counter() - self._started, await self._counters.read()))
             except WorkloadError:
                 continue  # a scrape that came too late; the last reading counts
 
@@ -387,7 +387,7 @@ class Run:
     def _result(self, started: float, ended: str) -> dict[str, Any]:
         seconds = self._last_end - self._first_start if self._first_start is not None else 0.0
         summary = summarize(self._records, self._gaps, seconds=seconds)
-        lag = distribution(self._late)
+        lag = distribution(self._lags)
         notes = list(self._notes)
         if lag is not None and lag["p99"] > LATE_SECONDS:
             notes.append(
@@ -417,8 +417,8 @@ class Run:
         }
 
 
-async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Does it, unless it is stopped meanwhile: KeyboardInterrupt then."""
+async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
+    """Awaits ``work``; raises KeyboardInterrupt if ``stop`` is set first."""
     task, stopped = asyncio.create_task(work), asyncio.create_task(stop.wait())
     try:
         await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -431,12 +431,12 @@ async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
         await asyncio.gather(task, stopped, return_exceptions=True)
 
 
-def _others(result: dict[str, Any]) -> list[str]:
-    """A note when the engine's counters tell of more than was sent."""
+def _other_traffic_notes(result: dict[str, Any]) -> list[str]:
+    """A note if the engine counted more prompt tokens than this run sent."""
     looked_up, sent = result["tiers"]["looked_up_tokens"], result["summary"]["prompt_tokens"]
     if looked_up is None or not sent or result["summary"]["failed"] or not result["complete"]:
         return []
     if looked_up > sent * (1 + OTHERS_SHARE):
-        told = f"the engine looked up {looked_up} prompt tokens and this run sent {sent}"
-        return [f"{told}: somebody else used it as well, and the hit rates are of both"]
+        counts = f"the engine looked up {looked_up} prompt tokens and this run sent {sent}"
+        return [f"{counts}: somebody else used it as well, and the hit rates are of both"]
     return []

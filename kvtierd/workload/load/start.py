@@ -1,4 +1,4 @@
-"""Everything for one run out of its options: sessions from the dataset, the client, signals, the event loop."""
+"""Sets up a run from its options: reads the dataset, creates the client and the event loop, handles signals."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ KEY_VARIABLE: Final = "OPENAI_API_KEY"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunRequest:
-    """One run as it was asked for.
+    """The options of one run.
 
-    ``salt`` ``None`` draws one, "" sends the dataset as it is. ``limit`` is the most sessions taken from the dataset.
-    ``tell_seconds`` is how often progress is told of.
+    ``salt`` ``None`` picks a random one and "" disables it. ``limit`` is the maximum number of sessions.
+    ``tell_seconds`` is the interval of progress messages.
     """
 
     dataset: Path
@@ -111,10 +111,10 @@ def read_sessions(request: RunRequest, salt: str) -> tuple[list[Session], dict[s
 def run_load(
     request: RunRequest, target: LoadTarget, *, api_key: str | None = None, say: Say = lambda _: None
 ) -> tuple[dict[str, Any], KvtierError | None]:
-    """Runs it, on an event loop of its own. SIGINT and SIGTERM end it early, with what was measured.
+    """Runs the load on a new event loop. SIGINT and SIGTERM end it with a partial result.
 
     Returns:
-        The result, as in result.json, and what kept it from being written whole.
+        The result, as in result.json, and the error from writing it, if any.
 
     Raises:
         KvtierError: nothing could be measured.
@@ -128,12 +128,12 @@ def run_load(
         client = OpenAiClient(read_origin(target.url), api_key=api_key, extra=request.extra)
         run = Run(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
         stop = asyncio.Event()
-        teller = asyncio.create_task(_tell(run, say, request.tell_seconds))
-        with _early_end(stop):
+        reporter = asyncio.create_task(_report_progress(run, say, request.tell_seconds))
+        with _stop_on_signal(stop):
             try:
                 return await run.execute(stop)
             finally:
-                teller.cancel()
+                reporter.cancel()
                 client.close()
                 say("")
 
@@ -141,7 +141,7 @@ def run_load(
     return result, files.problem
 
 
-async def _tell(run: Run, say: Say, seconds: float) -> None:
+async def _report_progress(run: Run, say: Say, seconds: float) -> None:
     tokens, at = 0, asyncio.get_running_loop().time()
     while True:
         await asyncio.sleep(seconds)
@@ -155,8 +155,8 @@ async def _tell(run: Run, say: Say, seconds: float) -> None:
 
 
 @contextlib.contextmanager
-def _early_end(stop: asyncio.Event) -> Iterator[None]:
-    """The first Ctrl-C ends the run with what there is; a second one is as usual."""
+def _stop_on_signal(stop: asyncio.Event) -> Iterator[None]:
+    """Makes the first SIGINT or SIGTERM set ``stop``; a second one has its default effect."""
     loop = asyncio.get_running_loop()
     numbers = (signal.SIGINT, signal.SIGTERM)
 
@@ -168,7 +168,7 @@ def _early_end(stop: asyncio.Event) -> Iterator[None]:
     try:
         for number in numbers:
             loop.add_signal_handler(number, end)
-    except (ValueError, RuntimeError):  # not in the main thread: whoever runs it there ends it otherwise
+    except (ValueError, RuntimeError):  # signal handlers need the main thread
         yield
         return
     try:

@@ -1,4 +1,4 @@
-"""What the load is sent to: an address, or an engine that this host's daemon runs."""
+"""Resolves the target of a run: a URL, or an engine managed by the local daemon."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class LoadTarget(NamedTuple):
 
 
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
-    """A server by its address; its counters when it is told of which kind it is.
+    """The target at a URL, with hit counters if the engine kind is given.
 
     Raises:
         WorkloadError: a metrics address without a kind.
@@ -27,7 +27,9 @@ def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadT
     """
     if metrics_url and not kind:
         raise WorkloadError(
-            "in which form are the metrics?", hint="--engine-kind vllm, sglang or refengine", code="load.kind"
+            "--metrics-url needs --engine-kind",
+            hint="--engine-kind vllm, sglang or refengine",
+            code="load.kind",
         )
     if not kind:
         return LoadTarget(url, None)

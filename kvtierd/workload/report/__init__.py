@@ -1,1 +1,1 @@
-"""Results of runs as tables, plots and one page."""
+"""Renders benchmark results as tables, plots and an HTML page."""

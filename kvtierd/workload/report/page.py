@@ -1,4 +1,4 @@
-"""PURE: the report as one HTML page that needs nothing else: plots are inside it, no script, no address."""
+"""Renders the report as a self-contained HTML page without scripts or external resources. No I/O."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def page(
         *(_table_row(row) for row in rows),
         "</table></div>",
         *(
-            f"<p class=note>No speed-up is told for {_text(r['label'])}: {_text(r['no_speed_up_because'])}.</p>"
+            f"<p class=note>No speed-up is reported for {_text(r['label'])}: {_text(r['no_speed_up_because'])}.</p>"
             for r in rows
             if r["no_speed_up_because"]
         ),

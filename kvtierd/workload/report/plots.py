@@ -1,4 +1,4 @@
-"""Plots of runs by matplotlib, without a display: figures as PNG and SVG bytes."""
+"""Plots runs with matplotlib as PNG and SVG; needs no display."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ COLORS: Final = (
     "#66ccee",
     "#aa3377",
     "#bbbbbb",
-)  # told apart by anybody
+)  # colour-blind safe
 TIER_COLORS: Final = {"l1": "#228833", "l2": "#ccbb44", "l3": "#4477aa"}
 TIER_NAMES: Final = {"l1": "L1 (device)", "l2": "L2 (host)", "l3": "L3 (pool)"}
 MAX_POINTS: Final = 20_000
@@ -36,7 +36,7 @@ _STYLE: Final = {
 
 
 class Plotted(NamedTuple):
-    """One plot in both forms."""
+    """A rendered plot, as PNG and SVG."""
 
     name: str
     title: str
@@ -54,7 +54,7 @@ class RunData(NamedTuple):
 
 
 def distribution_plot(runs: Sequence[RunData]) -> Plotted:
-    """TTFT of all requests as shares: how many had their first token by then."""
+    """The cumulative distribution of TTFT, one line per run."""
     pyplot, lines = _pyplot(), []
     with pyplot.rc_context(_STYLE):
         figure, axes = pyplot.subplots(figsize=(8, 4.2), layout="constrained")

@@ -1,4 +1,4 @@
-"""PURE: runs beside each other, one row each, and what may be said about them."""
+"""Builds the comparison table: one row per run, with its speed-up where that is meaningful. No I/O."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ Row = dict[str, Any]
 
 
 def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """One row a run. The first is what the others are compared with; a comparison that would mislead is left out, and
-    ``no_speed_up_because`` says why."""
+    """One row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
     rows = [_row(result, number) for number, result in enumerate(results, 1)]
     if not rows:
         return rows
     base = rows[0]
     for row, result in zip(rows[1:], results[1:], strict=True):
-        reason = why_not(results[0], result)
+        reason = incomparable_reason(results[0], result)
         if reason:
             row["no_speed_up_because"] = reason
             continue
@@ -26,10 +25,10 @@ def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
     return rows
 
 
-def why_not(base: Mapping[str, Any], other: Mapping[str, Any]) -> str:
-    """Why a speed-up of ``other`` over ``base`` may not be told; "" when it may.
+def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> str:
+    """Why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
 
-    A speed-up is put down to the cache, so there must have been hits that the other run did not have.
+    A speed-up is attributed to the cache, so ``other`` must have had more hits.
     """
     for name, run in (("this run", other), ("the first run", base)):
         summary = run["summary"]

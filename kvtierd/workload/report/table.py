@@ -1,4 +1,4 @@
-"""PURE: a run, and runs beside each other, as plain text for people."""
+"""Formats a run, or a comparison of runs, as plain text. No I/O."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def run_text(result: Mapping[str, Any]) -> str:
     if summary["errors"]:
         lines += [
             "",
-            f"{summary['failed']} of {summary['requests']} requests failed; they are in no latency above:",
+            f"{summary['failed']} of {summary['requests']} requests failed; the latencies above exclude them:",
         ]
         lines += [f"  {e['count']:>6} x {e['kind']}: {e['example']}" for e in summary["errors"]]
     if result.get("requests_not_sent"):
@@ -44,7 +44,7 @@ def run_text(result: Mapping[str, Any]) -> str:
 
 
 def comparison_text(rows: Sequence[Row]) -> str:
-    """Runs beside each other, and under the table why a comparison is not there."""
+    """The comparison table, followed by the reasons for omitted speed-ups."""
     head = (
         "RUN", "REQUESTS", "FAILED", "HIT RATE", "L1", "L2", "L3", "TTFT", "TTFT P50", "TTFT P99", "TPOT", "E2E",
         "TOKENS/S", "TTFT LESS", "SPEED-UP",
@@ -52,7 +52,7 @@ def comparison_text(rows: Sequence[Row]) -> str:
     body = [(row["label"] + ("" if row["complete"] else " (PARTIAL)"), *row_cells(row)) for row in rows]
     lines = grid([head, *body])
     lines += [
-        f"no speed-up is told for {row['label']}: {row['no_speed_up_because']}"
+        f"no speed-up is reported for {row['label']}: {row['no_speed_up_because']}"
         for row in rows
         if row["no_speed_up_because"]
     ]
@@ -76,14 +76,14 @@ def row_cells(row: Row) -> list[str]:
 
 
 def grid(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
-    """Rows under each other, the first ``left`` columns to the left and the others to the right."""
+    """Aligns rows in columns: the first ``left`` left-aligned, the others right-aligned."""
     lines = [""] * len(rows)
     for number, column in enumerate(zip(*rows, strict=True)):
         cells = [readable(cell).expandtabs() for cell in column]
         width = max(map(_width, cells))
         for i, cell in enumerate(cells):
-            room = " " * (width - _width(cell))
-            lines[i] += ("  " if number else "") + (cell + room if number < left else room + cell)
+            padding = " " * (width - _width(cell))
+            lines[i] += ("  " if number else "") + (cell + padding if number < left else padding + cell)
     return [line.rstrip() for line in lines]
 
 
@@ -97,12 +97,12 @@ def _width(text: str) -> int:
 
 
 def _joined(lines: Sequence[str]) -> str:
-    """One text; labels and the errors of servers cannot begin a line of their own."""
+    """Joins lines, escaping control characters in labels and server errors."""
     return "".join(f"{readable(line)}\n" for line in lines)
 
 
 def duration(seconds: float | None) -> str:
-    """Seconds for people: 12.3 ms, 1.23 s."""
+    """Formats seconds, as in 12.3 ms or 1.23 s."""
     if seconds is None:
         return "-"
     if seconds < 1:
@@ -111,7 +111,7 @@ def duration(seconds: float | None) -> str:
 
 
 def percent(share: float | None) -> str:
-    """A share for people; unknown is not zero."""
+    """Formats a ratio as a percentage, or "-" if unknown."""
     return "-" if share is None else f"{share:.1%}"
 
 
@@ -125,7 +125,7 @@ def _headline(result: Mapping[str, Any]) -> str:
     text += f"{summary['succeeded']} of {summary['requests']} requests succeeded in {duration(summary['seconds'])}"
     if not result["complete"]:
         sessions = result["sessions"]
-        text = f"PARTIAL ({result['ended']}) {text}; {sessions['done']} of {sessions['planned']} conversations are through"
+        text = f"PARTIAL ({result['ended']}) {text}; {sessions['done']} of {sessions['planned']} conversations finished"
     return text
 
 

@@ -24,7 +24,7 @@ from kvtierd.workload.report.table import comparison_text, run_text
 
 
 class Report(NamedTuple):
-    """What was made."""
+    """The report's rows, its text version and the files written."""
 
     rows: list[Row]
     text: str

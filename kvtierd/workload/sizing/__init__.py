@@ -1,1 +1,1 @@
-"""How large a pool has to be: bytes per token, demand, and the hit rate that each size would give."""
+"""Pool sizing: bytes per token, demand, and the hit rate for each pool size."""

@@ -1,4 +1,4 @@
-"""Reads what the figures come from: log files, config.json, a running engine's metrics. The I/O of this room."""
+"""Reads the sources of bytes per token: an engine's log, a model's config.json, or an engine's metrics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _MAX_LINE_BYTES: Final = 64 * 1024
 def ask_log(
     path: Path, drivers: Mapping[str, EngineDriver], *, cards: int, block_tokens: int | None
 ) -> TokenFigure:
-    """From an engine's log, plain or packed.
+    """From an engine's log, plain or compressed.
 
     Raises:
         WorkloadError: as :meth:`EngineLog.figure`; ``dataset.unreadable``, ``dataset.encoding`` for a binary file,
@@ -86,19 +86,19 @@ async def _scrape(url: str) -> str:
     return answer.body.decode("utf-8", "replace")
 
 
-def _content(path: Path, most_bytes: int) -> bytes:
+def _content(path: Path, max_bytes: int) -> bytes:
     try:
         with path.open("rb") as file:
-            content = file.read(most_bytes + 1)
+            content = file.read(max_bytes + 1)
     except OSError as error:
         raise WorkloadError(
             f"cannot read {path}: {error.strerror}",
             hint="ls -l shows what is there",
             code="sizing.unreadable",
         ) from None
-    if len(content) > most_bytes:
+    if len(content) > max_bytes:
         raise WorkloadError(
-            f"{path} is larger than {most_bytes:,} bytes",
+            f"{path} is larger than {max_bytes:,} bytes",
             hint="name the model's config.json, or one scrape of an engine's /metrics",
             code="sizing.unreadable",
         )
@@ -106,7 +106,7 @@ def _content(path: Path, most_bytes: int) -> bytes:
 
 
 def number(value: float | None) -> Any:
-    """A number as JSON shows it best: whole where it is whole, else three decimals."""
+    """Rounds for JSON output: an integer if whole, otherwise three decimals."""
     if value is None:
         return None
     return int(value) if value == int(value) else round(value, 3)

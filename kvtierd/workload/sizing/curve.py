@@ -1,15 +1,15 @@
 """Exact hit rates of an LRU cache of prompt blocks, for every size of it at once, from one pass over a trace.
 
-What is modelled. A request first looks up the blocks of its prompt, from the first on, and hits up to the first one that
+Model. A request first looks up the blocks of its prompt, from the first on, and hits up to the first one that
 is not there (a prefix, as engines count). Then all its blocks are used: the hits and those it had to compute, which are
 written. Within a request the last block counts as used first and the first block as used last, so that of one prompt the
 tail leaves before the head; with that order a block is never there without those before it. The cache evicts one block at
 a time, the one that was used longest ago. Two prompts share a block only when everything before it is equal too.
 
-How. Blocks that a request has in common with earlier ones form a few runs, each last used by one earlier request p; a run
+Method. Blocks that a request has in common with earlier ones form a few runs, each last used by one earlier request p; a run
 begins exactly where p's surviving blocks begin. So the depth of a run's first block in the LRU stack is the number of
 blocks last used by requests after p, and the next blocks of the run lie one deeper each. "Blocks used after p" is all
-blocks of those requests less what was taken over from them since, which is a sum over earlier runs: counted for all runs
+blocks of those requests less what later requests have reused, which is a sum over earlier runs: counted for all runs
 at once, bit by bit of p. The number of runs grows with the requests and not with the blocks (it is that of a
 link-cut tree's preferred paths), which is what makes 30 million block references a matter of seconds.
 
@@ -38,7 +38,7 @@ MAX_REFERENCES: Final = 36_000_000
 _SAMPLE_BITS: Final = 24
 _GROUPS: Final = 16
 _T_95: Final = 2.13  # Student's t for 95 % with 15 degrees of freedom
-_SPARE: Final = 1 << 21  # a batch comes before it is known to be too much
+_SPARE: Final = 1 << 21  # headroom: the limit is checked after a batch is added
 _PART: Final = 1 << 21  # references that are sorted at a time
 
 
@@ -47,23 +47,23 @@ def _numpy() -> Any:
 
 
 class BlockTrace:
-    """Takes requests in the order in which they came, and keeps what the curve needs.
+    """Accumulates the block references of requests in arrival order.
 
     Args:
         rate: Share of the blocks to keep, 0 < rate <= 1. ``None``: all, and fewer (a half, a quarter, ...) as soon as
-            they are more than ``most_references``.
-        most_references: The bound on memory.
+            they are more than ``max_references``.
+        max_references: The bound on memory.
     """
 
-    def __init__(self, *, rate: float | None = None, most_references: int = MAX_REFERENCES) -> None:
+    def __init__(self, *, rate: float | None = None, max_references: int = MAX_REFERENCES) -> None:
         self._np = _numpy()
         if rate is not None and not 0 < rate <= 1:
             raise ValueError(f"a sampling rate is above 0 and at most 1, not {rate}")
         self._fixed = rate is not None
         self._threshold = round((rate or 1.0) * (1 << _SAMPLE_BITS)) or 1
-        self._most = most_references
-        # One place for all, in which a smaller sample is made in place too. What is not written takes no memory.
-        self._hashes: Hashes = self._np.empty(min(most_references, MAX_REFERENCES) + _SPARE, self._np.uint64)
+        self._max_references = max_references
+        # One array, downsampled in place. Untouched pages take no memory.
+        self._hashes: Hashes = self._np.empty(min(max_references, MAX_REFERENCES) + _SPARE, self._np.uint64)
         self._lengths: list[Any] = []
         self._countable: list[Any] = []
         self._held = 0
@@ -78,7 +78,7 @@ class BlockTrace:
         return self._threshold / (1 << _SAMPLE_BITS)
 
     def add(self, ids: Hashes, lengths: Ints, countable: Ints, prompt_tokens: int) -> None:
-        """More requests.
+        """Appends a batch of requests.
 
         Args:
             ids: Content of the blocks, one number each, of all these requests one after the other.
@@ -94,7 +94,7 @@ class BlockTrace:
         self.prompt_tokens += prompt_tokens
         kept = self._sampled(hashes, lengths, countable)
         self._keep(*kept)
-        while not self._fixed and self._held > self._most:
+        while not self._fixed and self._held > self._max_references:
             self._threshold //= 2
             chunks = list(zip(self._lengths, self._countable, strict=True))
             self._lengths, self._countable, self._held, at = [], [], 0, 0
@@ -122,16 +122,16 @@ class BlockTrace:
         return _only(np, chosen, hashes, lengths, countable)
 
     def curve(self) -> HitCurve:
-        """The hit rate as a function of the size. The trace is used up: its memory is given back on the way."""
+        """Computes the hit curve. Consumes the trace and frees its memory."""
         np = self._np
         lengths = np.concatenate(self._lengths) if self._lengths else np.zeros(0, np.int32)
         countable = np.concatenate(self._countable) if self._countable else np.zeros(0, np.int32)
         hashes = self._hashes[: self._held]
         self._hashes, self._lengths, self._countable, self._held = np.empty(0, np.uint64), [], [], 0
         rate = self.rate
-        scatter = self._scatter(hashes, lengths, countable) if rate < 1 else None
+        scatter = self._sampling_error(hashes, lengths, countable) if rate < 1 else None
         before = _last_users(np, hashes, lengths)
-        del hashes  # what follows needs their room
+        del hashes  # frees memory for the next step
         whole = _depths(np, before, lengths, countable, rate, self.countable_references)
         return HitCurve(
             requests=self.requests,
@@ -142,11 +142,11 @@ class BlockTrace:
             error=None if scatter is None else scatter + abs(whole.missing) / rate,
         )
 
-    def _scatter(self, hashes: Hashes, lengths: Any, countable: Any) -> float:
-        """How far off the hits of the sample may be by chance at the worst of many sizes (95 %), in blocks."""
+    def _sampling_error(self, hashes: Hashes, lengths: Any, countable: Any) -> float:
+        """The largest 95 % sampling error over many sizes, in blocks."""
         np, rate = self._np, self.rate / _GROUPS
-        most = max(2.0, len(hashes) / self.rate)
-        sizes = np.concatenate((np.geomspace(1, most, 200), np.linspace(1, most, 200)))
+        largest = max(2.0, len(hashes) / self.rate)
+        sizes = np.concatenate((np.geomspace(1, largest, 200), np.linspace(1, largest, 200)))
         group_of = (hashes & np.uint64(_GROUPS - 1)).astype(np.uint8)
         hits = []
         for group in range(_GROUPS):
@@ -161,8 +161,8 @@ class BlockTrace:
 class HitCurve:
     """Hits against size. ``distinct`` and sizes are in blocks, of the whole trace also when it was sampled.
 
-    ``error``: how far off the hits may be at the worst size (95 %), in blocks: the scatter of the sample's parts, and what
-    was credited to depth zero, since how deep those references really were is not known. ``None``: nothing was sampled.
+    ``error`` is the largest 95 % error of the hits, in blocks: the sampling error plus the references credited to
+    depth zero, whose real depth is unknown. ``None`` without sampling.
     """
 
     requests: int
@@ -174,17 +174,16 @@ class HitCurve:
 
     @property
     def distinct(self) -> int:
-        """Different blocks."""
         return round(self.whole.distinct / self.rate)
 
     @property
-    def most_blocks(self) -> int:
-        """The smallest size that has all the hits that an endless pool would have; at least 1."""
+    def saturation_blocks(self) -> int:
+        """The smallest size that has all the hits that an unbounded pool would have; at least 1."""
         return max(1, round(self.whole.deepest / self.rate))
 
     @property
-    def most_hits(self) -> float:
-        """Blocks that an endless pool would have hit."""
+    def max_hits(self) -> float:
+        """Blocks that an unbounded pool would have hit."""
         return float(self.whole.hits((self.whole.deepest + 1) / self.rate))
 
     def hits(self, sizes: Any) -> Any:
@@ -277,8 +276,8 @@ def _depths(
     del before
     request = np.searchsorted(offsets, begins, side="right") - 1
     position = begins - offsets[request]
-    taken_over = _sum_of_larger_before(np, earlier, run_lengths) - position
-    first = offsets[request] - offsets[earlier + 1] - taken_over
+    reused = _sum_of_larger_before(np, earlier, run_lengths) - position
+    first = offsets[request] - offsets[earlier + 1] - reused
     length = np.clip(countable[request] - position, 0, run_lengths)
     counted = length > 0
     missing = countable_references * rate - int(countable.sum(dtype=np.int64)) if rate < 1 else 0.0

@@ -1,7 +1,7 @@
-"""From a demand in bytes to the settings of a pool that holds it. Pure; the arithmetic is the planner's own.
+"""Computes the pool settings for a demand in bytes, using the planner's arithmetic. No I/O.
 
-A pool evicts as soon as its use is above ``evict_high``, so it holds a demand only when that is below the threshold. What
-lies above is not wasted: a value that is written finds its room there, and when there is none the write fails.
+A pool evicts once its usage exceeds ``evict_high``, so the demand must fit below that threshold. The space above it
+is headroom for new values; without it, writes fail.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def size_pool(
     value_bytes: int | None = None,
     why: Sequence[str] = (),
 ) -> PoolSize:
-    """The smallest pool for it, in the planner's alignment.
+    """The smallest aligned pool that holds ``kv_bytes``.
 
     Args:
         kv_bytes: KV cache to hold, on all hosts together.
@@ -107,19 +107,19 @@ def size_pool(
     notes: list[str] = []
     sized = _sized(kv_bytes, cards, nodes, series, high, low)
     if value_bytes:
-        room = _room_percent(sized[0], value_bytes)
-        if room > 100 - high:
+        headroom = _headroom_percent(sized[0], value_bytes)
+        if headroom > 100 - high:
             if evict_high is not None:
                 notes.append(
-                    f"values of {format_size(value_bytes)} need {room:.1f} % of a segment above evict_high, and"
+                    f"values of {format_size(value_bytes)} need {headroom:.1f} % of a segment above evict_high, and"
                     f" {100 - high} % are there: some writes will fail; lower evict_high"
                 )
             else:
-                high = max(2, math.floor(100 - min(room, 98)))
+                high = max(2, math.floor(100 - min(headroom, 98)))
                 low = max(1, high - _gap())
                 sized = _sized(kv_bytes, cards, nodes, series, high, low)
                 notes.append(
-                    f"evict_high is {high}: values of {format_size(value_bytes)} need {room:.1f} % of a segment above it"
+                    f"evict_high is {high}: values of {format_size(value_bytes)} need {headroom:.1f} % of a segment above it"
                 )
     plan, pages, settings, remarks = sized
     if remarks.refusals:
@@ -185,7 +185,7 @@ def _gap() -> int:
     return defaults.evict_high - defaults.evict_low
 
 
-def _room_percent(plan: PoolPlan, value_bytes: int) -> float:
+def _headroom_percent(plan: PoolPlan, value_bytes: int) -> float:
     """What the policy keeps free above ``evict_high`` for such values, in percent of a segment."""
     headroom = float(PolicySettings.model_fields["value_headroom"].default)
     return 100 * headroom * value_bytes / max(1, plan.dram_bytes_per_provider)
@@ -225,18 +225,18 @@ def _any_host() -> Inventory:
 
 
 def _tight(kv_bytes: int, cards: int, nodes: int, series: Series, value_bytes: int | None) -> str:
-    """What the highest threshold would take instead, where it works."""
+    """A note with the smaller pool that the highest threshold would allow, or ""."""
     plan, _, _, remarks = _sized(kv_bytes, cards, nodes, series, MAX_HIGH, _TIGHT_LOW)
-    if remarks.refusals or (value_bytes and _room_percent(plan, value_bytes) > 100 - MAX_HIGH):
+    if remarks.refusals or (value_bytes and _headroom_percent(plan, value_bytes) > 100 - MAX_HIGH):
         return ""
     return (
         f"with evict_high = {MAX_HIGH} and evict_low = {_TIGHT_LOW} dram ="
-        f' "{_written(plan.capacity_bytes)}" would hold it, with less room for bursts'
+        f' "{_size_setting(plan.capacity_bytes)}" would hold it, with less room for bursts'
     )
 
 
-def _written(size: int) -> str:
-    """As settings write it, exact."""
+def _size_setting(size: int) -> str:
+    """Formats a size exactly, in the syntax of the settings."""
     for unit, factor in (("GiB", GIB), ("MiB", MIB)):
         if size % factor == 0:
             return f"{size // factor}{unit}"
@@ -245,7 +245,7 @@ def _written(size: int) -> str:
 
 def _snippet(pool: PoolSettings, why: Sequence[str]) -> str:
     lines = [f"# {line}" for line in why]
-    lines += ["[pool]", f'dram = "{_written(pool.dram)}"  # of the whole host']
+    lines += ["[pool]", f'dram = "{_size_setting(pool.dram)}"  # of the whole host']
     if pool.holders > 1:
         lines.append(f"holders = {pool.holders}")
     lines += [f"evict_high = {pool.evict_high}", f"evict_low = {pool.evict_low}"]

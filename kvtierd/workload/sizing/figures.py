@@ -1,4 +1,4 @@
-"""What one token takes, from each place that says it, and whether the places agree. Pure.
+"""Compares bytes-per-token figures from several sources and picks the most reliable. No I/O.
 
 "Per token" is what all cards of one engine keep for one token of context. The pool keeps one copy of it: engines that
 hold the same heads (or MLA's one latent) on several cards store it once (vLLM Ascend: one card of each group writes).
@@ -22,10 +22,9 @@ Source = Literal["log", "metrics", "config", "given"]
 class TokenFigure:
     """Bytes of KV cache per token, from one source.
 
-    ``kv_tokens`` and ``kv_bytes`` are the room of one engine's cache in tokens and in bytes over all its cards, where the
-    source says them. ``bytes_on_cards`` is what the engine's cards hold for one token, copies included; one copy is
-    ``bytes_per_token``: the same unless the source knows of copies. ``None`` is unknown: metrics may have only
-    ``kv_tokens``.
+    ``kv_tokens`` and ``kv_bytes`` are the capacity of one engine's cache over all its cards. ``bytes_on_cards`` is
+    the size of one token including its copies on other cards, ``bytes_per_token`` that of one copy. ``None`` is
+    unknown: metrics may give only ``kv_tokens``.
     """
 
     source: Source
@@ -43,18 +42,18 @@ class TokenFigure:
 
 
 def per_1k(bytes_per_token: float) -> str:
-    """For people; both meanings of GB, since MemCache's own files mean 2^30."""
+    """Formats the size of 1,000 tokens in GB and GiB, since MemCache's files use GB for 2^30 bytes."""
     return f"{bytes_per_token * 1000 / GB:.3f} GB ({bytes_per_token * 1000 / GIB:.3f} GiB)"
 
 
 def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
-    """Where two sources differ by more than 5 %: bytes that the cards hold per token, or room in tokens."""
-    told: list[str] = []
+    """Where two sources differ by more than 5 %: bytes that the cards hold per token, or capacity in tokens."""
+    messages: list[str] = []
     for one, other in itertools.combinations(figures, 2):
         if _differ(one.bytes_on_cards, other.bytes_on_cards):
             assert one.bytes_on_cards is not None
             assert other.bytes_on_cards is not None
-            told.append(
+            messages.append(
                 f"{one.source} says {one.bytes_on_cards:,.0f} bytes per token on the cards, {other.source}"
                 f" {other.bytes_on_cards:,.0f} ({other.bytes_on_cards / one.bytes_on_cards - 1:+.1%}): {_advice(one, other)}"
             )
@@ -64,7 +63,7 @@ def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
             times = other.kv_tokens / one.kv_tokens
             whole = round(max(times, 1 / times))
             same = whole > 1 and abs(max(times, 1 / times) / whole - 1) <= 0.01
-            told.append(
+            messages.append(
                 f"{one.source} says room for {one.kv_tokens:,} tokens, {other.source} for {other.kv_tokens:,}"
                 + (
                     f": {whole} times, as {whole} data-parallel engines counted together would have"
@@ -72,11 +71,11 @@ def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
                     else ": they are not of the same engine or start"
                 )
             )
-    return told
+    return messages
 
 
 def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
-    """The figure to go by: what a running engine measured before what its model's configuration gives.
+    """The most reliable figure: a measured one is preferred to one computed from config.json.
 
     Where the configuration knows that the cards hold copies, one copy counts: the measured figure is divided by their
     number.

@@ -1,4 +1,4 @@
-"""Bytes per token from a model's config.json and how it is spread over cards. Pure.
+"""Computes bytes per token from a model's config.json and the engine's parallelism. No I/O.
 
 Keys and values: ``2 x layers x key-value heads x size of a head x bytes of a number``. MLA keeps one vector of
 ``kv_lora_rank + qk_rope_head_dim`` numbers for each layer instead. Layers with a state (linear attention, Mamba) take
@@ -16,8 +16,8 @@ from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.models import (
     FULL_LAYERS,
-    INSIDE,
     KINDS,
+    NESTED_CONFIG_KEYS,
     STATE_LAYERS,
     WINDOW_LAYERS,
     AttentionKind,
@@ -32,12 +32,12 @@ _DTYPES: Final[Mapping[str, tuple[str, float]]] = {
     **dict.fromkeys(("int4", "c4", "fp4"), ("int4", 0.5)),
 }
 DTYPE_NAMES: Final = "bf16, fp16, fp32, fp8, int8, int4"
-_MOST: Final = 1_000_000  # layers, heads, sizes beyond it are no model's
+_MAX_DIMENSION: Final = 1_000_000  # no real model has more layers or heads, or larger sizes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Spread:
-    """How an engine is spread over cards: tensor, pipeline and data parallel. All at least 1."""
+    """The tensor, pipeline and data parallel sizes, each at least 1."""
 
     tensor: int = 1
     pipeline: int = 1
@@ -80,14 +80,14 @@ def figure_of_config(
 
     Args:
         config: config.json.
-        spread: Cards.
-        dtype: Numbers of the KV cache (``--kv-cache-dtype``); ``None`` or ``auto``: as the configuration says.
+        spread: The parallel sizes.
+        dtype: Data type of the KV cache (``--kv-cache-dtype``); ``None`` or ``auto``: as the configuration says.
 
     Raises:
         WorkloadError: ``sizing.model-unknown``, ``sizing.model-field``, ``sizing.dtype``, ``sizing.parallel``.
     """
     named = config.get("model_type")
-    inner = next((config[key] for key in INSIDE if isinstance(config.get(key), dict)), None)
+    inner = next((config[key] for key in NESTED_CONFIG_KEYS if isinstance(config.get(key), dict)), None)
     model = config if inner is None else {**_shared(config), **inner}
     model_type = model.get("model_type") if inner is not None else named
     kind = KINDS.get(model_type) if isinstance(model_type, str) else None
@@ -98,7 +98,7 @@ def figure_of_config(
     if model.get("is_encoder_decoder"):
         raise _unknown(config, f"{model_type} (encoder and decoder)")
     reader = _Model(str(model_type), model, kind)
-    number, number_bytes, dtype_note = _numbers(model, config, dtype)
+    number, number_bytes, dtype_note = _kv_dtype(model, config, dtype)
     return reader.figure(spread, number, number_bytes, dtype_note)
 
 
@@ -112,16 +112,16 @@ class _Model:
         self.notes: list[str] = []
 
     def figure(self, spread: Spread, number: str, number_bytes: float, dtype_note: str | None) -> TokenFigure:
-        layers = self._whole(self.kind.layers)
+        layers = self._required(self.kind.layers)
         caching, windowed = self._caching_layers(layers)
         latent = self.kind.attention == "latent"
         if latent:
-            rank, rope = self._whole(("kv_lora_rank",)), self._whole(("qk_rope_head_dim",))
+            rank, rope = self._required(("kv_lora_rank",)), self._required(("qk_rope_head_dim",))
             copies = float(spread.tensor)
             per_layer = (rank + rope) * number_bytes
             shape = f"MLA: {caching} layers x ({rank} + {rope}) x {number}"
             if self.kind.indexer:
-                index = self._whole(("index_head_dim",))
+                index = self._required(("index_head_dim",))
                 per_layer += index * 2
                 shape += f", and {index} x bf16 of the indexer"
                 self.notes.append("the sparse attention's indexer keys count as bf16, as on Ascend")
@@ -130,7 +130,7 @@ class _Model:
                     f"each of {spread.tensor} tensor-parallel cards holds the whole latent; the pool keeps it once"
                 )
         else:
-            heads = self._whole(self.kind.heads)
+            heads = self._required(self.kind.heads)
             kv_heads = self._kv_heads(heads)
             dim = self._head_dim(heads)
             copies = self._copies(kv_heads, spread.tensor)
@@ -174,7 +174,7 @@ class _Model:
 
     # -- fields
 
-    def _whole(self, names: tuple[str, ...]) -> int:
+    def _required(self, names: tuple[str, ...]) -> int:
         value = self._optional(names)
         if value is None:
             raise WorkloadError(
@@ -189,7 +189,7 @@ class _Model:
             value = self.config.get(name)
             if value is None:
                 continue
-            if isinstance(value, bool) or not isinstance(value, int) or not 0 < value <= _MOST:
+            if isinstance(value, bool) or not isinstance(value, int) or not 0 < value <= _MAX_DIMENSION:
                 raise WorkloadError(
                     f"{name} of {self.name} is {str(value)[:60]!r}, not a number of at least 1",
                     hint="give the config.json as it came with the model",
@@ -216,7 +216,7 @@ class _Model:
         dim = self._optional(self.kind.head_dim)
         if dim is not None:
             return dim
-        hidden = self._whole(self.kind.hidden)
+        hidden = self._required(self.kind.hidden)
         if hidden % heads:
             raise WorkloadError(
                 f"{self.name} has no head_dim, and {hidden} does not divide by {heads} heads",
@@ -253,24 +253,24 @@ class _Model:
         if pattern == "layer_types":
             return self._by_types(layers)
         if pattern == "period":
-            period, offset = self._whole(("attn_layer_period",)), config.get("attn_layer_offset", 0)
+            period, offset = self._required(("attn_layer_period",)), config.get("attn_layer_offset", 0)
             if isinstance(offset, bool) or not isinstance(offset, int) or not 0 <= offset < period:
-                raise self._odd("attn_layer_offset", offset)
+                raise self._bad_layer_field("attn_layer_offset", offset)
             return len(range(offset, layers, period)), 0
         if pattern == "pattern":
             text = config.get("hybrid_override_pattern")
             if not isinstance(text, str) or len(text) != layers or set(text) - set("M*-E"):
-                raise self._odd("hybrid_override_pattern", text)
+                raise self._bad_layer_field("hybrid_override_pattern", text)
             return text.count("*"), 0
         if pattern == "attn_type_list":
             kinds = config.get("attn_type_list")
             if not isinstance(kinds, list) or len(kinds) != layers or set(map(str, kinds)) - {"0", "1"}:
-                raise self._odd("attn_type_list", kinds)
+                raise self._bad_layer_field("attn_type_list", kinds)
             return sum(bool(kind) for kind in kinds), 0
         linear = config.get("linear_attn_config")
         full = linear.get("full_attn_layers") if isinstance(linear, dict) else None
         if not isinstance(full, list) or not 0 < len(full) <= layers:
-            raise self._odd("linear_attn_config.full_attn_layers", full)
+            raise self._bad_layer_field("linear_attn_config.full_attn_layers", full)
         return len(full), 0
 
     def _by_types(self, layers: int) -> tuple[int, int]:
@@ -282,12 +282,12 @@ class _Model:
             if self.name in {"qwen3_next", "granitemoehybrid", "lfm2", "lfm2_moe"} or self.name.startswith(
                 "qwen3_5"
             ):
-                raise self._odd("layer_types", None)
+                raise self._bad_layer_field("layer_types", None)
             self.notes.append("without layer_types every layer counts as full attention: an upper bound")
             return layers, 0
         known = FULL_LAYERS | WINDOW_LAYERS | STATE_LAYERS
         if not isinstance(types, list) or len(types) != layers:
-            raise self._odd("layer_types", types)
+            raise self._bad_layer_field("layer_types", types)
         strange = sorted({str(entry) for entry in types} - known)
         if strange:
             raise WorkloadError(
@@ -298,7 +298,7 @@ class _Model:
         windowed = sum(entry in WINDOW_LAYERS for entry in types)
         return sum(entry not in STATE_LAYERS for entry in types), windowed
 
-    def _odd(self, field: str, value: object) -> WorkloadError:
+    def _bad_layer_field(self, field: str, value: object) -> WorkloadError:
         return WorkloadError(
             f"{self.name} is a hybrid model, and {field} does not say which layers cache: {str(value)[:80]}",
             hint="give the config.json as it came with the model, or --log of a running engine",
@@ -306,15 +306,15 @@ class _Model:
         )
 
 
-def _numbers(
+def _kv_dtype(
     model: Mapping[str, Any], whole: Mapping[str, Any], dtype: str | None
 ) -> tuple[str, float, str | None]:
-    """(name, bytes of one number, a remark) of the KV cache."""
+    """(name, bytes per element, a remark) of the KV cache."""
     if dtype is not None and dtype.lower() != "auto":
         known = _DTYPES.get(dtype.lower())
         if known is None:
             raise WorkloadError(
-                f"{dtype!r} is not a type of numbers that is known for the KV cache",
+                f"{dtype!r} is not a known KV cache data type",
                 hint=f"write one of {DTYPE_NAMES}",
                 code="sizing.dtype",
             )
@@ -330,7 +330,7 @@ def _numbers(
     known = _DTYPES.get(str(written).removeprefix("torch.").lower())
     if known is None:
         raise WorkloadError(
-            f"the configuration does not say of which type the numbers are (torch_dtype is {str(written)[:40]})",
+            f"the configuration has no known data type (torch_dtype is {str(written)[:40]})",
             hint="name it: --dtype bf16",
             code="sizing.dtype",
         )

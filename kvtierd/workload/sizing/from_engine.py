@@ -1,8 +1,7 @@
-"""Bytes per token from what an engine says: its log, or its metrics. The drivers read the lines; this adds them up. Pure.
+"""Computes bytes per token from an engine's log or metrics, as parsed by the engine drivers. No I/O.
 
-Workers of one engine print a line each, data-parallel engines theirs beside them, and a log may hold several starts. So
-lines are kept apart by the process that wrote them, the last start of each engine counts, and of an engine's workers the
-smallest figure is the engine's (as vLLM itself takes it).
+Every worker and data-parallel replica logs its own lines, and a log may span several starts. Lines are therefore
+grouped by process, only the last start counts, and an engine's figure is the minimum over its workers (as in vLLM).
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ _NO_MEMORY_HINT: Final = (
 
 
 @dataclasses.dataclass(slots=True)
-class _Process:
-    """What one process said in the present start. ``pools``: (bytes, tokens) where it names pools."""
+class _LoggedSizes:
+    """The values that one process logged since its last start. ``pools`` are (bytes, tokens)."""
 
     memory_bytes: int | None = None
     pools: list[tuple[int, int]] = dataclasses.field(default_factory=list)
@@ -41,12 +40,12 @@ class _Process:
         return self.memory_bytes is not None or bool(self.pools)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return self.tokens is not None or self.by_concurrency is not None or self.blocks is not None
 
 
 class EngineLog:
-    """Takes a log line by line.
+    """Collects KV cache sizes from a log, line by line.
 
     Args:
         drivers: Those whose ``read_line`` may know the lines. One that raises is not asked again.
@@ -54,7 +53,7 @@ class EngineLog:
 
     def __init__(self, drivers: Mapping[str, EngineDriver]) -> None:
         self._drivers = dict(drivers)
-        self._engines: dict[str, dict[str, _Process]] = {}
+        self._engines: dict[str, dict[str, _LoggedSizes]] = {}
         self.starts = 1
         self.lines = 0
 
@@ -62,49 +61,49 @@ class EngineLog:
         """One line, or several that a progress bar's carriage returns have joined."""
         self.lines += 1
         for part in line.split("\r"):
-            said = self._read(part)
-            if said is not None:
-                self._take(part, said)
+            observed = self._read(part)
+            if observed is not None:
+                self._take(part, observed)
 
     def _read(self, line: str) -> EngineObservation | None:
         for name, driver in list(self._drivers.items()):
             try:
-                said = driver.read_line(line)
-            except Exception:  # noqa: BLE001 - foreign code: anything may come out of it
+                observed = driver.read_line(line)
+            except Exception:  # noqa: BLE001 - plugin code: anything may come out of it
                 del self._drivers[name]
                 continue
-            if said is not None and (
-                said.kv_memory_bytes is not None
-                or said.kv_tokens is not None
-                or said.kv_tokens_by_concurrency is not None
-                or said.kv_blocks is not None
+            if observed is not None and (
+                observed.kv_memory_bytes is not None
+                or observed.kv_tokens is not None
+                or observed.kv_tokens_by_concurrency is not None
+                or observed.kv_blocks is not None
             ):
-                return said
+                return observed
         return None
 
-    def _take(self, line: str, said: EngineObservation) -> None:
+    def _take(self, line: str, observed: EngineObservation) -> None:
         writer = _VLLM_PROCESS.search(line) or _SGLANG_RANK.search(line)
         name = writer[1].strip() if writer else ""
         replica = _REPLICA.search(name)
         engine = self._engines.setdefault(replica[1] if replica else "", {})
-        process = engine.setdefault(name, _Process())
-        if said.kv_memory_bytes is not None:
-            # Memory again after the room is known: the engine was started again.
-            others = any(p.has_room and not p.has_memory for p in engine.values())
-            if process.has_memory and (process.has_room or others):
+        process = engine.setdefault(name, _LoggedSizes())
+        if observed.kv_memory_bytes is not None:
+            # Memory again after the capacity is known: the engine was started again.
+            others = any(p.has_capacity and not p.has_memory for p in engine.values())
+            if process.has_memory and (process.has_capacity or others):
                 engine.clear()
-                process = engine.setdefault(name, _Process())
+                process = engine.setdefault(name, _LoggedSizes())
                 self.starts += 1
-            if said.kv_pool_tokens is not None:
-                process.pools.append((said.kv_memory_bytes, said.kv_pool_tokens))
+            if observed.kv_pool_tokens is not None:
+                process.pools.append((observed.kv_memory_bytes, observed.kv_pool_tokens))
             else:
-                process.memory_bytes = said.kv_memory_bytes
-        if said.kv_tokens is not None:
-            process.tokens = _least(process.tokens, said.kv_tokens)
-        if said.kv_tokens_by_concurrency is not None:
-            process.by_concurrency = _least(process.by_concurrency, said.kv_tokens_by_concurrency)
-        if said.kv_blocks is not None:
-            process.blocks = _least(process.blocks, said.kv_blocks)
+                process.memory_bytes = observed.kv_memory_bytes
+        if observed.kv_tokens is not None:
+            process.tokens = _least(process.tokens, observed.kv_tokens)
+        if observed.kv_tokens_by_concurrency is not None:
+            process.by_concurrency = _least(process.by_concurrency, observed.kv_tokens_by_concurrency)
+        if observed.kv_blocks is not None:
+            process.blocks = _least(process.blocks, observed.kv_blocks)
 
     def figure(self, *, cards: int, block_tokens: int | None = None) -> TokenFigure:
         """The figure of the last start.
@@ -120,7 +119,7 @@ class EngineLog:
         found = [self._one(engine, cards, block_tokens) for engine in self._filled()]
         figures = [figure for figure in found if figure is not None]
         if not figures:
-            raise self._nothing()
+            raise self._no_figure_error()
         least = min(figures, key=lambda figure: figure.kv_tokens or 0)
         notes = list(least.notes)
         if len(figures) > 1:
@@ -132,8 +131,8 @@ class EngineLog:
             notes.append(f"the log has {self.starts} starts: the last one counts")
         return dataclasses.replace(least, notes=tuple(notes))
 
-    def _filled(self) -> list[dict[str, _Process]]:
-        """The engines; lines that do not say of which replica they are belong to all that lack such a line."""
+    def _filled(self) -> list[dict[str, _LoggedSizes]]:
+        """The processes by replica. Lines without a replica number apply to every replica that lacks such a line."""
         unnamed = self._engines.get("", {})
         named = [engine for key, engine in self._engines.items() if key]
         if not named:
@@ -144,12 +143,14 @@ class EngineLog:
                 name: process
                 for name, process in unnamed.items()
                 if (process.has_memory and not any(p.has_memory for p in engine.values()))
-                or (process.has_room and not any(p.has_room for p in engine.values()))
+                or (process.has_capacity and not any(p.has_capacity for p in engine.values()))
             }
             filled.append({**more, **engine})
         return filled
 
-    def _one(self, engine: dict[str, _Process], cards: int, block_tokens: int | None) -> TokenFigure | None:
+    def _one(
+        self, engine: dict[str, _LoggedSizes], cards: int, block_tokens: int | None
+    ) -> TokenFigure | None:
         processes = engine.values()
         memory = [p.memory_bytes for p in processes if p.memory_bytes is not None]
         pools = [p.pools for p in processes if p.pools]
@@ -175,20 +176,20 @@ class EngineLog:
                 )
             tokens = blocks * block_tokens
             notes.append(f"{blocks:,} blocks of {block_tokens} tokens")
-        room = tokens if tokens is not None else by_concurrency
+        capacity = tokens if tokens is not None else by_concurrency
         if tokens and by_concurrency and abs(by_concurrency - tokens) > DISAGREEMENT * tokens:
             notes.append(
                 f"a hybrid model: the log says {tokens:,} tokens, but {by_concurrency:,} by its maximum concurrency, which"
                 " counts"
             )
-            room = by_concurrency
-        if room is not None and room <= 0:
+            capacity = by_concurrency
+        if capacity is not None and capacity <= 0:
             raise WorkloadError(
                 "the log says that the KV cache has room for 0 tokens",
                 hint=_NO_MEMORY_HINT,
                 code="sizing.no-memory",
             )
-        if room is None or not (memory or pools):
+        if capacity is None or not (memory or pools):
             return None
         if pools:
             per_card = min(pools, key=lambda several: sum(size for size, _ in several))
@@ -205,20 +206,20 @@ class EngineLog:
                 )
         else:
             card_bytes = min(memory)
-            on_cards = cards * card_bytes / room
+            on_cards = cards * card_bytes / capacity
         return TokenFigure(
             source="log",
             bytes_per_token=on_cards,
             bytes_on_cards=on_cards,
-            kv_tokens=room,
+            kv_tokens=capacity,
             kv_bytes=card_bytes * cards,
-            details=f"{cards} x {format_size(card_bytes)} / {room:,} tokens",
+            details=f"{cards} x {format_size(card_bytes)} / {capacity:,} tokens",
             notes=tuple(notes),
         )
 
-    def _nothing(self) -> WorkloadError:
+    def _no_figure_error(self) -> WorkloadError:
         processes = [p for engine in self._engines.values() for p in engine.values()]
-        if any(p.has_room for p in processes):
+        if any(p.has_capacity for p in processes):
             return WorkloadError(
                 "the log says how many tokens the KV cache holds, but not how much memory it has",
                 hint='look for "Available KV cache memory" or "Available memory" (vLLM), "KV Cache is allocated" (SGLang):'
@@ -249,7 +250,7 @@ def figure_of_metrics(
         text: One scrape.
         drivers: Those whose ``observe`` may know it.
         cards: Cards of one engine.
-        replicas: Data-parallel engines whose room the scrape adds up (vLLM).
+        replicas: Data-parallel engines whose capacity the scrape adds up (vLLM).
 
     Raises:
         WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache.
@@ -259,14 +260,14 @@ def figure_of_metrics(
     for name, driver in drivers.items():
         try:
             seen = driver.observe(text)
-        except Exception as error:  # noqa: BLE001 - foreign code; ValueError when the scrape is another engine's
+        except Exception as error:  # noqa: BLE001 - plugin code; ValueError when the scrape is another engine's
             reasons.append(f"{name}: {error}")
             continue
-        room = seen.kv_tokens or seen.l1_capacity_tokens
-        if not room:
-            reasons.append(f"{name}: no room of the KV cache in it")
+        capacity = seen.kv_tokens or seen.l1_capacity_tokens
+        if not capacity:
+            reasons.append(f"{name}: no KV cache capacity in it")
             continue
-        tokens = room // replicas if seen.kv_tokens is None else room
+        tokens = capacity // replicas if seen.kv_tokens is None else capacity
         memory = seen.kv_memory_bytes
         if memory is not None and memory <= 0:
             raise WorkloadError(
@@ -285,7 +286,7 @@ def figure_of_metrics(
                 details=f"{tokens:,} tokens" + (f", {cards} x {format_size(memory)}" if memory else ""),
                 notes=()
                 if memory
-                else ("these metrics say no memory: bytes per token need --log or --config",),
+                else ("these metrics have no memory size: bytes per token need --log or --config",),
             )
         )
     if found:  # engines that borrow vLLM's names are known to several drivers: the one that reads more counts
@@ -304,7 +305,6 @@ def format_bytes(size: int) -> str:
 
 
 def engine_log(lines: Iterable[str], drivers: Mapping[str, EngineDriver]) -> EngineLog:
-    """All the lines taken."""
     log = EngineLog(drivers)
     for line in lines:
         log.add(line)

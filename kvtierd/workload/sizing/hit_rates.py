@@ -1,4 +1,4 @@
-"""The curve as people read it: hit rate against bytes of pool, its knee, and how sure it is."""
+"""Converts a hit curve to hit rate by pool size in bytes, with its knee and sampling error."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class Point:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HitRates:
-    """``points`` by size. ``knee``: the smallest pool with 90 % of the hits that an endless one would have.
+    """``points`` by size. ``knee``: the smallest pool with 90 % of the hits that an unbounded one would have.
 
-    ``max_hit_rate`` is that of the endless pool, reached at ``all_bytes``. ``error`` (of the hit rate, about 95 % sure) is
-    ``None`` when every block was looked at.
+    ``max_hit_rate`` is that of the unbounded pool, reached at ``all_bytes``. ``error`` (of the hit rate, about 95 % sure) is
+    ``None`` when the trace was not sampled.
     """
 
     points: tuple[Point, ...]
@@ -62,13 +62,13 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
         rate = min(1.0, float(curve.hits(blocks)) * share)
         return Point(round(blocks * block_bytes), rate)
 
-    sizes = _sizes(curve.most_blocks)
-    most = min(1.0, curve.most_hits * share)
+    sizes = _sizes(curve.saturation_blocks)
+    most = min(1.0, curve.max_hits * share)
     return HitRates(
         points=tuple(at(blocks) for blocks in sizes),
         knee=at(size_for(curve, KNEE_SHARE)),
         max_hit_rate=most,
-        all_bytes=round(curve.most_blocks * block_bytes),
+        all_bytes=round(curve.saturation_blocks * block_bytes),
         requests=curve.requests,
         blocks=curve.references,
         distinct_blocks=curve.distinct,
@@ -78,14 +78,16 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
     )
 
 
-def size_for(curve: HitCurve, share_of_most: float) -> int:
-    """Blocks of the smallest pool with this share (0 to 1) of an endless pool's hits."""
-    hits = share_of_most * curve.most_hits * (1 - 1e-12)
-    return bisect.bisect_left(range(curve.most_blocks), hits, lo=1, key=lambda size: float(curve.hits(size)))
+def size_for(curve: HitCurve, share_of_max: float) -> int:
+    """Blocks of the smallest pool with this share (0 to 1) of an unbounded pool's hits."""
+    hits = share_of_max * curve.max_hits * (1 - 1e-12)
+    return bisect.bisect_left(
+        range(curve.saturation_blocks), hits, lo=1, key=lambda size: float(curve.hits(size))
+    )
 
 
 def _sizes(most: int) -> list[int]:
-    """Sizes to draw: half of them even, half of them even on a logarithmic scale."""
+    """The sizes to plot: half spaced linearly, half logarithmically."""
     np = need("numpy", "compute hit rates against pool sizes")
     even = np.linspace(1, most, _POINTS // 2)
     logarithmic = np.geomspace(1, most, _POINTS // 2)

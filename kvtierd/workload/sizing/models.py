@@ -1,4 +1,4 @@
-"""Which kinds of attention the models have that we know, by ``model_type`` of their config.json. Pure data.
+"""The attention layout of known models, by the ``model_type`` of their config.json.
 
 A model that is not listed is not guessed at: two models of one field set can cache quite different things. Read from
 the models' published configurations and the engines' cache layouts.
@@ -18,7 +18,7 @@ Pattern = Literal[
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class AttentionKind:
-    """How a model family says what it caches.
+    """Which fields of config.json describe a model family's KV cache.
 
     ``attention``: ``heads`` caches keys and values of its key-value heads (MHA, GQA, MQA), ``latent`` one compressed
     vector for each token and layer (MLA). ``pattern``: how the configuration says which layers have attention at all,
@@ -81,8 +81,8 @@ KINDS: Final[Mapping[str, AttentionKind]] = {
     ),
 }  # fmt: skip
 
-INSIDE: Final = ("text_config", "llm_config", "language_config", "thinker_config")
-"""Where models that also see or hear keep the configuration of the part that caches."""
+NESTED_CONFIG_KEYS: Final = ("text_config", "llm_config", "language_config", "thinker_config")
+"""The keys under which multimodal models nest their language model's configuration."""
 
 FULL_LAYERS: Final = frozenset({"full_attention", "attention", "global_attention", "global"})
 WINDOW_LAYERS: Final = frozenset({"sliding_attention", "chunked_attention", "local_attention", "local"})

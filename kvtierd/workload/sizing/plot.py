@@ -1,4 +1,4 @@
-"""The curve as a picture."""
+"""Plots hit rate against pool size."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kvtierd.workload.sizing.figures import GB
 from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, HitRates
 
 FORMATS: Final = (".png", ".svg")
-_LOGARITHMIC_BELOW: Final = 0.05  # a knee this far left of the end could not be seen on an even scale
+_LOGARITHMIC_BELOW: Final = 0.05  # a knee this far left of the end could not be seen on a linear scale
 _TB: Final = 1000 * GB
 
 
 def check_plot(path: Path) -> None:
-    """Before the work: whether the plot can be written there.
+    """Checks, before a long computation, that the plot can be written.
 
     Raises:
         WorkloadError: ``sizing.plot``, ``workload.missing-package``.

@@ -1,11 +1,11 @@
-"""Datasets and request traces as blocks of prompts, in the order in which they are asked.
+"""Converts datasets and request traces to sequences of prompt blocks, in arrival order.
 
 Forms: QA pairs, ShareGPT, OpenAI messages, Mooncake's trace (block ids instead of text), and a vLLM log that was written
 with ``--enable-log-requests``. Text becomes tokens by the engine's tokenizer, or by UTF-8 bytes when there is none. A
 block is ``block_tokens`` tokens; the rest of a prompt that fills no block is not cached, as in the engines.
 
-A conversation is one request for each question, with everything before it in its prompt. What the prompt looks like
-in detail is the engine's chat template's affair: here each message is its role, a line break and its text.
+Each question of a conversation is one request whose prompt includes the history. The engine's chat template is
+approximated: a message is its role, a line break and its text.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvtierd.workload.sizing.curve import BlockTrace
 TraceForm = Literal["qa", "sharegpt", "openai", "mooncake", "vllm-log"]
 
 _BATCH_BLOCKS: Final = 1_000_000
-_PROBED: Final = 200  # requests that tell a trace's block size
+_PROBED: Final = 200  # requests used to detect a trace's block size
 _AGREE: Final = 0.9
 _USUAL_BLOCKS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)  # tokens; Mooncake's own traces have 512
 _LOG_LINES: Final = 20_000  # without a request among them it is no log of requests
@@ -54,7 +54,7 @@ Encode = Callable[[str], Sequence[int]]
 
 @dataclasses.dataclass(slots=True)
 class TraceFacts:
-    """What was read, and in which way: to be said beside the curve.
+    """Statistics and notes about a trace, shown with its curve.
 
     ``block_tokens`` is that of the trace, which for one with block ids need not be the one that was asked for.
     """
@@ -79,17 +79,17 @@ def read_trace(
     rate: float | None = None,
     progress: Progress | None = None,
 ) -> tuple[BlockTrace, TraceFacts]:
-    """Reads all of it.
+    """Reads a whole trace.
 
     Args:
         path: The file; gzip and zstd are unpacked.
         block_tokens: The engine's block size in tokens.
         skips: Counts what could not be used.
-        form: ``None``: told by the first record.
+        form: ``None``: detected from the first record.
         tokenizer: ``tokenizer.json``, or a directory that has one. ``None``: one byte of text is one token.
         concurrent: So many conversations go on at a time, in turns; 1: one after the other.
-        rate: Share of the blocks to look at; see :class:`BlockTrace`.
-        progress: Is told how many bytes have been read.
+        rate: Share of the blocks to sample; see :class:`BlockTrace`.
+        progress: Called with the bytes read so far.
 
     Raises:
         WorkloadError: ``sizing.form``, ``sizing.tokenizer``, ``sizing.block-size``, and those of reading datasets.
@@ -125,7 +125,7 @@ def read_trace(
 
 
 def trace_form(path: Path) -> TraceForm:
-    """The file's form by its content.
+    """Detects a file's format from its content.
 
     Raises:
         WorkloadError: ``sizing.form``; ``dataset.empty`` for a file without a record; those of reading datasets.
@@ -214,7 +214,7 @@ class _Prompt:
 
 
 class _Blocks:
-    """Cuts tokens that come piece by piece into blocks and names each by its content."""
+    """Splits a token stream into blocks and hashes each."""
 
     def __init__(self, block_tokens: int) -> None:
         self._size = block_tokens
@@ -223,7 +223,6 @@ class _Blocks:
         self.names: list[int] = []
 
     def add(self, tokens: Sequence[int]) -> None:
-        """The next tokens."""
         self.tokens += len(tokens)
         rest = [*self._rest, *tokens]
         whole = len(rest) - len(rest) % self._size
@@ -255,7 +254,7 @@ def _logged_prompts(
         line = raw.decode("utf-8", "replace")
         line = line[line.index(_LOGGED) :]
         written = _PROMPT.search(line)
-        # Behind the prompt: the client's own text could hold the label.
+        # Search after the prompt: the client's own text could hold the label.
         listed = _TOKEN_IDS.search(line, written.end() if written else 0)
         blocks = _Blocks(facts.block_tokens)
         if listed is not None:
@@ -346,7 +345,7 @@ class _Batch:
             self.flush()
 
     def flush(self) -> None:
-        """Hands over what is there."""
+        """Adds the collected requests to the trace."""
         if not self._lengths:
             return
         np = self._np

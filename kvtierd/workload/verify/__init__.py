@@ -1,1 +1,1 @@
-"""Proof that an engine's tiers work: the same text comes back from each of them, and from no other."""
+"""Verifies that each cache tier of an engine serves a prompt and yields the same output."""

@@ -1,4 +1,4 @@
-"""Asks an engine the same prompt four times and finds out which tier answered.
+"""Sends an engine the same prompt four times and checks which tier served it.
 
 Cold; from L1; then L1 and L2 are emptied and it must come from L3; then from L1 again. L3 itself is never emptied.
 An engine without L3 is asked twice, which proves L1.
@@ -21,10 +21,10 @@ from kvtierd.http_get import http_get
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.workload.verify.subject import EngineUnderTest
 from kvtierd.workload.verify.verdict import (
-    ENOUGH,
+    MIN_RESTORED_SHARE,
     Fault,
+    RestoreContext,
     StepName,
-    Stored,
     VerifyStep,
     enough_restored,
     judge_again,
@@ -37,18 +37,18 @@ from kvtierd.workload.verify.verdict import (
 
 TEXT = "alice_in_wonderland.txt"
 TRIES = 3
-REST_SECONDS = 1.5
+STABLE_SECONDS = 1.5
 COUNTED_SECONDS = 5.0
 SCRAPE_SECONDS = 5.0
-FEW_TOKENS = 64
-"""What kvtierd's own proof of readiness may have asked an engine that nobody else uses."""
+MAX_PROBE_TOKENS = 64
+"""The prompt tokens that kvtierd's readiness probe may account for on an otherwise unused engine."""
 
 Say = Callable[[str], None]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ProofOptions:
-    """How to prove.
+    """The options of a verification.
 
     ``length`` is the prompt's in characters. ``settle_seconds`` is waited before L1 is emptied when the engine does not
     say how much it has written to L3. ``yes``: others' blocks in L1 and L2 may be dropped. ``restart``: empty them by a
@@ -67,7 +67,7 @@ class ProofOptions:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Proof:
-    """What came out. ``fault`` ``None``: every step held. ``l1_only``: L1 is proved, and there is no L3."""
+    """The result. ``fault`` is ``None`` if every step passed; ``l1_only`` means that L1 works and there is no L3."""
 
     engine: str
     seed: int
@@ -78,15 +78,15 @@ class Proof:
 
 
 async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
-    """The whole proof, within its deadline.
+    """Runs all steps within the deadline.
 
     Raises:
-        KvtierError: The engine does not answer, or others' blocks would be dropped without leave (``verify.in-use``).
+        KvtierError: The engine does not answer, or others' blocks would be dropped without --yes (``verify.in-use``).
     """
-    run = _Run(subject, options, say)
+    run = _Verification(subject, options, say)
     try:
         async with asyncio.timeout(options.deadline_seconds):
-            await run.everything()
+            await run.run_steps()
     except TimeoutError:
         run.fault = Fault(
             "deadline",
@@ -98,7 +98,7 @@ async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Pr
     )
 
 
-class _Run:
+class _Verification:
     def __init__(self, subject: EngineUnderTest, options: ProofOptions, say: Say) -> None:
         self._subject, self._options, self._say = subject, options, say
         self._prompt = prompt_of(options.seed, options.length)
@@ -111,13 +111,13 @@ class _Run:
         self.l1_only = False
         self._loses_pool = options.restart and subject.holds_pool
 
-    async def everything(self) -> None:
+    async def run_steps(self) -> None:
         self._model = self._model or await self._served_model()
-        first = await self._look()
+        first = await self._scrape()
         subject = self._subject
         has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
         if has_l3:
-            await self._check_leave(first)
+            await self._check_flush_allowed(first)
         self._written_before = None if first is None else first.l3_written_tokens
         cold = await self._step("cold")
         if self._stop(judge_cold(cold)):
@@ -126,11 +126,11 @@ class _Run:
         if self._stop(judge_warm(warm)):
             return
         if not has_l3:  # it may have one that is not the pool
-            look = await self._look()
-            if subject.detached or not shows_l3(warm, look.l3_query_tokens if look else None):
+            sample = await self._scrape()
+            if subject.detached or not shows_l3(warm, sample.l3_query_tokens if sample else None):
                 self._end_without_l3(cold, warm)
                 return
-            await self._check_leave(first)
+            await self._check_flush_allowed(first)
         restored = await self._restore(warm)
         if restored is None:
             return
@@ -154,7 +154,7 @@ class _Run:
             )
 
     async def _restore(self, warm: VerifyStep) -> VerifyStep | None:
-        """Empties L1 and L2 and asks; some times, since L3 is written behind the request."""
+        """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously."""
         wanted = warm.tokens.l1 or 0
         await self._wait_written(wanted)
         for attempt in range(TRIES):
@@ -169,37 +169,37 @@ class _Run:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted} tokens: once more")
             await asyncio.sleep(2.0 * 2**attempt)
-        look = await self._look()
-        stored = Stored(
-            written_tokens=self._written(look),
-            has_l3=None if look is None else look.l3_query_tokens is not None,
-            l2_capacity_tokens=None if look is None else look.l2_capacity_tokens,
+        sample = await self._scrape()
+        stored = RestoreContext(
+            written_tokens=self._written(sample),
+            has_l3=None if sample is None else sample.l3_query_tokens is not None,
+            l2_capacity_tokens=None if sample is None else sample.l2_capacity_tokens,
             after_restart=self._options.restart,
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
             pool_lost=self._loses_pool,
         )
         return None if self._stop(judge_restored(warm, restored, stored)) else restored
 
-    async def _only_probed(self, look: EngineObservation) -> bool:
-        """Whether all its requests so far were of the size of kvtierd's idle probe; one more tells that size."""
-        talk, asked = self._subject.spec.talk, look.l1_query_tokens
-        requests = max((look.ttft_buckets or {}).values(), default=0)
-        if talk is None or talk.generation is None or asked is None or asked > requests * FEW_TOKENS:
+    async def _only_probed(self, sample: EngineObservation) -> bool:
+        """Whether the engine has served only idle probes. Sends one probe to learn its size."""
+        talk, asked = self._subject.spec.talk, sample.l1_query_tokens
+        requests = max((sample.ttft_buckets or {}).values(), default=0)
+        if talk is None or talk.generation is None or asked is None or asked > requests * MAX_PROBE_TOKENS:
             return False
         try:
             body = await self._subject.ask(talk.generation, timeout_seconds=SCRAPE_SECONDS)
-            return asked <= FEW_TOKENS + requests * (self._subject.driver.tokens(body).prompt or 0)
+            return asked <= MAX_PROBE_TOKENS + requests * (self._subject.driver.tokens(body).prompt or 0)
         except (KvtierError, ValueError):
             return False
 
-    async def _check_leave(self, look: EngineObservation | None) -> None:
-        """Emptying L1 and L2 costs whoever uses the engine what it has cached for them."""
+    async def _check_flush_allowed(self, sample: EngineObservation | None) -> None:
+        """Requires --yes if the engine is in use, since flushing drops other users' cached blocks."""
         if self._options.yes:
             return
-        asked = None if look is None else look.l1_query_tokens
-        if asked is not None and asked <= FEW_TOKENS:
+        asked = None if sample is None else sample.l1_query_tokens
+        if asked is not None and asked <= MAX_PROBE_TOKENS:
             return
-        if look is not None and await self._only_probed(look):
+        if sample is not None and await self._only_probed(sample):
             return
         how = "is not known to be unused" if asked is None else f"has served {asked:,} prompt tokens already"
         what = "restarted" if self._options.restart else "emptied"
@@ -207,7 +207,7 @@ class _Run:
         raise WorkloadError(
             f"{self._subject.spec.name} {how}: its L1 and L2 have to be {what} for the proof",
             why=f"whoever uses it then waits for what was cached there; {l3}",
-            hint="add --yes when that may be",
+            hint="add --yes to accept that",
             code="verify.in-use",
         )
 
@@ -242,10 +242,10 @@ class _Run:
         return True
 
     async def _wait_written(self, wanted: int) -> None:
-        """Until L3 has what it is to give back and its counter rests, or for a fixed time where nothing counts."""
+        """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter."""
         self.doing = "writing to L3"
-        look = await self._look()
-        if look is None or look.l3_written_tokens is None:
+        sample = await self._scrape()
+        if sample is None or sample.l3_written_tokens is None:
             self._say(
                 f"waiting {self._options.settle_seconds:g} s for L3 to be written (the engine does not count it)"
             )
@@ -253,24 +253,24 @@ class _Run:
             return
         self._say("waiting until L3 has been written")
         deadline = time.monotonic() + self._options.deadline_seconds / 3
-        last, rested = self._written(look), time.monotonic()
+        last, changed_at = self._written(sample), time.monotonic()
         while time.monotonic() < deadline:
-            now = self._written(await self._look())
+            now = self._written(await self._scrape())
             if now != last:
-                last, rested = now, time.monotonic()
-            if (now or 0) >= ENOUGH * wanted and time.monotonic() - rested >= REST_SECONDS:
+                last, changed_at = now, time.monotonic()
+            if (now or 0) >= MIN_RESTORED_SHARE * wanted and time.monotonic() - changed_at >= STABLE_SECONDS:
                 return
             await asyncio.sleep(0.25)
 
-    def _written(self, look: EngineObservation | None) -> int | None:
-        if look is None or look.l3_written_tokens is None:
+    def _written(self, sample: EngineObservation | None) -> int | None:
+        if sample is None or sample.l3_written_tokens is None:
             return None
-        return look.l3_written_tokens - (self._written_before or 0)
+        return sample.l3_written_tokens - (self._written_before or 0)
 
     async def _step(self, name: StepName) -> VerifyStep:
         self.doing = name
         self._say(f"asking: {name}")
-        before = await self._look()
+        before = await self._scrape()
         started = time.perf_counter()
         body = await self._subject.ask(self._call(), timeout_seconds=self._options.deadline_seconds + 5)
         seconds = time.perf_counter() - started
@@ -292,13 +292,13 @@ class _Run:
         return step
 
     async def _counted(self, tokens: TierTokens, before: EngineObservation | None) -> TierTokens:
-        """The tiers' parts by the growth of the engine's counters, where its answer does not say them."""
+        """Derives the tokens per tier from counter deltas, for engines whose responses lack them."""
         if before is None or before.l1_query_tokens is None or tokens.prompt is None:
             return tokens
         asked = 0
         deadline = time.monotonic() + COUNTED_SECONDS
         while True:
-            after = await self._look()
+            after = await self._scrape()
             if after is not None and after.l1_query_tokens is not None:
                 asked = after.l1_query_tokens - before.l1_query_tokens
             if asked >= tokens.prompt or time.monotonic() > deadline:
@@ -306,7 +306,7 @@ class _Run:
             await asyncio.sleep(0.1)
         if after is None or asked < tokens.prompt:
             return tokens
-        if asked > tokens.prompt + FEW_TOKENS:  # more than an idle probe
+        if asked > tokens.prompt + MAX_PROBE_TOKENS:  # more than an idle probe
             remark = "others used the engine meanwhile: its counters are of all requests together"
             if remark not in self.remarks:
                 self.remarks.append(remark)
@@ -315,7 +315,7 @@ class _Run:
         return TierTokens(prompt=tokens.prompt, l1=l1, l2=l2, l3=l3, computed=max(0, tokens.prompt - found))
 
     def _call(self) -> HttpCall:
-        """Greedy and of a fixed length. ``return_cached_tokens_details`` is SGLang's; others pass over it."""
+        """Greedy and of a fixed length. ``return_cached_tokens_details`` is SGLang's; others ignore it."""
         body = {
             "model": self._model,
             "prompt": self._prompt,
@@ -339,8 +339,8 @@ class _Run:
                 code="verify.answer",
             ) from None
 
-    async def _look(self) -> EngineObservation | None:
-        """What the engine's metrics say; ``None`` when there are none to be had."""
+    async def _scrape(self) -> EngineObservation | None:
+        """Scrapes the engine's metrics; ``None`` if they are unavailable."""
         url = self._subject.spec.metrics_url
         if url is None:
             return None
@@ -359,16 +359,16 @@ def prompt_of(seed: int, length: int) -> str:
     """Words at random, so that no other prompt begins like this one; the same seed gives the same prompt."""
     text = resources.files("kvtierd.data").joinpath(TEXT).read_text(encoding="utf-8")
     words = sorted(set(re.findall(r"[a-z]{3,}", text)))
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     drawn = [f"{seed:x}"]
     size = len(drawn[0])
     while size < length:
-        drawn.append(chance.choice(words))
+        drawn.append(rng.choice(words))
         size += len(drawn[-1]) + 1
     return " ".join(drawn)[:length]
 
 
 def _grown(before: EngineObservation, after: EngineObservation, field: str) -> int | None:
-    """The growth of a counter. One that appears with its first count has grown from nothing."""
+    """A counter's increase; one that was absent before counts from zero."""
     new = getattr(after, field)
     return None if new is None else new - (getattr(before, field) or 0)

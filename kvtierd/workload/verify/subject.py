@@ -1,4 +1,4 @@
-"""What is verified: an engine that kvtierd runs, or one that somebody else does."""
+"""Describes the engine to verify, whether managed by kvtierd or given by URL."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import EngineTalk, HttpCall, NodePlan, UnitSpec
 from kvtierd.plugins import PluginSet
 
-NEAR = ("L1+L2", "L1")
-"""How the tiers above L3 are emptied: an engine with an L2 empties both at once, one without knows no L2."""
+UPPER_TIERS = ("L1+L2", "L1")
+"""The flush targets for the tiers above L3, for engines with and without an L2."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineUnderTest:
-    """An engine and how to speak with it. ``flush`` empties L1 and L2; ``None``: it cannot, ``no_flush`` says why.
+    """An engine and its controls. ``flush`` empties L1 and L2; if it is ``None``, ``no_flush`` says why.
 
-    ``restart`` starts it anew and returns when it is ready; ``None``: nobody here may. ``holds_pool``: memory of the
-    pool is in its processes. ``l3_optional``: its settings ask for no pool. ``detached``: who took L3 off it, if anybody.
+    ``restart`` restarts it and waits until it is ready (``None`` for an unmanaged engine). ``holds_pool``: its
+    processes hold pool memory. ``l3_optional``: its settings ask for no pool. ``detached``: who detached L3, if
+    anybody.
     """
 
     spec: UnitSpec
@@ -62,7 +63,7 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
             hint="verify it on the node of its head",
             code="verify.no-http",
         )
-    flush = next((talk.flush[near] for near in NEAR if near in talk.flush), None)
+    flush = next((talk.flush[near] for near in UPPER_TIERS if near in talk.flush), None)
     return EngineUnderTest(
         spec=spec,
         driver=plugins.driver(spec.plugin),
@@ -80,7 +81,7 @@ def foreign(
     """A server that kvtierd does not run. ``kind`` is a driver's name, or its beginning: ``vllm``, ``sglang``.
 
     Args:
-        env: What of the server's environment its driver must know to flush it.
+        env: The server's environment variables that its driver needs for flushing.
 
     Raises:
         UsageError: The address or the kind is wrong.

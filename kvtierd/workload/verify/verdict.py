@@ -1,4 +1,4 @@
-"""What the answers of a proof mean. Pure: no I/O, no clock."""
+"""Evaluates the steps of a verification and diagnoses failures. No I/O."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from kvtierd.plan.engine import TierTokens
 
 StepName = Literal["cold", "warm", "restored", "again"]
 
-ENOUGH: Final = 0.9
-"""Share of what L1 had that must come back from L3. The last blocks may be missing: tiers cut at other borders."""
+MIN_RESTORED_SHARE: Final = 0.9
+"""Share of what L1 had that must come back from L3. The last blocks may be missing: block sizes differ by tier."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -24,11 +24,11 @@ class VerifyStep:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Stored:
-    """What is known about the way into L3 and back.
+class RestoreContext:
+    """Facts about L3 that help diagnose a failed restore.
 
     ``written_tokens`` is how many tokens L3 took since before the first request, ``None`` when the engine does not say.
-    ``l2_capacity_tokens`` is the room of the engine's own second tier, through which SGLang brings back what L3 has.
+    ``l2_capacity_tokens`` is the capacity of the engine's own second tier, through which SGLang brings back what L3 has.
     ``after_restart``: L1 and L2 were emptied by a restart, not by a flush. ``pool_lost``: memory of the pool went with it.
     """
 
@@ -58,7 +58,7 @@ def judge_cold(cold: VerifyStep) -> Fault | None:
     if found * 10 > (tokens.prompt or 0):
         return Fault(
             "not-cold",
-            f"the first request was served from a cache already ({_told(tokens)})",
+            f"the first request was served from a cache already ({_describe(tokens)})",
             "use another --seed: with this one the prompt was asked before",
         )
     return None
@@ -72,14 +72,14 @@ def judge_warm(warm: VerifyStep) -> Fault | None:
     if not tokens.l1:
         return Fault(
             "no-l1-hit",
-            f"the same prompt again was not served from L1 ({_told(tokens)})",
+            f"the same prompt again was not served from L1 ({_describe(tokens)})",
             "the engine's own prefix cache is off, the prompt is shorter than one block (raise --length; hybrid models"
             " need thousands of tokens), or L1 is too small to keep it",
         )
     if tokens.l2 or tokens.l3:
         return Fault(
             "l1-incomplete",
-            f"L1 did not have the whole prompt a moment after it was computed ({_told(tokens)})",
+            f"L1 did not have the whole prompt a moment after it was computed ({_describe(tokens)})",
             "others use the engine now, or L1 is too small: try when it is quiet, or lower --length",
         )
     return None
@@ -96,16 +96,16 @@ def shows_l3(warm: VerifyStep, l3_query_tokens: int | None) -> bool:
 def enough_restored(warm: VerifyStep, restored: VerifyStep) -> bool:
     """L3 gave back what L1 had had, and the tiers above it were empty."""
     tokens = restored.tokens
-    return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= ENOUGH * (warm.tokens.l1 or 0)
+    return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= MIN_RESTORED_SHARE * (warm.tokens.l1 or 0)
 
 
-def judge_restored(warm: VerifyStep, restored: VerifyStep, stored: Stored) -> Fault | None:
+def judge_restored(warm: VerifyStep, restored: VerifyStep, stored: RestoreContext) -> Fault | None:
     """After L1 and L2 were emptied the prompt must come from L3, and give the same text."""
     tokens, wanted = restored.tokens, warm.tokens.l1 or 0
     if tokens.l1:
         return Fault(
             "flush-no-effect",
-            f"L1 still had the prompt after it was emptied ({_told(tokens)})",
+            f"L1 still had the prompt after it was emptied ({_describe(tokens)})",
             "requests of others hold its blocks: try when the engine is idle",
         )
     if _unknown(tokens):
@@ -113,7 +113,7 @@ def judge_restored(warm: VerifyStep, restored: VerifyStep, stored: Stored) -> Fa
     if tokens.l2:
         return Fault(
             "flush-no-effect",
-            f"L2 still had the prompt after it was emptied ({_told(tokens)})",
+            f"L2 still had the prompt after it was emptied ({_describe(tokens)})",
             "try when the engine is idle",
         )
     if not enough_restored(warm, restored):
@@ -126,8 +126,8 @@ def judge_texts(
 ) -> tuple[Fault | None, str]:
     """Whether a tier changed the text, and a remark about the engine itself.
 
-    What L3 gave back is held against the answer from L1. An engine may compute a prompt anew with other last bits than
-    those it had cached; that is a remark, not a fault, as long as L3 agrees with one of the two.
+    The output from L3 is compared with that from L1. Recomputing a prompt may round differently from the cached KV,
+    so a difference is only a remark as long as L3 matches one of the two.
     """
     if restored.text == warm.text:
         if cold.text != warm.text:
@@ -170,13 +170,13 @@ def judge_again(again: VerifyStep) -> Fault | None:
     if not again.tokens.l1:
         return Fault(
             "not-in-l1-again",
-            f"after L3 had given the prompt back, L1 did not have it ({_told(again.tokens)})",
+            f"after L3 had given the prompt back, L1 did not have it ({_describe(again.tokens)})",
             "L1 is too small, or others use the engine: try when it is quiet",
         )
     return None
 
 
-def _not_restored(tokens: TierTokens, wanted: int, stored: Stored) -> Fault:
+def _not_restored(tokens: TierTokens, wanted: int, stored: RestoreContext) -> Fault:
     seen = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
     if stored.has_l3 is False:
         return Fault(
@@ -191,7 +191,7 @@ def _not_restored(tokens: TierTokens, wanted: int, stored: Stored) -> Fault:
             'verify without --restart (vllm-ascend needs VLLM_SERVER_DEV_MODE = "1" under [engine.env] for that)',
         )
     written = stored.written_tokens
-    if written is not None and written < ENOUGH * wanted:
+    if written is not None and written < MIN_RESTORED_SHARE * wanted:
         return Fault(
             "not-persisted",
             f"{seen}: only {written} tokens had been written to it",
@@ -217,11 +217,11 @@ def _not_restored(tokens: TierTokens, wanted: int, stored: Stored) -> Fault:
             f"{seen}, though {written} tokens had been written to it",
             "SGLang: --hicache-storage-prefetch-policy wait_complete; others: the pool was purged or evicted meanwhile",
         )
-    room = stored.l2_capacity_tokens
-    if room is not None and room < wanted:
+    capacity = stored.l2_capacity_tokens
+    if capacity is not None and capacity < wanted:
         return Fault(
             "host-too-small",
-            f"{seen}: they pass through L2, which has room for {room} tokens",
+            f"{seen}: they pass through L2, which has room for {capacity} tokens",
             "give the engine more L2 (l2 in its settings, SGLang's --hicache-size), or lower --length",
         )
     return Fault(
@@ -238,12 +238,12 @@ def _unknown(tokens: TierTokens) -> bool:
 def _details_off(tokens: TierTokens) -> Fault:
     return Fault(
         "details-off",
-        f"the engine does not say which tier served the prompt ({_told(tokens)})",
+        f"the engine does not say which tier served the prompt ({_describe(tokens)})",
         "SGLang: --enable-cache-report and --enable-metrics; vLLM: its metrics (no --disable-log-stats)",
     )
 
 
-def _told(tokens: TierTokens) -> str:
+def _describe(tokens: TierTokens) -> str:
     parts = [f"{name} {'unknown' if value is None else value}" for name, value in _tiers(tokens)]
     return f"of {'unknown' if tokens.prompt is None else tokens.prompt} tokens: {', '.join(parts)}"
 

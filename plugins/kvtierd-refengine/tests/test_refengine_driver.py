@@ -144,7 +144,7 @@ def test_metrics_url(host: str, url: str) -> None:
 def test_every_default_is_valid_and_every_field_has_an_option() -> None:
     assert {option.field for option in OPTIONS} == set(EngineOptions.__dataclass_fields__)
     assert parse_command_line([]) == options()
-    argv, problems = arguments_from({o.name: o.default for o in OPTIONS if not o.ours})
+    argv, problems = arguments_from({o.name: o.default for o in OPTIONS if not o.managed})
     assert problems == []
     assert parse_command_line(argv) == options()
 

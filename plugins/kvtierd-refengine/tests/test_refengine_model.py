@@ -5,7 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from kvtierd_refengine.model import PRESETS, FloatArray, Model, ModelConfig
-from kvtierd_refengine.tokenizer import END_OF_TEXT, SPEAKABLE, VOCABULARY_SIZE, chat_prompt, decode, encode
+from kvtierd_refengine.tokenizer import (
+    END_OF_TEXT,
+    OUTPUT_TOKENS,
+    VOCABULARY_SIZE,
+    chat_prompt,
+    decode,
+    encode,
+)
 
 BLOCK = 16
 PROMPT = encode("It was the best of times, it was the worst of times, it was the age of wisdom. " * 2)
@@ -137,7 +144,7 @@ def test_one_byte_is_one_token_and_text_survives() -> None:
     assert decode([72, 105, END_OF_TEXT]) == "Hi"
     assert decode([0xE4]) == "\N{REPLACEMENT CHARACTER}"
     assert encode("\ud800") == [ord("?")]
-    assert all(decode([token]).isascii() for token in SPEAKABLE)
+    assert all(decode([token]).isascii() for token in OUTPUT_TOKENS)
 
 
 def test_a_longer_chat_starts_with_the_shorter_one() -> None:

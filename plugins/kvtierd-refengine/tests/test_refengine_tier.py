@@ -25,13 +25,13 @@ BLOCKS = [np.full(SHAPE, i, dtype=np.float32) for i in range(COUNT)]
 class Lab:
     """A tier over a fake store, attached."""
 
-    def __init__(self, *, most_pending_saves: int = 100, call_limit_seconds: float = 1.0) -> None:
+    def __init__(self, *, max_pending_saves: int = 100, call_limit_seconds: float = 1.0) -> None:
         self.store, self.events = FakeStore(), CountingEvents()
         options = TierOptions(
             namespace="test",
             call_limit_seconds=call_limit_seconds,
             cooldown_seconds=0.2,
-            most_pending_saves=most_pending_saves,
+            max_pending_saves=max_pending_saves,
         )
         self.tier = L3Tier(
             self.store, options, model_identity=MODEL, block_bytes=BLOCK_BYTES, events=self.events
@@ -191,7 +191,7 @@ def test_a_hanging_save_lets_go_of_the_engines_blocks(lab: Lab) -> None:
 
 
 def test_the_save_queue_is_bounded() -> None:
-    lab = Lab(most_pending_saves=4)
+    lab = Lab(max_pending_saves=4)
     gate = lab.store.gates["exists"] = threading.Event()
     lab.tier.submit_save(SaveJob(HASHES, BLOCKS, lab.released.append))
     assert sorted(lab.released) == list(range(4, COUNT))

@@ -275,7 +275,11 @@ def test_a_group_of_layers_reads_the_same_in_both_versions(group: Any) -> None:
 
 
 def test_only_versions_that_lay_out_blocks_alike_share_them() -> None:
-    assert versions.block_form("0.32.0+cpu") == versions.block_form("0.35.1") != versions.block_form("0.36.0")
+    assert (
+        versions.block_format("0.32.0+cpu")
+        == versions.block_format("0.35.1")
+        != versions.block_format("0.36.0")
+    )
 
 
 def test_requests_that_read_nothing_from_outside_and_those_that_resume() -> None:

@@ -97,30 +97,30 @@ def test_a_plain_engine() -> None:
     ],
 )
 def test_values(value: Any, argv: tuple[str, ...]) -> None:
-    findings = Remarks()
-    assert command_line({"x-y": value}, findings) == argv
-    assert findings.refusals == []
+    remarks = Remarks()
+    assert command_line({"x-y": value}, remarks) == argv
+    assert remarks.refusals == []
 
 
 @pytest.mark.parametrize("value", ["", [], {}, None, {"a": object()}, object()])
 def test_values_that_say_nothing_are_refused(value: Any) -> None:
-    findings = Remarks()
-    assert command_line({"x-y": value}, findings) == ()
-    assert [r.code for r in findings.refusals] == ["engine.bad-argument"]
+    remarks = Remarks()
+    assert command_line({"x-y": value}, remarks) == ()
+    assert [r.code for r in remarks.refusals] == ["engine.bad-argument"]
 
 
 def test_spelling_is_kept_and_the_same_option_twice_is_refused() -> None:
-    findings = Remarks()
-    assert command_line({"max-num_seqs": 20}, findings) == ("--max-num_seqs", "20")
-    command_line({"max-num_seqs": 20, "max_num_seqs": 30}, findings)
-    assert [r.code for r in findings.refusals] == ["engine.argument-twice"]
+    remarks = Remarks()
+    assert command_line({"max-num_seqs": 20}, remarks) == ("--max-num_seqs", "20")
+    command_line({"max-num_seqs": 20, "max_num_seqs": 30}, remarks)
+    assert [r.code for r in remarks.refusals] == ["engine.argument-twice"]
 
 
 @pytest.mark.parametrize("key", ["x y", "--x", "", "x=y", "x;y"])
 def test_what_is_no_option_is_refused(key: str) -> None:
-    findings = Remarks()
-    command_line({key: 1}, findings)
-    assert findings.refusals
+    remarks = Remarks()
+    command_line({key: 1}, remarks)
+    assert remarks.refusals
 
 
 @pytest.mark.parametrize(
@@ -167,9 +167,9 @@ def test_the_declared_versions_are_those_of_the_table() -> None:
     for minor in range(10, 39):
         inside = any(f.first <= (0, minor) < f.before for f in FORMS)
         assert (f"0.{minor}.0" in declared) == inside
-        findings = Remarks()
-        form_of(f"0.{minor}.0", findings)
-        assert bool(findings.notes) != inside
+        remarks = Remarks()
+        form_of(f"0.{minor}.0", remarks)
+        assert bool(remarks.notes) != inside
 
 
 def test_a_dropped_switch_goes_when_it_is_off_and_is_left_to_the_profile_when_on() -> None:

@@ -1,4 +1,4 @@
-"""The OpenAI forms: requests as checked models, answers and errors as dictionaries. Pure."""
+"""Request models, response bodies and errors of the OpenAI API. No I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _MAX_MESSAGES: Final = 1000
 
 
 class ApiError(Exception):
-    """An error that the client gets in OpenAI's form."""
+    """An error that the client gets in OpenAI's format."""
 
     def __init__(
         self, status: int, message: str, *, param: str | None = None, code: str | None = None
@@ -37,7 +37,7 @@ class ApiError(Exception):
 def error_body(
     status: int, message: str, *, param: str | None = None, code: str | None = None
 ) -> dict[str, Any]:
-    """An error in OpenAI's form for any HTTP status."""
+    """An error in OpenAI's format for any HTTP status."""
     kinds = {404: "not_found_error", 429: "rate_limit_error", 503: "service_unavailable_error"}
     kind = kinds.get(status, "invalid_request_error" if status < 500 else "server_error")
     return {"error": {"message": message, "type": kind, "param": param, "code": code}}
@@ -61,7 +61,7 @@ class _Request(BaseModel):
     stream_options: StreamOptions | None = None
     ignore_eos: StrictBool = False
     temperature: float | None = None
-    seed: int | None = None  # taken and without effect: the answer is always the most likely token
+    seed: int | None = None  # accepted and ignored: decoding is greedy
     n: int | None = None
     best_of: int | None = None
     echo: bool | None = None
@@ -93,7 +93,6 @@ class CompletionRequest(_Request):
     prompt: str | list[Annotated[StrictInt, Field(ge=0, lt=VOCABULARY_SIZE)]]
 
     def prompt_tokens(self) -> list[int]:
-        """The prompt as tokens."""
         return encode(self.prompt) if isinstance(self.prompt, str) else self.prompt
 
     def wanted_tokens(self, room: int) -> int:
@@ -129,11 +128,10 @@ class ChatRequest(_Request):
     max_completion_tokens: Annotated[StrictInt, Field(ge=1)] | None = None
 
     def prompt_tokens(self) -> list[int]:
-        """The chat as tokens."""
         return encode(chat_prompt([(message.role, message.text) for message in self.messages]))
 
     def wanted_tokens(self, room: int) -> int:
-        """How many tokens to generate at most; without a wish, what there is room for, up to a default."""
+        """How many tokens to generate at most; by default the remaining context, up to a cap."""
         return self.max_completion_tokens or self.max_tokens or max(1, min(room, _DEFAULT_CHAT_TOKENS))
 
 
@@ -168,8 +166,8 @@ def usage_body(usage: Usage) -> dict[str, Any]:
     }
 
 
-class Answer:
-    """Builds the bodies of one answer, whole or in chunks, for either endpoint."""
+class ResponseBuilder:
+    """Builds the body or the stream chunks of one response, for either endpoint."""
 
     def __init__(self, model: str, *, chat: bool) -> None:
         self._chat = chat
@@ -180,7 +178,6 @@ class Answer:
         }
 
     def whole(self, text: str, finish_reason: str, usage: Usage) -> dict[str, Any]:
-        """The answer without streaming."""
         choice: dict[str, Any] = {"index": 0, "finish_reason": finish_reason, "logprobs": None}
         choice |= {"message": {"role": "assistant", "content": text}} if self._chat else {"text": text}
         kind = "chat.completion" if self._chat else "text_completion"

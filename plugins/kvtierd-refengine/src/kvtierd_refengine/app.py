@@ -1,4 +1,4 @@
-"""The HTTP side: routes, streaming, limits, and errors in OpenAI's form. One :class:`EngineServer` per process."""
+"""The HTTP server: routes, streaming, limits and OpenAI-style errors. One :class:`EngineServer` per process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,14 @@ from aiohttp import web
 from prometheus_client import generate_latest
 
 from kvtierd_refengine import NOTICE, __version__
-from kvtierd_refengine.api import Answer, ApiError, ChatRequest, CompletionRequest, error_body, parse_request
+from kvtierd_refengine.api import (
+    ApiError,
+    ChatRequest,
+    CompletionRequest,
+    ResponseBuilder,
+    error_body,
+    parse_request,
+)
 from kvtierd_refengine.core import EngineCore, Event, Finished, QueueFullError, StoppingError, build
 from kvtierd_refengine.l3store import BlockStore
 from kvtierd_refengine.l3tier import L3Tier, TierBusyError, TierOptions
@@ -36,7 +43,7 @@ Status = Literal["starting", "ok", "stopping"]
 class EngineServer:
     """The engine with its HTTP application.
 
-    Life: :meth:`load` once (the server listens already and answers 503), then requests, then :meth:`drain` and
+    Usage: :meth:`load` once (the server listens already and answers 503), then requests, then :meth:`drain` and
     :meth:`close`.
     """
 
@@ -66,7 +73,7 @@ class EngineServer:
             ]
         )
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
         """Builds the model and joins the pool; returns when requests are served. Raises ValueError or MemoryError."""
@@ -93,7 +100,7 @@ class EngineServer:
         return self._idle.is_set()
 
     async def close(self) -> None:
-        """Ends what still runs with ``abort`` and leaves the pool. Bounded: about 7 s at worst."""
+        """Aborts running requests and leaves the pool. Takes about 7 s at most."""
         self._status = "stopping"
         if self._reporter is not None:
             self._reporter.cancel()
@@ -106,7 +113,7 @@ class EngineServer:
 
     @property
     def tier(self) -> L3Tier | None:
-        """L3, once loaded and when on."""
+        """The L3 tier; ``None`` before loading or when L3 is off."""
         return self._tier
 
     @property
@@ -139,7 +146,7 @@ class EngineServer:
                 call_limit_seconds=options.l3_call_limit,
                 cooldown_seconds=options.l3_cooldown,
                 init_deadline_seconds=options.l3_init_deadline,
-                most_pending_saves=min(options.l3_save_queue, max(1, core.pool.total // 2)),
+                max_pending_saves=min(options.l3_save_queue, max(1, core.pool.total // 2)),
             ),
             model_identity=core.identity,
             block_bytes=core.pool.block_bytes,
@@ -172,7 +179,7 @@ class EngineServer:
         return web.json_response(body, status=200 if self._status == "ok" else 503)
 
     async def _attach_l3(self, _request: web.Request) -> web.Response:
-        """L3 on again. Answers when it is; else why not."""
+        """Attaches L3 and responds once that has succeeded or failed."""
         tier = self._switchable_tier()
         try:
             await asyncio.to_thread(tier.attach)
@@ -186,7 +193,7 @@ class EngineServer:
         return web.json_response({"l3": tier.state})
 
     async def _detach_l3(self, _request: web.Request) -> web.Response:
-        """L3 off: the MemCache client is closed, requests are computed."""
+        """Detaches L3 by closing the MemCache client."""
         tier = self._switchable_tier()
         try:
             await asyncio.to_thread(tier.detach)
@@ -263,7 +270,7 @@ class EngineServer:
             max_tokens = request.wanted_tokens(self._options.max_model_len - len(prompt))
             if refusal := core.refusal(len(prompt), max_tokens):
                 raise ApiError(400, refusal, param="messages" if kind is ChatRequest else "prompt")
-            answer = Answer(self._options.served_model_name, chat=kind is ChatRequest)
+            answer = ResponseBuilder(self._options.served_model_name, chat=kind is ChatRequest)
             async with _submitted(core, prompt, max_tokens, ignore_eos=request.ignore_eos) as events:
                 if request.stream:
                     wants_usage = request.stream_options is not None and request.stream_options.include_usage
@@ -293,7 +300,7 @@ class EngineServer:
 async def _submitted(
     core: EngineCore, prompt: list[int], max_tokens: int, *, ignore_eos: bool
 ) -> AsyncIterator[asyncio.Queue[Event]]:
-    """The events of one request. However the block is left, also by a client that went away, its work ends."""
+    """Submits a request and yields its event queue. Cancels it on exit, including a client disconnect."""
     loop = asyncio.get_running_loop()
     # Not bounded by itself, but by max_tokens: the engine never waits for a slow reader.
     events: asyncio.Queue[Event] = asyncio.Queue()
@@ -313,7 +320,7 @@ async def _submitted(
         cancel()
 
 
-async def _whole(answer: Answer, events: asyncio.Queue[Event]) -> web.Response:
+async def _whole(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.Response:
     tokens: list[int] = []
     while not isinstance(event := await events.get(), Finished):
         tokens.append(event.token)
@@ -325,14 +332,14 @@ async def _whole(answer: Answer, events: asyncio.Queue[Event]) -> web.Response:
 
 
 async def _stream(
-    http: web.Request, answer: Answer, events: asyncio.Queue[Event], *, wants_usage: bool
+    http: web.Request, answer: ResponseBuilder, events: asyncio.Queue[Event], *, wants_usage: bool
 ) -> web.StreamResponse:
     response = web.StreamResponse(
         headers={"Content-Type": "text/event-stream; charset=utf-8", "Cache-Control": "no-cache"}
     )
 
     async def send(data: str) -> None:
-        # A reader that takes nothing for so long is gone.
+        # A client that stops reading counts as disconnected.
         async with asyncio.timeout(_WRITE_SECONDS):
             await response.write(f"data: {data}\n\n".encode())
 

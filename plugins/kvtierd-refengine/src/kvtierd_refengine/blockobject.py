@@ -1,4 +1,4 @@
-"""What one KV block looks like in the pool: a header that says whose it is, then the numbers of all layers.
+"""The format of a KV block in the pool: an identifying header followed by the data of all layers.
 
 A pool can hand back bytes that are not the ones asked for: another key's block after an unclean end of the
 MetaService, half a block after a torn write. Wrong keys and values give fluent, wrong answers, so nothing from the

@@ -55,7 +55,7 @@ class BlockPool:
         self.evictions = 0
 
     def block(self, slot: int) -> FloatArray:
-        """The memory of one block: write it only while it is owned and has no hash."""
+        """A block's memory; writable only while it is owned and has no hash."""
         return np.asarray(self._slab[slot])
 
     def match(self, hashes: Iterable[bytes]) -> list[int]:
@@ -106,7 +106,7 @@ class BlockPool:
                 self._references[slot] += 1
 
     def release(self, slots: Iterable[int]) -> None:
-        """Gives back one reference each. Pass a sequence's blocks last first: tails are then evicted before heads."""
+        """Drops one reference each. Pass a sequence's blocks in reverse, so that tails are evicted before heads."""
         with self._lock:
             for slot in slots:
                 if self._references[slot] < 1:
@@ -119,7 +119,7 @@ class BlockPool:
                         self._cached[slot] = None
 
     def reset(self) -> int:
-        """Forgets every hash; blocks in use go on, unseen by others. Returns how many blocks could be found before."""
+        """Clears all hashes; blocks in use stay valid for their owners. Returns the number of hashes cleared."""
         with self._lock:
             known = len(self._slot_of)
             self._slot_of.clear()
@@ -130,7 +130,7 @@ class BlockPool:
 
     @property
     def owned(self) -> int:
-        """Blocks that somebody holds."""
+        """The number of referenced blocks."""
         with self._lock:
             return self.total - len(self._blank) - len(self._cached)
 

@@ -1,8 +1,8 @@
-"""The scheduler: one thread that computes, a few sequences in turn, in steps of one chunk or one token.
+"""The scheduler: one compute thread serves sequences round-robin, one prefill chunk or one token per step.
 
-A sequence passes through *waiting* (no room yet), *loading* (L3 fills its first blocks), *running* and the end. Its
-blocks are reserved when it leaves waiting, for its whole length, so nothing is ever preempted. Loading happens in the
-tier's thread; the others compute on.
+A sequence is *waiting* (no free blocks), then *loading* (L3 fills its first blocks), then *running*. Blocks for its
+whole length are reserved on admission, so nothing is preempted. Loads run in the tier's thread and block no other
+sequence.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from kvtierd_refengine.blockpool import BlockPool, block_hashes
 from kvtierd_refengine.l3tier import L3Tier, LoadJob, SaveJob
 from kvtierd_refengine.model import FloatArray, Model
 from kvtierd_refengine.stats import EngineStats, Load, PromptTokens
-from kvtierd_refengine.tokenizer import END_OF_TEXT, SPEAKABLE
+from kvtierd_refengine.tokenizer import END_OF_TEXT, OUTPUT_TOKENS
 
 FinishReason = Literal["stop", "length", "abort", "error"]
 _log = logging.getLogger(__name__)
-_SPEAKABLE: Final = np.array(SPEAKABLE)
+_OUTPUT_TOKENS: Final = np.array(OUTPUT_TOKENS)
 # Random weights fall into loops. A token may not come again this soon, so that the text depends on all of the prompt.
 _NO_REPEAT_TOKENS: Final = 12
 _IDLE_SECONDS: Final = 0.5
@@ -160,7 +160,7 @@ class EngineCore:
     def submit(
         self, prompt: Sequence[int], max_tokens: int, *, ignore_eos: bool, sink: Callable[[Event], None]
     ) -> Callable[[], None]:
-        """Queues a request that ``refusal`` has nothing against; returns what cancels it.
+        """Queues a request that passed ``refusal``; returns a function that cancels it.
 
         Raises:
             QueueFullError, StoppingError: it was not taken; the sink will not be called.
@@ -203,7 +203,7 @@ class EngineCore:
                     self._changed.wait(_NO_ROOM_SECONDS if self._waiting else _IDLE_SECONDS)
             for each in started:
                 self._begin(each)
-            # In turns: a long prefill slows the others' tokens down, but does not stop them.
+            # Round-robin: a long prefill slows the others' tokens down, but does not stop them.
             goes_on = sequence is not None and self._step(sequence)
             with self._changed:
                 self._stepping = None
@@ -268,7 +268,7 @@ class EngineCore:
             self._changed.notify_all()
 
     def _enter(self, sequence: _Sequence, loaded: int) -> None:
-        """The cached part is known: from here on the sequence computes."""
+        """Records the cache hits and moves the sequence to *running*."""
         assert self._stats is not None
         size = self.model.block_size
         sequence.l3_blocks = loaded
@@ -316,10 +316,10 @@ class EngineCore:
         """Chooses a token from the logits, hands it out, and ends the sequence when it is the last."""
         assert self._stats is not None
         sequence.digest.update(logits.tobytes())
-        scores = logits[_SPEAKABLE]
+        scores = logits[_OUTPUT_TOKENS]
         barred = sequence.output[-_NO_REPEAT_TOKENS:]
-        scores[np.isin(_SPEAKABLE, [*barred, END_OF_TEXT] if sequence.ignore_eos else barred)] = -np.inf
-        token = int(_SPEAKABLE[scores.argmax()])
+        scores[np.isin(_OUTPUT_TOKENS, [*barred, END_OF_TEXT] if sequence.ignore_eos else barred)] = -np.inf
+        token = int(_OUTPUT_TOKENS[scores.argmax()])
         sequence.output.append(token)
         self._stats.token()
         if token == END_OF_TEXT:
@@ -364,7 +364,7 @@ class EngineCore:
         )
         self._stats.finished(reason)
         if self._stepping is sequence:
-            self._stepping = None  # whoever hears of the end may look at the load at once
+            self._stepping = None  # the load must be current before the sink is called
         self._send(sequence, Finished(reason, usage))
 
     def _send(self, sequence: _Sequence, event: Event) -> None:

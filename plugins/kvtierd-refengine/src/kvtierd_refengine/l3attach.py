@@ -1,8 +1,8 @@
-"""Joining the pool without letting it hold up the engine.
+"""Joins the pool in the background, without blocking the engine.
 
-``init`` can fail at once (wrong configuration: -1 or -3000) or never return (MetaService down, or a joiner caught in a
-half-finished handshake). A failed one is tried again; a hanging one cannot be helped, because a process has one client
-and a second ``init`` beside it does nothing. The engine then serves from L1, and attaches late if it does return.
+``init`` can fail at once (wrong configuration: -1 or -3000) or hang (MetaService down, or an incomplete handshake). A
+failure is retried. A hang cannot be: a process has one client, and a concurrent ``init`` does nothing. The engine
+then serves from L1 and attaches if ``init`` returns later.
 
 MemCache reads a configuration file that it can parse once in a process (1.3.0): another attempt helps against a missing
 or broken file and against faults of the pool, not against wrong values. Those need a restart of the engine.
@@ -21,7 +21,7 @@ from kvtierd_refengine.l3store import BlockStore, Span
 AttachState = Literal["attaching", "attached", "failed", "hung", "closed"]
 _log = logging.getLogger(__name__)
 _FIRST_RETRY_SECONDS = 2.0
-_LONGEST_RETRY_SECONDS = 30.0
+_MAX_RETRY_SECONDS = 30.0
 
 
 class Attachment:
@@ -80,7 +80,7 @@ class Attachment:
         return self._settled.is_set() or self.state == "hung"
 
     def close(self, timeout_seconds: float) -> bool:
-        """Leaves the pool, waiting at most so long. True when the client said goodbye in time or never joined."""
+        """Leaves the pool. True if the client closed within the timeout or never joined."""
         self._closing.set()
         with self._lock:
             was, self._state = self._state, "closed"
@@ -109,7 +109,7 @@ class Attachment:
                 self._state = "closed" if left else "failed" if problem else "attached"
                 self.problem = problem
                 took = self._clock() - self._since
-            if left:  # it has joined after it was told to leave
+            if left:  # close() was called during the attempt
                 if not problem:
                     self._close_store()
                 return
@@ -123,10 +123,10 @@ class Attachment:
             self._on_change("failed")
             if not may_retry or self._closing.wait(delay):
                 return
-            delay = min(2 * delay, _LONGEST_RETRY_SECONDS)
+            delay = min(2 * delay, _MAX_RETRY_SECONDS)
 
     def _attempt(self) -> tuple[str, bool]:
-        """What went wrong (empty: nothing), and whether another attempt can help."""
+        """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
         try:
             code = self._store.open()
         except ImportError as error:

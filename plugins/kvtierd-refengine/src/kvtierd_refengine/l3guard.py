@@ -1,8 +1,7 @@
-"""Keeps MemCache calls from holding up the engine: a time limit for each, and a breaker that skips the tier.
+"""A timeout and a circuit breaker for MemCache calls, so that they cannot block the engine.
 
-A call that is in flight when the MetaService goes away can block for 60 s, and nothing can wake it. So every call runs
-in a thread of its own; when the limit passes, the caller goes on without an answer and the thread is left to end when
-it may. Whatever the call was given (buffers above all) stays with it until then: that is what ``on_late`` is for.
+A call in flight when the MetaService goes away can block for 60 s and cannot be interrupted. So each call runs in its
+own thread, which is abandoned on timeout. Its buffers stay in use until it returns, which ``on_late`` signals.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ class TierUnavailableError(Exception):
         self.reason = reason
 
 
-class _Box(Generic[_Result]):
-    """Where a call leaves its outcome."""
+class _CallResult(Generic[_Result]):
+    """The result or exception of a call."""
 
     def __init__(self) -> None:
         self.done = threading.Event()
@@ -89,7 +88,7 @@ class CallGuard:
             self._shut = True
 
     def reopen(self) -> None:
-        """Allows calls again, with nothing held against the store."""
+        """Allows calls again and resets the circuit breaker."""
         with self._lock:
             self._shut = False
             self._open_until = float("-inf")
@@ -99,14 +98,14 @@ class CallGuard:
     ) -> _Result:
         """The function's result, or ``TierUnavailableError`` once the limit has passed or it raised.
 
-        After a ``timeout`` the function still runs and whatever it was given is still its own: ``on_late`` is called
-        when it has ended. After any other outcome the caller has everything back, and ``on_late`` is not called.
+        After a ``timeout`` the function still runs and owns its buffers; ``on_late`` is called when it returns. It is
+        not called for any other outcome.
         """
         with self._lock:
             if self._is_skipping():
                 raise TierUnavailableError("skipped", f"{what}: the tier is being skipped")
             self._in_flight += 1
-        box: _Box[_Result] = _Box()
+        box: _CallResult[_Result] = _CallResult()
         try:
             threading.Thread(
                 target=self._run, args=(function, box, on_late), name=f"l3-{what}", daemon=True
@@ -128,7 +127,9 @@ class CallGuard:
             raise TierUnavailableError("error", f"{what}: {box.error}") from box.error
         return cast("_Result", box.result)
 
-    def _run(self, function: Callable[[], _Result], box: _Box[_Result], on_late: Callable[[], None]) -> None:
+    def _run(
+        self, function: Callable[[], _Result], box: _CallResult[_Result], on_late: Callable[[], None]
+    ) -> None:
         try:
             box.result = function()
         except Exception as error:  # noqa: BLE001 - whatever the native client raises is a failed call

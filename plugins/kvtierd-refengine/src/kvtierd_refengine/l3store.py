@@ -1,4 +1,4 @@
-"""The MemCache client as the engine uses it, and the one implementation over ``memcache_hybrid``.
+"""The engine's interface to MemCache, and its implementation on ``memcache_hybrid``.
 
 Only calls that release the interpreter lock are used; ``get`` does not, and would freeze the whole process when the
 MetaService hangs. Measured on memcache_hybrid 1.3.0: a get answers -3007 for a key that is gone and -3012 when the
@@ -32,7 +32,7 @@ class BlockStore(Protocol):
         ...
 
     def register(self, span: Span) -> int:
-        """Tells the client of a buffer that later calls use; 0 on success."""
+        """Registers a buffer that later calls use; 0 on success."""
         ...
 
     def exists(self, keys: Sequence[str]) -> list[int]:
@@ -66,7 +66,6 @@ class MemcacheStore:
         self._store: Any = None
 
     def open(self) -> int:
-        """See :class:`BlockStore`."""
         from memcache_hybrid import DistributedObjectStore
 
         if self._store is None:
@@ -74,27 +73,21 @@ class MemcacheStore:
         return int(self._store.init(0))
 
     def register(self, span: Span) -> int:
-        """See :class:`BlockStore`."""
         return int(self._store.register_buffer(span.address, span.size_bytes))
 
     def exists(self, keys: Sequence[str]) -> list[int]:
-        """See :class:`BlockStore`."""
         return list(self._store.batch_is_exist(list(keys)))
 
     def put(self, keys: Sequence[str], spans: Sequence[Span]) -> list[int]:
-        """See :class:`BlockStore`."""
         addresses, sizes = [s.address for s in spans], [s.size_bytes for s in spans]
         return list(self._store.batch_put_from(list(keys), addresses, sizes))
 
     def get(self, keys: Sequence[str], spans: Sequence[Span]) -> list[int]:
-        """See :class:`BlockStore`."""
         addresses, sizes = [s.address for s in spans], [s.size_bytes for s in spans]
         return list(self._store.batch_get_into(list(keys), addresses, sizes))
 
     def remove(self, keys: Sequence[str]) -> list[int]:
-        """See :class:`BlockStore`."""
         return list(self._store.remove_batch(list(keys)))
 
     def close(self) -> int:
-        """See :class:`BlockStore`."""
         return int(self._store.close()) if self._store is not None else 0

@@ -1,8 +1,7 @@
 """L3 for the engine: loads prefixes from the pool before prefill, saves full blocks to it afterwards.
 
-Two threads, one for loads and one for saves, take jobs from bounded queues; every MemCache call of theirs goes through
-the guard. Bytes pass through registered *lanes* of a few blocks each and are copied on: a call that hangs keeps its
-lane, never a block of the L1 cache or of a running request.
+A load thread and a save thread take jobs from bounded queues and call MemCache through the guard. Data is copied
+through registered staging buffers (*lanes*) of a few blocks each, so a hung call holds a lane and never an L1 block.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ _CLOSE_SECONDS: Final = 5.0
 
 
 class TierBusyError(Exception):
-    """The tier cannot be taken off or on just now; nothing has changed. Another try may do."""
+    """The tier cannot be attached or detached right now. Nothing has changed; a retry may succeed."""
 
 
 class TierEvents(Protocol):
-    """What the tier reports to whoever counts. Called from the tier's threads."""
+    """Callbacks for the tier's statistics, called from its threads."""
 
     def failed_load(self, reason: FailedLoad, blocks: int) -> None:
         """Blocks that the pool said it had and that could not be used; they are computed instead."""
@@ -54,7 +53,7 @@ class TierEvents(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadJob:
-    """Fill ``blocks`` (memory nobody else looks at) with the blocks of ``hashes``, from the first on."""
+    """Fill ``blocks`` (exclusively owned) with the blocks of ``hashes``, from the first on."""
 
     hashes: Sequence[bytes]
     blocks: Sequence[FloatArray]
@@ -78,7 +77,7 @@ class TierOptions:
     call_limit_seconds: float = 1.0
     cooldown_seconds: float = 5.0
     init_deadline_seconds: float = 10.0
-    most_pending_saves: int = 128  # blocks
+    max_pending_saves: int = 128  # blocks
 
 
 class L3Tier:
@@ -154,7 +153,7 @@ class L3Tier:
     def close(self, timeout_seconds: float = _CLOSE_SECONDS) -> bool:
         """Takes no more jobs and leaves the pool. False when MemCache did not finish in time.
 
-        A client that is closed under a call of its own can crash: with a call stuck there is no goodbye.
+        Closing a client during a call can crash, so it is left open if a call is stuck.
         """
         self._closed = True
         self._guard.shut()
@@ -174,7 +173,7 @@ class L3Tier:
         return True
 
     def detach(self, timeout_seconds: float = _CLOSE_SECONDS) -> None:
-        """Leaves the pool; requests are computed without it until :meth:`attach`. Off already, nothing happens.
+        """Leaves the pool; requests are computed without it until :meth:`attach`. Idempotent.
 
         Raises:
             TierBusyError: a MemCache call has not returned, so the client cannot be closed; it goes on as before.
@@ -193,10 +192,10 @@ class L3Tier:
             _log.info("L3 detached: requests are computed without the pool")
 
     def attach(self) -> None:
-        """Begins to join the pool again; ``state`` tells how it ends. On already, nothing happens.
+        """Begins to join the pool again; ``state`` shows the outcome. Idempotent.
 
         Raises:
-            TierBusyError: MemCache has not let go of the client that was detached.
+            TierBusyError: MemCache has not finished closing the client that was detached.
         """
         with self._switching:
             if self._closed or self.state != "closed":
@@ -219,7 +218,7 @@ class L3Tier:
 
     def submit_save(self, job: SaveJob) -> None:
         """Queues a save. What does not fit, or is under way already, is released at once."""
-        room = self._options.most_pending_saves if self.usable else 0
+        room = self._options.max_pending_saves if self.usable else 0
         taken: list[int] = []
         dropped: list[int] = []
         with self._pending_lock:
@@ -324,7 +323,7 @@ class L3Tier:
         if code == SIZE_DIFFERS:
             self._reject(key, "the stored size differs")
         elif code == KEY_GONE:
-            # Evicted between the lookup and the get: normal life of a cache, no reason to skip the tier.
+            # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
             self._events.failed_load("gone", 1)
         else:
             self._events.failed_load("error", 1)
@@ -403,7 +402,7 @@ class L3Tier:
             ) from None
 
     def _call_with_lane(self, what: str, lane: int, function: Callable[[], list[int]]) -> list[int]:
-        """The call's codes; the lane is then still the caller's. After an exception it is not."""
+        """Returns the call's codes, and the caller keeps the lane. If it raises, the lane is released here."""
         try:
             return self._guard.call(what, function, on_late=lambda: self._free_lanes.put(lane))
         except TierUnavailableError as error:

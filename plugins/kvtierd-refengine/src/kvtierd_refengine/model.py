@@ -106,7 +106,7 @@ class Model:
 
         width, kv_width = config.width, config.kv_heads * config.head_size
         self._embedding = random.standard_normal((VOCABULARY_SIZE, width), dtype=np.float32)
-        # Queries and keys with some gain: attention that looks somewhere, so that a wrong block shows in the output.
+        # The gain sharpens attention, so that a wrong block changes the output.
         self._layers = [
             _Layer(
                 qkv=matrix(width, width + 2 * kv_width, gain=1.5),

@@ -20,7 +20,7 @@ Parser = Callable[[object], Any]
 
 _NAMESPACE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 FATAL_PREFIX: Final = "refengine: fatal:"
-"""Starts the last line of a server that no retry can help."""
+"""The prefix of a fatal error message; a restart will not help."""
 
 
 def _integer(lowest: int, highest: int) -> Parser:
@@ -97,18 +97,17 @@ class Option:
     parse: Parser
     default: str
     help: str
-    ours: bool = False  # set by kvtierd: refused in [[engine]] args
+    managed: bool = False  # set by kvtierd: refused in [[engine]] args
 
     @property
     def field(self) -> str:
-        """The name in :class:`EngineOptions`."""
         return self.name.replace("-", "_")
 
 
 OPTIONS: Final[tuple[Option, ...]] = (
-    Option("host", _text, "127.0.0.1", "address to listen on", ours=True),
-    Option("port", _integer(1, 65535), "8100", "port to listen on", ours=True),
-    Option("served-model-name", _text, "refengine", "name in /v1/models and in requests", ours=True),
+    Option("host", _text, "127.0.0.1", "address to listen on", managed=True),
+    Option("port", _integer(1, 65535), "8100", "port to listen on", managed=True),
+    Option("served-model-name", _text, "refengine", "name in /v1/models and in requests", managed=True),
     Option("preset", _choice("base", "tiny"), "base", "size of the model: base, or tiny for tests"),
     Option("seed", _integer(0, 2**32 - 1), "0", "seed of the weights: another seed is another model"),
     Option("block-size", _integer(8, 512), "64", "tokens in a KV block"),
@@ -120,7 +119,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("prefix-cache", _switch, "on", "off: no prompt is looked up in L1; for comparisons"),
     Option("threads", _integer(1, 256), "1", "threads for matrix products (OpenBLAS, OpenMP)"),
     Option("l3", _switch, "off", "on: use the MemCache pool of MMC_LOCAL_CONFIG_PATH as L3"),
-    Option("l3-switch", _switch, "off", "on: PUT and DELETE /l3 take L3 on and off", ours=True),
+    Option("l3-switch", _switch, "off", "on: PUT and DELETE /l3 take L3 on and off", managed=True),
     Option("l3-namespace", _namespace, "refengine", "first part of every key in the pool"),
     Option("l3-call-limit", _duration(0.01, 60), "1s", "how long a MemCache call may hold up a request"),
     Option("l3-cooldown", _duration(0.01, 600), "5s", "how long L3 is skipped after a failed call"),
@@ -191,7 +190,7 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
                     "engine.arg-twice", f"args name {written!r} and {seen[field]!r}", "keep one of them"
                 )
             )
-        elif option.ours:
+        elif option.managed:
             hint = "set host, port, model or l3_switch of the engine instead"
             problems.append(
                 ArgProblem("engine.arg-ours", f"args may not set {written!r}: kvtierd does", hint)
@@ -211,7 +210,7 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
 
 
 def _unknown(written: str) -> ArgProblem:
-    known = [option.name for option in OPTIONS if not option.ours]
+    known = [option.name for option in OPTIONS if not option.managed]
     nearest = difflib.get_close_matches(written.replace("_", "-"), known, n=1, cutoff=0.5)
     hint = f"did you mean {nearest[0]!r}?" if nearest else f"known: {', '.join(known)}"
     return ArgProblem("engine.arg-unknown", f"refengine has no argument {written!r}", hint)

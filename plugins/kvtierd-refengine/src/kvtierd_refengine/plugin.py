@@ -1,7 +1,7 @@
 """The plugin: how kvtierd launches and reads this engine. The example for writers of engine plugins.
 
-A plugin is this much: an entry point in the group ``kvtierd.plugins`` that names a module, a hook that returns drivers,
-and a driver that turns a context into a launch and a scrape into an observation. Both are pure: no I/O, no clock.
+A plugin consists of an entry point in the group ``kvtierd.plugins`` that names a module, a hook that returns drivers,
+and a driver that turns a context into a launch and a scrape into an observation. Drivers use no I/O and no clock.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class RefengineDriver:
         )
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """The hit-rate line in vLLM's form, and the engine's own last words."""
+        """Parses the vLLM-style hit-rate line and fatal error messages."""
         if FATAL_PREFIX in line:
             return EngineObservation(fatal=line[line.index(FATAL_PREFIX) :].strip())
         if "Prefix cache hit rate:" not in line:
@@ -180,7 +180,7 @@ class RefengineDriver:
         return (HttpCall(path="/reset_prefix_cache"),) if tiers else ()
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """At any time, also under requests: those under way are computed."""
+        """The request that attaches or detaches L3. Works under load: running requests recompute their prompts."""
         if not _uses_l3(arguments_from(_with_l3(context))[0]):
             raise ValueError("it has no L3")
         if not context.l3_switch:
@@ -237,7 +237,7 @@ _READ = frozenset(
 
 def _read(text: str) -> tuple[dict[str, float], int | None, int | None]:
     """Sample name -> sum over its labels; the cache's size and a block's in tokens, from vLLM's info metric."""
-    # Here, since every kvtierctl loads the plugins, and this library brings an HTTP server with it.
+    # Imported late: every kvtierctl loads the plugins, and this library imports an HTTP server.
     from prometheus_client.parser import text_string_to_metric_families
 
     sums: dict[str, float] = {}

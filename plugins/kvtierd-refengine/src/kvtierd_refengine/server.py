@@ -1,4 +1,4 @@
-"""The engine's process: ``python -m kvtierd_refengine.server``. Options, threads, signals, the way out.
+"""The entry point ``python -m kvtierd_refengine.server``: parses options, handles signals and shuts down.
 
 Exit status: 0 after SIGTERM, SIGINT or SIGHUP, 1 when it cannot serve, 2 for wrong options.
 """
@@ -21,8 +21,8 @@ _log = logging.getLogger(__name__)
 _THREAD_VARIABLES: Final = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS")
 _STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 _CONF_VARIABLE: Final = "MMC_LOCAL_CONFIG_PATH"
-# After the drain: 3 s for aborted requests, 1 s for calls in flight, 5 s for the MemCache client, and some air.
-_LEAVE_SECONDS: Final = 11.0
+# After the drain: 3 s for aborted requests, 1 s for calls in flight, 5 s for the MemCache client, and a margin.
+_EXIT_SECONDS: Final = 11.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -71,7 +71,7 @@ async def _serve(options: EngineOptions) -> int:
         return _fatal(f"cannot build the engine: {problem}", status=1)
     await stopping
     _log.info("stopping: finishing running requests for up to %g s", options.drain)
-    _leave_after(options.drain + _LEAVE_SECONDS)
+    _exit_after(options.drain + _EXIT_SECONDS)
     for site in list(runner.sites):
         await site.stop()
     if not await server.drain(options.drain):
@@ -85,9 +85,8 @@ async def _serve(options: EngineOptions) -> int:
 def _stop_event() -> asyncio.Event:
     """Set by the first stop signal. A second one ends the process at once.
 
-    MemCache's client installs handlers of its own for these signals during init, in native code and over whoever was
-    there first; caught in a hanging init, a signal would do nothing. The signals are blocked for good, so that no
-    handler ever runs, and a thread takes them from the kernel instead.
+    MemCache's init replaces the handlers of these signals in native code, and ignores the signals while it hangs.
+    They are therefore blocked permanently and received by a thread with ``sigwait``.
     """
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -97,26 +96,26 @@ def _stop_event() -> asyncio.Event:
         _log.info("told to stop by %s", signal.Signals(number).name)
         loop.call_soon_threadsafe(stop.set)
         signal.sigwait(_STOP_SIGNALS)
-        _log.warning("told to stop a second time: leaving at once")
-        leave(0)
+        _log.warning("second stop signal: exiting immediately")
+        exit_now(0)
 
     threading.Thread(target=take, name="signals", daemon=True).start()
     return stop
 
 
-def _leave_after(seconds: float) -> None:
+def _exit_after(seconds: float) -> None:
     """A thread that ends the process whatever else hangs, such as a MemCache init that never returns."""
 
     def give_up() -> None:
         _log.error("stopping took longer than %g s: leaving", seconds)
-        leave(0)
+        exit_now(0)
 
     timer = threading.Timer(seconds, give_up)
     timer.daemon = True
     timer.start()
 
 
-def leave(status: int) -> None:
+def exit_now(status: int) -> None:
     """Ends the process without unwinding: native threads of MemCache can crash an ordinary interpreter exit."""
     sys.stdout.flush()
     sys.stderr.flush()
@@ -129,4 +128,4 @@ def _fatal(message: str, *, status: int) -> int:
 
 
 if __name__ == "__main__":
-    leave(main())
+    exit_now(main())

@@ -1,4 +1,4 @@
-"""What the engine counts, in vLLM's metric names and labels, and vLLM's ten-second log line.
+"""The engine's Prometheus metrics and periodic log line, compatible with vLLM's.
 
 Names, labels and the line are those of vLLM 0.32, so that whatever reads a vLLM reads this engine too. What vLLM has
 no name for starts with ``refengine:``.
@@ -37,7 +37,6 @@ class PromptTokens:
 
     @property
     def computed(self) -> int:
-        """What neither tier had."""
         return self.total - self.l1 - self.l3
 
 
@@ -57,7 +56,6 @@ class HitRate:
         self._recent: deque[tuple[int, int]] = deque(maxlen=_RECENT_REQUESTS)
 
     def add(self, queried: int, hit: int) -> None:
-        """One request's tokens."""
         self._recent.append((queried, hit))
 
     @property
@@ -153,7 +151,7 @@ class EngineStats:
             child.set_function(_as_number(read))
 
     def prompt_started(self, tokens: PromptTokens) -> None:
-        """A prompt's cached part is known."""
+        """Counts the cache queries and hits of one prompt."""
         self._l1_queries.inc(tokens.total)
         self._l1_hits.inc(tokens.l1)
         if tokens.external_queried is not None:
@@ -171,7 +169,7 @@ class EngineStats:
                 self._external.add(tokens.external_queried, tokens.l3)
 
     def first_token(self, prompt_tokens: int, seconds: float) -> None:
-        """A prompt has been processed, so long after the request came."""
+        """Records a finished prefill and its TTFT."""
         self._prompts.inc(prompt_tokens)
         self._ttft.observe(seconds)
         with self._lock:
@@ -188,19 +186,15 @@ class EngineStats:
         self._finished[reason].inc()
 
     def failed_load(self, reason: FailedLoad, blocks: int) -> None:
-        """See :class:`~kvtierd_refengine.l3tier.TierEvents`."""
         self._failed_loads[reason].inc(blocks)
 
     def failed_lookup(self) -> None:
-        """See :class:`~kvtierd_refengine.l3tier.TierEvents`."""
         self._failed_lookups.inc()
 
     def saved(self, blocks: int) -> None:
-        """See :class:`~kvtierd_refengine.l3tier.TierEvents`."""
         self._saved.inc(blocks)
 
     def not_saved(self, blocks: int) -> None:
-        """See :class:`~kvtierd_refengine.l3tier.TierEvents`."""
         self._not_saved.inc(blocks)
 
     def log_line(self, interval_seconds: float) -> str | None:

@@ -10,7 +10,7 @@ VOCABULARY_SIZE: Final = 257
 
 # The model's weights are random: left alone it would answer with bytes that are not text. It may choose among
 # printable ASCII, the newline and the end, so that every token is one whole character.
-SPEAKABLE: Final[tuple[int, ...]] = (0x0A, *range(0x20, 0x7F), END_OF_TEXT)
+OUTPUT_TOKENS: Final[tuple[int, ...]] = (0x0A, *range(0x20, 0x7F), END_OF_TEXT)
 
 
 def encode(text: str) -> list[int]:

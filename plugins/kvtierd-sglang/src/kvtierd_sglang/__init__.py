@@ -1,4 +1,4 @@
-"""SGLang under kvtierd: how it is launched, watched, flushed and proved. Importing it imports no SGLang."""
+"""kvtierd's plugin for SGLang. It does not import SGLang."""
 
 from __future__ import annotations
 

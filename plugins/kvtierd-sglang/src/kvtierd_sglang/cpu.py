@@ -57,8 +57,8 @@ class SglangCpuDriver(SglangDriver):
         plain = context.model_copy(update={"memcache_env": {}, "devices": ()})
         return own | super()._env(plain, Tiers(l2=tiers.l2, l3=False), remarks)
 
-    def _say(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
-        super()._say(context, options, Tiers(l2=tiers.l2, l3=False), remarks)
+    def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
+        super()._add_notes(context, options, Tiers(l2=tiers.l2, l3=False), remarks)
         l3 = f", L3 is files in {context.work_dir}/hicache" if tiers.l3 else ""
         remarks.note(
             "engine.cpu", f"for development and tests: SGLang computes on the CPU{l3}, MemCache is not used"

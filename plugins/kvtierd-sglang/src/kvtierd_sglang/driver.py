@@ -32,7 +32,7 @@ from kvtierd.plan.model import (
     RestartPolicy,
     StopPolicy,
 )
-from kvtierd_sglang import answers, lines, metrics
+from kvtierd_sglang import http_api, lines, metrics
 from kvtierd_sglang.flags import Options, arguments_of, read_options
 from kvtierd_sglang.sizing import ranks_of, size_l2, version_of
 from kvtierd_sglang.storage import (
@@ -47,13 +47,13 @@ from kvtierd_sglang.storage import (
 
 _BOOTSTRAP_PORT: Final = 8998
 _RENDEZVOUS_PORT: Final = 20000
-_HEALTH_SECONDS: Final = 5.0  # /health always takes 1 s: it generates a token and looks once a second
+_HEALTH_SECONDS: Final = 5.0  # /health always takes 1 s: it generates a token and polls once a second
 _ARGUMENTS_EXIT: Final = 2
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
 _QUIET: Final = "uvicorn-access-log-exclude-prefixes"
 _HASH_SEED: Final = "PYTHONHASHSEED"
-_BEYOND_US: Final = "SGLANG_HICACHE_MEMCACHE_CONFIG_PATH"
-_TALKING: Final = frozenset({"info", "debug"})
+_EXTRA_CONFIG_VARIABLE: Final = "SGLANG_HICACHE_MEMCACHE_CONFIG_PATH"
+_VERBOSE_LEVELS: Final = frozenset({"info", "debug"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,14 +83,12 @@ class SglangDriver:
     one_rank_a_device = True
 
     def profile(self, version: str | None) -> ProfileSource:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
         recorded = recorded_profile("kvtierd_sglang.profiles", "sglang", version)
         return ProfileSource(start=("-m", "sglang.launch_server"), recorded=recorded)
 
     # -- the launch
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
         options = self._options(context)
         remarks = Remarks(notes=[*options.notes], refusals=[*options.refusals])
         tiers = self._tiers(context, options, remarks)
@@ -104,7 +102,7 @@ class SglangDriver:
             *("--host", context.host, "--port", str(context.port)),
             *("--enable-metrics", "--enable-cache-report"),
         ]
-        if context.profile.has(_QUIET) and _QUIET not in options.flags:  # kvtierd's own looks
+        if context.profile.has(_QUIET) and _QUIET not in options.flags:  # kvtierd's own polling
             argv += [f"--{_QUIET}", "/health", "/metrics"]
         if not context.model:
             remarks.refuse("engine.no-model", "the engine has no model", 'write model = "/path/to/weights"')
@@ -119,7 +117,7 @@ class SglangDriver:
                 argv += self._key(context, options, remarks, files)
         argv += options.arguments()
         probes = self._probes(context, options, remarks, serves_http=serves_http)
-        self._say(context, options, tiers, remarks)
+        self._add_notes(context, options, tiers, remarks)
         return EngineLaunch(
             argv=tuple(argv),
             env=self._env(context, tiers, remarks),
@@ -155,8 +153,8 @@ class SglangDriver:
             context.args,
             ready_deadline_seconds=self.ready_deadline_seconds,
             drain_seconds=self.drain_seconds,
-        ).in_words_of(context.profile)
-        if self.one_rank_a_device and context.devices and not options.says_ranks():
+        ).translated_for(context.profile)
+        if self.one_rank_a_device and context.devices and not options.sets_ranks():
             ranks = len(context.devices) * options.number("nnodes")
             options = dataclasses.replace(options, flags={"tp-size": ranks, **options.flags})
         return options
@@ -164,18 +162,17 @@ class SglangDriver:
     def _probes(
         self, context: EngineContext, options: Options, remarks: Remarks, *, serves_http: bool
     ) -> tuple[Probe, ...]:
-        """That it listens, that it is warm, that it answers.
+        """The readiness probes: the server listens, has warmed up and answers /health.
 
-        When the port is taken by another SGLang, both /health and the warm-up are answered by that one: only the
-        line of the HTTP server tells them apart. The hosts of an engine behind the first only have a /health that
-        says nothing of the engine.
+        If another SGLang holds the port, it answers both /health and the warm-up; only the HTTP server's log line
+        shows the difference. Follower hosts have only a /health, which does not reflect the engine's state.
         """
         health = HttpProbe(url=f"{context.url}/health")
         if not serves_http:
             return (health,)
         level = options.flags.get("log-level", "info")
         http_level = options.flags.get("log-level-http", level)
-        quiet = not {level, http_level} <= _TALKING or options.on("enable-http2")
+        quiet = not {level, http_level} <= _VERBOSE_LEVELS or options.on("enable-http2")
         if quiet:
             remarks.note(
                 "engine.quiet-log",
@@ -185,7 +182,7 @@ class SglangDriver:
         return (health,) if quiet else (*(LogProbe(contains=c) for c in (lines.LISTENS, lines.READY)), health)
 
     def _tiers(self, context: EngineContext, options: Options, remarks: Remarks | None = None) -> Tiers:
-        """Prefill computes the KV that is worth keeping; decode gets it handed over, so it has L1 only."""
+        """The engine's tiers. A decode engine receives its KV from prefill, so it has L1 only."""
         if context.role == "decode":
             if remarks is not None:
                 if options.l2 or options.l3 or context.l2_bytes is not None:
@@ -299,9 +296,10 @@ class SglangDriver:
     def _key(
         self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
-        """The admin key, without which SGLang detaches and attaches nothing.
+        """The arguments for the admin key, which SGLang requires to attach or detach L3.
 
-        By a file, though SGLang 1.0 also takes it from its environment: that of a service is no secret on its host.
+        The key goes in a file. SGLang 1.0 also reads it from the environment, but local users can read a service's
+        environment.
         """
         if _shows_key(context) and not ipaddress.ip_address(context.host).is_loopback:
             remarks.refuse(
@@ -326,7 +324,7 @@ class SglangDriver:
         files.append(file)
         return ["--config", file.path]
 
-    def _say(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
+    def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
         version = version_of(context.version)
         if version is None:
             taken = f"; its options are taken to be those of {context.profile.version}"
@@ -382,15 +380,15 @@ class SglangDriver:
                 f"PYTHONHASHSEED = {seed!r}: engines that hash differently never find each other's KV",
                 "leave it out (kvtierd sets 0), or give the same number to every engine on every host",
             )
-        if tiers.l3 and _BEYOND_US in context.env:
+        if tiers.l3 and _EXTRA_CONFIG_VARIABLE in context.env:
             remarks.refuse(
                 "engine.env-ours",
-                f"{_BEYOND_US} adds keys to MemCache's configuration that kvtierd cannot check",
+                f"{_EXTRA_CONFIG_VARIABLE} adds keys to MemCache's configuration that kvtierd cannot check",
                 "write them as a table: hicache-storage-backend-extra-config = { ... } in args",
             )
         return env
 
-    # -- watching and asking it
+    # -- metrics, logs and requests
 
     def metrics_url(self, context: EngineContext) -> str | None:
         """See :class:`kvtierd.plan.engine.EngineDriver`. Only the first host of an engine has metrics."""
@@ -398,33 +396,28 @@ class SglangDriver:
         return f"{context.url}/metrics" if spanned == 1 or context.node_index == 0 else None
 
     def observe(self, metrics_text: str) -> EngineObservation:
-        """See :func:`kvtierd_sglang.metrics.observe`."""
         return metrics.observe(metrics_text)
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """See :func:`kvtierd_sglang.lines.read_line`."""
         return lines.read_line(line)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """See :func:`kvtierd_sglang.answers.generation`."""
-        return answers.generation(context)
+        return http_api.generation(context)
 
     def generated(self, body: bytes) -> str:
-        """See :func:`kvtierd_sglang.answers.generated`."""
-        return answers.generated(body)
+        return http_api.generated(body)
 
     def tokens(self, body: bytes) -> TierTokens:
-        """See :func:`kvtierd_sglang.answers.tokens`."""
-        return answers.tokens(body)
+        return http_api.tokens(body)
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """See :func:`kvtierd_sglang.answers.flush`. With an admin key, SGLang wants it for these too."""
+        """See :func:`kvtierd_sglang.http_api.flush`. With an admin key, SGLang wants it for these too."""
         has = self._tiers(context, self._options(context))
         key = key_file(context).path if context.l3_switch and has.l3 else None
-        return answers.flush(tiers, has_l2=has.l2, has_l3=has.l3, bearer_file=key)
+        return http_api.flush(tiers, has_l2=has.l2, has_l3=has.l3, bearer_file=key)
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """SGLang does it between requests only, and with its admin key."""
+        """The request that attaches or detaches L3. It needs an idle engine and the admin key."""
         options = self._options(context)
         if not self._tiers(context, options).l3:
             raise ValueError("it has no L3")

@@ -1,4 +1,4 @@
-"""``[[engine]] args`` as SGLang's command line: which flags are kvtierd's, and how a TOML value becomes arguments.
+"""Validates ``[[engine]] args`` and converts them to SGLang's command line.
 
 A name is SGLang's flag without its dashes (``tp-size``, ``mem-fraction-static``). ``true`` is the bare flag, ``false``
 leaves it out, a list becomes several values, a table JSON. SGLang's parser accepts abbreviations of its flags, so a
@@ -29,7 +29,7 @@ _READABLE: Final = (
     "a key in a command line is readable by every user of the host; write it into a YAML file of mode 0600 and"
     ' name that: config = "/etc/kvtierd/sglang.yaml"'
 )
-OURS: Final[Mapping[str, str]] = {
+MANAGED_FLAGS: Final[Mapping[str, str]] = {
     "model-path": _BY_SETTING.format("model"),
     "model": _BY_SETTING.format("model"),
     "host": _BY_SETTING.format("host"),
@@ -64,7 +64,7 @@ _SAME_MEANING: Final[Mapping[str, tuple[str, ...]]] = {
     "show-time-cost": (),
     "triton-attention-reduce-in-fp32": (),
 }
-"""Switches that SGLang 1.0 stops at, and those that say the same there."""
+"""Switches that SGLang 1.0 rejects, and their replacements."""
 OWN_OPTIONS: Final = ("l2", "l3", "ready-deadline", "drain")
 """Options of this driver that are no flags of SGLang."""
 
@@ -96,7 +96,7 @@ class Options:
                 return value
         return default
 
-    def says_ranks(self) -> bool:
+    def sets_ranks(self) -> bool:
         """Whether the operator wrote any of the flags that decide how many ranks there are."""
         return any(name in self.flags for name in RANK_FLAGS)
 
@@ -104,8 +104,8 @@ class Options:
         """Whether a switch is given."""
         return self.flags.get(name) is True
 
-    def in_words_of(self, profile: EngineProfile) -> Options:
-        """The same with what this SGLang has in place of switches that it does not take any more."""
+    def translated_for(self, profile: EngineProfile) -> Options:
+        """These options, with switches that this SGLang has removed translated to their replacements."""
         flags, notes = dict(self.flags), list[Note]()
         for name in (_DP_ATTENTION, *_SAME_MEANING):
             if not isinstance(flags.get(name), bool) or profile.has(name) is not False:
@@ -176,25 +176,27 @@ class _Reader:
                 self._own(name, value)
             elif name == EXTRA_CONFIG:
                 self._storage(value)
-            elif not self._is_ours(name):
+            elif not self._is_managed(name):
                 self._flag(name, value)
 
-    def _is_ours(self, name: str) -> bool:
+    def _is_managed(self, name: str) -> bool:
         if name == L1_OFF or _abbreviates(name, L1_OFF):
             self.refuse(
                 "engine.l1-off",
-                f"args: {name} turns off the radix cache, which is L1: L2 and L3 hang on it",
+                f"args: {name} turns off the radix cache, which is L1: L2 and L3 depend on it",
                 'leave it out; for an engine without L3 write l3 = "off"',
             )
             return True
-        full = name if name in OURS else next((o for o in OURS if _abbreviates(name, o)), None)
+        full = (
+            name if name in MANAGED_FLAGS else next((o for o in MANAGED_FLAGS if _abbreviates(name, o)), None)
+        )
         if full is None and _abbreviates(name, EXTRA_CONFIG):
             self.refuse("engine.arg-ours", f"args: {name} is short for {EXTRA_CONFIG}", "write it in full")
             return True
         if full is None:
             return False
         short = "" if full == name else f" (short for {full})"
-        self.refuse("engine.arg-ours", f"args: {name}{short} is set by kvtierd", OURS[full])
+        self.refuse("engine.arg-ours", f"args: {name}{short} is set by kvtierd", MANAGED_FLAGS[full])
         return True
 
     def _own(self, name: str, value: Any) -> None:
@@ -202,7 +204,7 @@ class _Reader:
             try:
                 seconds = parse_duration(value)
                 if seconds <= 0:
-                    raise ValueError("a deadline must be longer than nothing")
+                    raise ValueError("a deadline must be positive")
             except ValueError as error:
                 self.refuse("engine.arg-value", f"args: {name}: {error}", f'write for example {name} = "10m"')
             else:
@@ -237,7 +239,7 @@ def _abbreviates(name: str, flag: str) -> bool:
     return len(name) >= 3 and name != flag and flag.startswith(name) and name not in _WHOLE_FLAGS
 
 
-# Whole flags of SGLang that are the beginning of one of ours.
+# Complete SGLang flags that are prefixes of flags set by kvtierd.
 _WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend"})
 
 

@@ -1,6 +1,6 @@
-r"""SGLang's log lines, read wherever they stand in a line.
+r"""Parses SGLang's log: KV cache sizes, batch statistics and fatal errors.
 
-Shapes, from 0.5.23's source and logs: a prefix ``[2026-07-01 15:19:55 TP10]`` (also ``DP0 TP0``), colour codes, a
+Formats, from 0.5.23's source and logs: a prefix ``[2026-07-01 15:19:55 TP10]`` (also ``DP0 TP0``), colour codes, a
 trailing CR, two records on one line, a line cut in the middle. A number counts only when what follows it in SGLang's
 own text is there too, so a cut line gives ``None`` and never a shorter number. Every rank writes its own lines: the
 engine's value is the smallest over the ranks.
@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 from kvtierd.plan.engine import EngineObservation
 
 GIB: Final = 1024**3
-LONGEST_LINE_CHARS: Final = 65536
-_LONGEST_FATAL_CHARS: Final = 400
+MAX_LINE_CHARS: Final = 65536
+_MAX_FATAL_CHARS: Final = 400
 READY: Final = "The server is fired up and ready to roll!"
 LISTENS: Final = "Uvicorn running on "
-"""The only line that an SGLang without its port does not write: its warm-up goes to whoever has the port."""
+"""The only startup line that is missing when the port is taken: the warm-up goes to the port's owner."""
 
 _ANSI: Final = re.compile(r"\x1b\[[0-9;:?]*[ -/]*[@-~]")
 _MAX_TOKENS: Final = re.compile(r"max_total_num_tokens=(\d{1,18}),")
@@ -47,7 +47,7 @@ FATAL: Final = (
     "Scheduler hit an exception:",
     "Received sigquit from a child process",
 )
-"""Beginnings of texts after which the engine does not go on."""
+"""Prefixes of fatal error messages."""
 # With --log-requests a line holds the client's own text, which may say anything.
 _CLIENT_TEXT: Final = re.compile(r"(?:Receive|Finish): (?:rid=|obj=)")
 
@@ -70,7 +70,7 @@ class HostPool(NamedTuple):
 
 def plain(line: str) -> str:
     """Without colour codes and the line's end, at most 64 KiB of it."""
-    text = line[:LONGEST_LINE_CHARS]
+    text = line[:MAX_LINE_CHARS]
     return (_ANSI.sub("", text) if "\x1b" in text else text).rstrip("\r\n")
 
 
@@ -102,12 +102,12 @@ def is_ready(line: str) -> bool:
 
 
 def read_line(line: str) -> EngineObservation | None:
-    """What one line says; ``None`` for nothing.
+    """Parses one log line; ``None`` if it has no known information.
 
-    ``max_total_num_tokens`` is the authority on the room of L1; the pools' own token figures are not the engine's.
+    ``max_total_num_tokens`` is the authority on L1's capacity; the pools' own token figures are not the engine's.
     """
     if "max_total_num_tokens=" in line:
-        return _room(plain(line))
+        return _capacity(plain(line))
     if " batch" in line and "#running-req" in line:
         return _batch(plain(line))
     if "llocated. " in line:
@@ -115,7 +115,7 @@ def read_line(line: str) -> EngineObservation | None:
         if len(pools) != 1:
             return None
         return EngineObservation(kv_memory_bytes=pools[0].size_bytes, kv_pool_tokens=pools[0].tokens)
-    if (  # spelled out: every line of every engine comes by here
+    if (  # unrolled for speed: this runs on every log line
         "rror" in line
         or "Errno 98" in line
         or "nough host mem" in line
@@ -127,7 +127,7 @@ def read_line(line: str) -> EngineObservation | None:
     return None
 
 
-def _room(text: str) -> EngineObservation | None:
+def _capacity(text: str) -> EngineObservation | None:
     tokens = [int(found) for found in _MAX_TOKENS.findall(text)]
     return EngineObservation(kv_tokens=min(tokens), l1_capacity_tokens=min(tokens)) if tokens else None
 
@@ -175,4 +175,4 @@ def _fatal(text: str) -> EngineObservation | None:
     at, sign = min(((i, s) for s in FATAL if (i := text.find(s)) >= 0), default=(-1, ""))
     if not sign or _CLIENT_TEXT.search(text, 0, at):
         return None
-    return EngineObservation(fatal=text[at : at + _LONGEST_FATAL_CHARS].strip())
+    return EngineObservation(fatal=text[at : at + _MAX_FATAL_CHARS].strip())

@@ -1,4 +1,4 @@
-"""SGLang's Prometheus metrics as one observation.
+"""Parses SGLang's Prometheus metrics into an observation.
 
 SGLang counts a request's tokens when it ends: the prompt in ``prompt_tokens_total``, what was found in
 ``cached_tokens_total`` by source: ``device`` (L1), ``host`` (L2), ``storage`` or ``storage_<backend>`` (L3). A source
@@ -17,12 +17,12 @@ from kvtierd.plan.engine import EngineObservation, Sample, read_buckets, read_sa
 _PROMPT: Final = "sglang:prompt_tokens_total"
 _CACHED: Final = "sglang:cached_tokens_total"
 _SCHEDULED: Final = "sglang:prefill_effective_tokens_total"
-_ROOM: Final = "sglang:max_total_num_tokens"
+_CAPACITY: Final = "sglang:max_total_num_tokens"
 _USED: Final = "sglang:token_usage"
 _RUNNING: Final = "sglang:num_running_reqs"
 _WAITING: Final = "sglang:num_queue_reqs"
 _HIT_RATE: Final = "sglang:cache_hit_rate"
-_HOST_ROOM: Final = "sglang:hicache_host_total_tokens"
+_HOST_CAPACITY: Final = "sglang:hicache_host_total_tokens"
 _KV_MEMORY: Final = "sglang:kv_cache_memory_usage_gb"
 _WRITTEN: Final = "sglang:backuped_tokens_total"  # to storage; hicache_backup_tokens_total is to L2
 _TTFT: Final = "sglang:time_to_first_token_seconds_bucket"
@@ -34,12 +34,12 @@ NAMES: Final = frozenset(
         _PROMPT,
         _CACHED,
         _SCHEDULED,
-        _ROOM,
+        _CAPACITY,
         _USED,
         _RUNNING,
         _WAITING,
         _HIT_RATE,
-        _HOST_ROOM,
+        _HOST_CAPACITY,
         _KV_MEMORY,
         _WRITTEN,
         _TTFT,
@@ -60,7 +60,7 @@ def observe(text: str) -> EngineObservation:
         raise ValueError(
             "no sglang: metrics in the answer: is this the engine's /metrics, with --enable-metrics?"
         )
-    has_l2 = _HOST_ROOM in samples  # exported only with --enable-hierarchical-cache
+    has_l2 = _HOST_CAPACITY in samples  # exported only with --enable-hierarchical-cache
     hits = _hits(samples)
     has_l3 = any(samples.get(name) for name in _STORAGE) or hits.get("storage", 0) > 0
     prompt = _total(samples, _PROMPT)
@@ -69,19 +69,19 @@ def observe(text: str) -> EngineObservation:
         l2 = None
     if not has_l3:
         l3 = None
-    room = _smallest(samples, _ROOM)
+    capacity = _smallest(samples, _CAPACITY)
     memory_gib = min((s.value for s in samples.get(_KV_MEMORY, ())), default=None)
     progress = [sample.value for name in _PROGRESS for sample in samples.get(name, ())]
     return EngineObservation(
         l1_query_tokens=prompt,
         l1_hit_tokens=l1,
-        l2_query_tokens=_rest(prompt, l1) if l2 is not None else None,
+        l2_query_tokens=_missed(prompt, l1) if l2 is not None else None,
         l2_hit_tokens=l2,
-        l3_query_tokens=_rest(prompt, l1, l2 or 0) if l3 is not None else None,
+        l3_query_tokens=_missed(prompt, l1, l2 or 0) if l3 is not None else None,
         l3_hit_tokens=l3,
         l3_written_tokens=_over_replicas(samples.get(_WRITTEN, ())),
-        l1_capacity_tokens=room,
-        l2_capacity_tokens=_smallest(samples, _HOST_ROOM),
+        l1_capacity_tokens=capacity,
+        l2_capacity_tokens=_smallest(samples, _HOST_CAPACITY),
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
         running=_over_replicas(samples.get(_RUNNING, ())),
         waiting=_over_replicas(samples.get(_WAITING, ())),
@@ -89,7 +89,7 @@ def observe(text: str) -> EngineObservation:
         l1_window_rate=None
         if has_l2 or has_l3
         else max((s.value for s in samples.get(_HIT_RATE, ())), default=None),
-        kv_tokens=room,
+        kv_tokens=capacity,
         ttft_buckets=read_buckets(samples, _TTFT),
         kv_memory_bytes=None if memory_gib is None else round(memory_gib * 1024**3),
         progress=int(sum(progress)) if progress else None,
@@ -133,6 +133,6 @@ def _over_replicas(samples: Iterable[Sample]) -> int | None:
     return int(sum(largest.values())) if largest else None
 
 
-def _rest(prompt: int | None, *found: int | None) -> int | None:
-    """What the tiers above did not have. A prompt counted a moment after its hits must not give less than nothing."""
+def _missed(prompt: int | None, *found: int | None) -> int | None:
+    """The tokens that the upper tiers missed. Clamped at 0, since a prompt may be counted after its hits."""
     return None if prompt is None else max(0, prompt - sum(f or 0 for f in found))

@@ -1,4 +1,4 @@
-"""How many ranks an engine has here, and what the host's L2 budget is for each.
+"""Counts an engine's ranks and divides the host's L2 budget among them.
 
 SGLang's ``--hicache-size`` is in GB of 10^9 bytes, a whole number, and for each rank: eight ranks with 150 pin 1.2 TB.
 It keeps 10 GiB of the host's memory back for itself. DeepSeek-V4 refuses the flag and takes ``--hicache-ratio`` only.
@@ -55,7 +55,7 @@ def ranks_of(options: Options) -> int:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class L2Size:
-    """``--hicache-size`` for each rank (``None``: SGLang's own choice), and what there is to say about it."""
+    """``--hicache-size`` for each rank (``None``: SGLang's own choice), with notes and refusals."""
 
     per_rank_gb: int | None
     notes: tuple[Note, ...] = ()
@@ -85,7 +85,7 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
             refusals=(
                 Refusal(
                     code="engine.l2-unsupported",
-                    message="SGLang ends on --hicache-size with DeepSeek-V4, so l2 cannot be kept to",
+                    message="SGLang rejects --hicache-size with DeepSeek-V4, so l2 cannot be enforced",
                     hint="remove l2 and write args.hicache-ratio: L2 becomes that many times L1",
                 ),
             ),

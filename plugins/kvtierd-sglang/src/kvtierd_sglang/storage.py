@@ -1,4 +1,4 @@
-"""L3: the JSON for SGLang's ``npu_memcache`` storage, the MetaService's JSON file, and L3 put on or off at run time."""
+"""Renders SGLang's L3 configuration (``npu_memcache``, MetaService) and the requests that attach and detach L3."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from kvtierd.plan.model import SECRET_MARK, FileSpec, HttpCall, Note, Refusal
 BACKEND: Final = "npu_memcache"
 BACKEND_PATH: Final = "/hicache/storage-backend"
 META_FILE: Final = "metaservice_config.json"
-KEY_FILE: Final = "admin-key.yaml"  # SGLang insists on the ending
+KEY_FILE: Final = "admin-key.yaml"  # SGLang requires this extension
 PREFETCH_THRESHOLD_TOKENS: Final = 1
 """Prompts from this length on are looked up in L3; SGLang's own default is 256 and leaves short prefixes out."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rendered:
-    """Text for one consumer, or why there is none."""
+    """Rendered configuration, or the refusals that prevented it."""
 
     text: str | None
     notes: tuple[Note, ...] = ()
@@ -125,7 +125,7 @@ def key_file(context: EngineContext) -> FileSpec:
 
 
 def attach_call(key_path: str, backend: str, extra_config: str | None) -> HttpCall:
-    """Attaches L3 to a running engine. Attached already, SGLang takes it as a change of nothing.
+    """Attaches L3 to a running engine. Idempotent.
 
     Args:
         key_path: where the admin key is.
@@ -139,5 +139,5 @@ def attach_call(key_path: str, backend: str, extra_config: str | None) -> HttpCa
 
 
 def detach_call(key_path: str) -> HttpCall:
-    """Detaches L3 from a running engine. Detached already, SGLang answers the same."""
+    """Detaches L3 from a running engine. Idempotent."""
     return HttpCall(method="DELETE", path=BACKEND_PATH, bearer_file=key_path, needs_idle=True)

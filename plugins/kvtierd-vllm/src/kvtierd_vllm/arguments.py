@@ -1,4 +1,4 @@
-"""``[engine.args]`` as vLLM's command line, and what the drivers find out on the way. Pure.
+"""Validates ``[engine.args]`` and converts them to vLLM's command line. No I/O.
 
 vLLM takes ``max-model-len`` and ``max_model_len`` as the same option; kvtierd passes the operator's spelling on and
 compares the spelling with dashes. Booleans are ``--x`` and ``--no-x``, tables become JSON, lists several values.
@@ -15,7 +15,7 @@ from kvtierd.plan.engine import Remarks
 
 _KEY: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
 
-# What kvtierd sets itself, and where the operator says it instead.
+# Options that kvtierd sets, each with a hint on what to write instead.
 OWNED: Final[Mapping[str, str]] = {
     "model": "write model = ... in [[engine]]",
     "model-tag": "write model = ... in [[engine]]",
@@ -38,19 +38,19 @@ def canonical(key: str) -> str:
 
 
 def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments under their spelling with dashes."""
+    """The arguments keyed by canonical name."""
     return {canonical(key): value for key, value in args.items()}
 
 
 def count_of(
-    named: Mapping[str, Any], name: str, findings: Remarks, default: int = 1, *, minimum: int = 1
+    named: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:
     """A whole number from the arguments; a wrong one is refused and counts as the default."""
     value = named.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
-        findings.refuse(
+        remarks.refuse(
             "engine.bad-argument", f"args.{name} is {value!r}, not a whole number from {minimum} up"
         )
         return default
@@ -58,13 +58,13 @@ def count_of(
 
 
 def command_line(
-    args: Mapping[str, Any], findings: Remarks, *, handled: Collection[str] = ()
+    args: Mapping[str, Any], remarks: Remarks, *, handled: Collection[str] = ()
 ) -> tuple[str, ...]:
     """vLLM's options for these arguments, in their order.
 
     Args:
         args: the operator's ``[engine.args]``.
-        findings: where refusals go.
+        remarks: where refusals go.
         handled: options (with dashes) that the driver has dealt with itself.
     """
     argv: list[str] = []
@@ -72,17 +72,17 @@ def command_line(
     for key, value in args.items():
         name = canonical(key)
         if name in seen:
-            findings.refuse("engine.argument-twice", f"args.{key} and args.{seen[name]} are the same option")
+            remarks.refuse("engine.argument-twice", f"args.{key} and args.{seen[name]} are the same option")
             continue
         seen[name] = key
         if name in handled:
             continue
         if name in OWNED:
-            findings.refuse("engine.owned-argument", f"kvtierd sets --{name} itself", OWNED[name])
+            remarks.refuse("engine.owned-argument", f"kvtierd sets --{name} itself", OWNED[name])
         elif not _KEY.fullmatch(key):
-            findings.refuse("engine.bad-argument", f"args.{key} is not the name of an option of vLLM")
+            remarks.refuse("engine.bad-argument", f"args.{key} is not the name of an option of vLLM")
         else:
-            argv += _option(key, value, findings)
+            argv += _option(key, value, remarks)
     return tuple(argv)
 
 
@@ -91,7 +91,7 @@ def compact_json(value: object) -> str:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
-def _option(key: str, value: Any, findings: Remarks) -> list[str]:
+def _option(key: str, value: Any, remarks: Remarks) -> list[str]:
     if isinstance(value, bool):
         return [f"--{key}" if value else f"--no-{key}"]
     if isinstance(value, list | tuple) and value and all(_is_scalar(v) for v in value):
@@ -100,12 +100,12 @@ def _option(key: str, value: Any, findings: Remarks) -> list[str]:
         try:
             text = compact_json(value)
         except (TypeError, ValueError) as error:
-            findings.refuse("engine.bad-argument", f"args.{key} has no form in JSON: {error}")
+            remarks.refuse("engine.bad-argument", f"args.{key} has no form in JSON: {error}")
             return []
     elif _is_scalar(value) and value != "":
         text = str(value)
     else:
-        findings.refuse(
+        remarks.refuse(
             "engine.bad-argument", f"args.{key} is {value!r}", "leave the key out, or give it a value"
         )
         return []

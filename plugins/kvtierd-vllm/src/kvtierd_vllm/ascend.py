@@ -72,35 +72,33 @@ class VllmAscendDriver(VllmServer):
     ready_seconds = READY_SECONDS
 
     def profile(self, version: str | None) -> ProfileSource:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
         return ProfileSource(start=("vllm", "serve"), tables=TABLES, recorded=recorded)
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
-        findings = Remarks()
+        remarks = Remarks()
         named = by_name(context.args)
-        form = form_of(context.version, findings)
-        options = read_options(named.get(OPTIONS_KEY), context, findings)
-        transfer = ascend_transfer(context, form, options, findings)
-        uses_pool = wants_l3(named, findings)
+        form = form_of(context.version, remarks)
+        options = read_options(named.get(OPTIONS_KEY), context, remarks)
+        transfer = ascend_transfer(context, form, options, remarks)
+        uses_pool = wants_l3(named, remarks)
         if not uses_pool and context.role != "both":
-            findings.refuse(
+            remarks.refuse(
                 "engine.l3-off-role",
                 f"role {context.role} hands its KV to the other half: it cannot be without a KV connector",
                 'take args.l3 = "off" out',
             )
-        placement = place(context, named, findings)
+        placement = place(context, named, remarks)
         uses_pool_itself = uses_pool and pool_in_decode(context, form)
-        workers = _check_devices(context, named, placement, findings)
+        workers = _check_devices(context, named, placement, remarks)
         if uses_pool_itself:
-            _check_pool(context, named, form, findings)
-        _check_graphs(named, options, findings)
-        check_env(context, findings)
-        args = _args_for(context.args, form, context.profile, findings)
+            _check_pool(context, named, form, remarks)
+        _check_graphs(named, options, remarks)
+        check_env(context, remarks)
+        args = _args_for(context.args, form, context.profile, remarks)
         if uses_pool_itself and _wants_hybrid_cache(context, named, form):
             args[_HYBRID_CACHE] = False
-        stop_argv, stop = graceful_stop(context, findings, default_seconds=_STOP_SECONDS)
+        stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         argv = (
             *_program(context, form, placement),
             "--host",
@@ -110,7 +108,7 @@ class VllmAscendDriver(VllmServer):
             *placement.argv,
             *quiet_access_log(context),
             *stop_argv,
-            *command_line(args, findings, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
+            *command_line(args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
             *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
         )
         ports = dict(placement.ports)
@@ -118,15 +116,15 @@ class VllmAscendDriver(VllmServer):
             ports["KV transfer between prefill and decode"] = kv_port(context, options)
         return EngineLaunch(
             argv=argv,
-            env=_env(context, form, placement, findings),
+            env=_env(context, form, placement, remarks),
             extra_ports=ports,
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
             readiness=_follower_readiness() if placement.headless else self.readiness(context),
             restart=restart_policy(first_seconds=5.0, longest_seconds=300.0),
             stop=stop,
-            notes=tuple(findings.notes),
-            refusals=tuple(findings.refusals),
+            notes=tuple(remarks.notes),
+            refusals=tuple(remarks.refusals),
         )
 
     def metrics_url(self, context: EngineContext) -> str | None:
@@ -142,9 +140,9 @@ class VllmAscendDriver(VllmServer):
 
 
 def _program(context: EngineContext, form: Form, placement: Placement) -> tuple[str, ...]:
-    """``vllm serve``, which alone has --headless.
+    """The start of the command line. Only ``vllm serve`` has --headless.
 
-    Versions before it was the only way keep the module on one host: another command line would restart running engines.
+    Older versions on a single host keep using the API server module: changing the argv would restart running engines.
     """
     if placement.spans_hosts or form.new:
         return (program_beside(context.python, "vllm"), "serve", context.model)
@@ -152,16 +150,16 @@ def _program(context: EngineContext, form: Form, placement: Placement) -> tuple[
 
 
 def _args_for(
-    args: Mapping[str, Any], form: Form, profile: EngineProfile, findings: Remarks
+    args: Mapping[str, Any], form: Form, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
-    """The arguments without what is switched off and unknown to the engine. The planner judges what is on."""
+    """Drops disabled options that this version does not know. The planner checks the enabled ones."""
     kept = dict(args)
     for key, value in args.items():
         if form.old or by_name({key: None}).keys() != {_ADDITIONAL_CONFIG} or not isinstance(value, Mapping):
             continue
         gone = [k for k, v in value.items() if _is_off(v) and profile.has_key(_ADDITIONAL_CONFIG, k) is False]
         for name in gone:
-            findings.note(
+            remarks.note(
                 "engine.option-dropped",
                 f"{_ADDITIONAL_CONFIG}.{name} is left out: vllm-ascend has no such option any more, and it was off",
             )
@@ -181,17 +179,17 @@ def _wants_hybrid_cache(context: EngineContext, named: Mapping[str, Any], form: 
     return form.new and not said and re.search(r"deepseek[-_]?v4", context.model, re.IGNORECASE) is not None
 
 
-def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, findings: Remarks) -> None:
-    """What does not work together with the pool in this version."""
+def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, remarks: Remarks) -> None:
+    """Refuses settings that this version cannot combine with the pool."""
     pipeline = count_of(named, _PIPELINE, Remarks())
     if pipeline > 1 and not form.new:
-        findings.refuse(
+        remarks.refuse(
             "engine.pipeline-parallel",
             f"{_PIPELINE} is {pipeline}: the memcache back end of vllm-ascend {form.name} does not work with it",
             f"use {_TENSOR} or data parallelism, or vllm-ascend {NEWEST.name}",
         )
     if form.new and context.series == "A3" and context.pool_placement == "engine":
-        findings.refuse(
+        remarks.refuse(
             "engine.pool-placement",
             f"vllm-ascend {context.version or form.name} on A3 does not take the pool into the engine",
             '[pool] placement = "standalone"',
@@ -199,44 +197,44 @@ def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, fi
 
 
 def _check_devices(
-    context: EngineContext, named: Mapping[str, Any], placement: Placement, findings: Remarks
+    context: EngineContext, named: Mapping[str, Any], placement: Placement, remarks: Remarks
 ) -> int:
     """Worker processes on this node, each with a device and a MemCache rank of its own."""
-    pipeline = count_of(named, _PIPELINE, findings)
-    workers = count_of(named, _TENSOR, findings) * pipeline * placement.ranks
+    pipeline = count_of(named, _PIPELINE, remarks)
+    workers = count_of(named, _TENSOR, remarks) * pipeline * placement.ranks
     if not context.devices:
-        findings.refuse("engine.no-devices", "an NPU engine needs devices", "write devices = [0, 1, ...]")
+        remarks.refuse("engine.no-devices", "an NPU engine needs devices", "write devices = [0, 1, ...]")
     elif workers > len(context.devices):
-        findings.refuse(
+        remarks.refuse(
             "engine.too-few-devices",
             f"{workers} worker processes on this node need as many devices; it has {len(context.devices)}",
             f"make {_TENSOR} times the node's data-parallel ranks the number of devices",
         )
     elif workers < len(context.devices):
         idle = len(context.devices) - workers
-        findings.note(
+        remarks.note(
             "engine.devices-unused",
             f"{idle} of {len(context.devices)} devices stay idle: {workers} worker(s)",
         )
     return workers
 
 
-def _check_graphs(named: Mapping[str, Any], options: TransferOptions, findings: Remarks) -> None:
-    """Layer-wise transfer hooks in between layers: a graph over all of them leaves no in-between."""
+def _check_graphs(named: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
+    """Requires piecewise graphs for layer-wise transfer, which runs between layers."""
     if not options.use_layerwise or named.get("enforce-eager") is True:
         return
     compilation = named.get("compilation-config")
     mode = compilation.get("cudagraph_mode") if isinstance(compilation, Mapping) else None
     mode = named.get("compilation-config.cudagraph_mode", mode)
     if mode != "PIECEWISE":
-        findings.refuse(
+        remarks.refuse(
             "engine.layerwise-graphs",
             f"use_layerwise needs graphs that are cut at the layers, but cudagraph_mode is {mode or 'not set'}",
             'compilation-config = { cudagraph_mode = "PIECEWISE" }',
         )
 
 
-def _env(context: EngineContext, form: Form, placement: Placement, findings: Remarks) -> dict[str, str]:
+def _env(context: EngineContext, form: Form, placement: Placement, remarks: Remarks) -> dict[str, str]:
     own = {
         "MMC_LOCAL_CONFIG_PATH": context.local_conf_path,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, context.devices)),
@@ -248,7 +246,7 @@ def _env(context: EngineContext, form: Form, placement: Placement, findings: Rem
         **(card_links(context) if form.new else {}),
         **placement.env,
     }
-    return complete_env(context, host_cann_env(context, findings), context.memcache_env, own)
+    return complete_env(context, host_cann_env(context, remarks), context.memcache_env, own)
 
 
 def _follower_readiness() -> Readiness:

@@ -1,4 +1,4 @@
-"""The environment of a vllm-ascend engine: what the two ``set_env.sh`` of the guides would export, and vLLM's own.
+"""Builds the environment of a vllm-ascend engine, including what CANN's two ``set_env.sh`` scripts export.
 
 ``source ascend-toolkit/set_env.sh`` and ``source nnal/atb/set_env.sh`` need a shell; a unit has none. The variables
 are those of CANN 8.3 and its ATB library. ATB's ``ATB_*`` switches are left out: the scripts only repeat defaults.
@@ -55,9 +55,9 @@ def cann_env(cann_home: str, machine: str) -> dict[str, str]:
 
 
 def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str, str]:
-    """All layers, later ones first in search paths, and the operator's values last.
+    """Merges the layers. Later ones come first in search paths, and the operator's other variables override all.
 
-    The operator's own search paths come behind: they must not hide MemCache's libraries. The interpreter's programs come
+    The operator's own search paths come last: they must not hide MemCache's libraries. The interpreter's programs come
     first: vLLM starts some of them by name.
     """
     paths = {name: value for name, value in context.env.items() if name in _PATHS}
@@ -67,35 +67,35 @@ def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str
 
 
 def card_links(context: EngineContext) -> dict[str, str]:
-    """How 950 cards reach each other: engines there need it said. The operator's own values win."""
+    """The interconnect variables that engines on Ascend 950 need, unless the operator sets them."""
     if context.series != "A5" or _LINKS.keys() & context.env.keys():
         return {}
     uboe = context.pool.protocol == "device_uboe"
     return {name: value for name, value in _LINKS.items() if uboe or name == "ASCEND_LOCAL_COMM_RES"}
 
 
-def check_env(context: EngineContext, findings: Remarks) -> None:
+def check_env(context: EngineContext, remarks: Remarks) -> None:
     """Refuses variables that kvtierd sets, and a hash seed with which no other engine would share a block."""
     for name, hint in _OWNED.items():
         if name in context.env:
-            findings.refuse("engine.owned-environment", f"kvtierd sets {name} itself", hint)
+            remarks.refuse("engine.owned-environment", f"kvtierd sets {name} itself", hint)
     seed = context.env.get("PYTHONHASHSEED", DEFAULT_HASH_SEED)
     if not is_hash_seed(seed):
-        findings.refuse(
+        remarks.refuse(
             "engine.hash-seed",
             f"PYTHONHASHSEED is {seed!r}: block keys depend on it, and no two processes would find each other's blocks",
             f"leave it out (kvtierd sets {DEFAULT_HASH_SEED}), or one number up to {MAX_HASH_SEED} for all engines",
         )
 
 
-def host_cann_env(context: EngineContext, findings: Remarks) -> dict[str, str]:
+def host_cann_env(context: EngineContext, remarks: Remarks) -> dict[str, str]:
     """CANN of the host, or of the image the engine runs in."""
     machine = context.inventory.machine
     if context.runner == "docker":
         return cann_env(IMAGE_CANN_HOME, machine)
     home = context.inventory.ascend.cann_home
     if home is None:
-        findings.note(
+        remarks.note(
             "engine.cann-unknown",
             "CANN was not found on this host: ASCEND_* and its library paths are not set."
             " Install it, or set them under [engine.env]",
@@ -105,6 +105,5 @@ def host_cann_env(context: EngineContext, findings: Remarks) -> dict[str, str]:
 
 
 def _ascend_root(cann_home: str) -> str:
-    """``/usr/local/Ascend/ascend-toolkit/latest`` -> ``/usr/local/Ascend``."""
     path = PurePosixPath(cann_home)
     return str(next((p for p in path.parents if p.name == "Ascend"), path.parent))

@@ -45,7 +45,6 @@ class VllmCpuDriver(VllmServer):
     ready_seconds = 300.0
 
     def profile(self, version: str | None) -> ProfileSource:
-        """See :class:`kvtierd.plan.engine_profile.ProfileSource`."""
         return ProfileSource(
             start=("vllm", "serve"),
             tables={"kv-transfer-config": "vllm/config/kv_transfer.py"},
@@ -53,13 +52,12 @@ class VllmCpuDriver(VllmServer):
         )
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
-        findings = Remarks()
+        remarks = Remarks()
         named = by_name(context.args)
-        self._check_version(context.version, findings)
-        check_env(context, findings)
-        uses_pool = wants_l3(named, findings)
-        transfer = _transfer(named.get(OPTIONS_KEY), findings)
+        self._check_version(context.version, remarks)
+        check_env(context, remarks)
+        uses_pool = wants_l3(named, remarks)
+        transfer = _transfer(named.get(OPTIONS_KEY), remarks)
         python_path, files = _connector_path(context)
         own = {
             "PYTHONPATH": python_path,
@@ -72,10 +70,10 @@ class VllmCpuDriver(VllmServer):
             "DO_NOT_TRACK": "1",
         }
         if not context.model:
-            findings.refuse("engine.no-model", "vLLM needs a model", 'write model = "/path/of/the/model"')
+            remarks.refuse("engine.no-model", "vLLM needs a model", 'write model = "/path/of/the/model"')
         if context.devices:
-            findings.note("engine.devices-unused", "vLLM on a CPU leaves its devices alone")
-        stop_argv, stop = graceful_stop(context, findings, default_seconds=_STOP_SECONDS)
+            remarks.note("engine.devices-unused", "vLLM on a CPU leaves its devices alone")
+        stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         return EngineLaunch(
             argv=(
                 program_beside(context.python, "vllm"),
@@ -85,7 +83,7 @@ class VllmCpuDriver(VllmServer):
                 context.host,
                 "--port",
                 str(context.port),
-                *command_line(context.args, findings, handled={OPTIONS_KEY, L3_KEY}),
+                *command_line(context.args, remarks, handled={OPTIONS_KEY, L3_KEY}),
                 *quiet_access_log(context),
                 *stop_argv,
                 *(() if _DETAILS_OPTION in named else (f"--{_DETAILS_OPTION}",)),
@@ -97,12 +95,12 @@ class VllmCpuDriver(VllmServer):
             readiness=self.readiness(context),
             restart=restart_policy(first_seconds=2.0, longest_seconds=60.0),
             stop=stop,
-            notes=tuple(findings.notes),
-            refusals=tuple(findings.refusals),
+            notes=tuple(remarks.notes),
+            refusals=tuple(remarks.refusals),
         )
 
     def readiness(self, context: EngineContext) -> Readiness:
-        """With the time of a download on top for a model that may have to be downloaded."""
+        """Extends the deadline for a model that may have to be downloaded."""
         made = super().readiness(context)
         more = _DOWNLOAD_SECONDS if _is_from_hub(context.model) else 0.0
         return made.model_copy(update={"deadline_seconds": made.deadline_seconds + more})
@@ -113,25 +111,25 @@ class VllmCpuDriver(VllmServer):
             raise ValueError(f"{DEV_MODE} is off under [engine.env], and flushing needs it")
         return flush_calls(tiers, can_reset_pool=True)
 
-    def _check_version(self, version: str | None, findings: Remarks) -> None:
-        """The connector is code within vLLM: what a command line can tell is not enough."""
+    def _check_version(self, version: str | None, remarks: Remarks) -> None:
+        """Notes an untested version: the connector uses vLLM internals that the profile does not cover."""
         if version is None or not SpecifierSet(self.versions).contains(version, prereleases=True):
-            findings.note(
+            remarks.note(
                 "engine.version-unknown",
                 f"{f'vLLM {version}' if version else 'the version of vLLM'} is not known to this driver"
                 f" (it knows {self.versions}): its interface for KV connectors may differ",
             )
 
 
-def _transfer(table: Any, findings: Remarks) -> KvTransferConfig:
+def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
     """The connector's options are the operator's table; failed loads are computed again."""
     extra = table if isinstance(table, dict) else {}
     if table is not None and not isinstance(table, dict):
-        findings.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY} is {table!r}, not a table")
+        remarks.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY} is {table!r}, not a table")
     try:
         Options.read(extra)
     except ValueError as error:
-        findings.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY}: {error}")
+        remarks.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY}: {error}")
     return KvTransferConfig(
         kv_connector=CONNECTOR,
         kv_connector_module_path=CONNECTOR_MODULE,

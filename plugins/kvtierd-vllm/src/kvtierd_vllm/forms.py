@@ -1,4 +1,4 @@
-"""What differs between versions of vllm-ascend and cannot be asked of the engine (see ``kvtierd_vllm.profiles``), as data.
+"""Describes the differences between vllm-ascend versions that an engine's profile does not reveal.
 
 Sources: vllm-ascend's source of 0.13, 0.23, 0.26, 0.30.0rc2 and 0.35.0rc1, its KV pool guides, and its issue 12522.
 """
@@ -15,7 +15,7 @@ VERSIONS: Final = ">=0.13,<0.36,!=0.14.*,!=0.15.*,!=0.16.*"  # what FORMS covers
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Form:
-    """How one range of versions, ``first`` to before ``before`` (major, minor), wants to be called.
+    """The conventions of the versions from ``first`` up to but excluding ``before`` (major, minor).
 
     Attributes:
         rpc_port_key: Of the lookup channel between scheduler and workers.
@@ -43,7 +43,7 @@ NEWEST: Final = FORMS[-1]
 
 def parsed_version(version: str) -> tuple[int, int] | None:
     """``"0.13.0rc1"`` -> ``(0, 13)``: a release candidate has its release's form. ``None``: not a version."""
-    from packaging.version import InvalidVersion, Version  # here: not every kvtierctl needs it
+    from packaging.version import InvalidVersion, Version  # imported late for startup time
 
     try:
         release = Version(version).release
@@ -52,7 +52,7 @@ def parsed_version(version: str) -> tuple[int, int] | None:
     return release[0], release[1] if len(release) > 1 else 0
 
 
-def form_of(version: str | None, findings: Remarks) -> Form:
+def form_of(version: str | None, remarks: Remarks) -> Form:
     """The form for a version. For an unknown one a note says what is assumed."""
     parsed = parsed_version(version) if version else None
     if parsed is not None:
@@ -62,7 +62,7 @@ def form_of(version: str | None, findings: Remarks) -> Form:
     assumed = NEWEST if parsed is not None and parsed >= NEWEST.before else ASSUMED
     what = f"version {version}" if version else "the version"
     known = ", ".join(form.name for form in FORMS)
-    findings.note(
+    remarks.note(
         "engine.version-unknown",
         f"{what} of vllm-ascend is not known to this driver (it knows {known});"
         f" its options are written as for {assumed.name}. Check --kv-transfer-config, and say the engine's"
@@ -71,8 +71,8 @@ def form_of(version: str | None, findings: Remarks) -> Form:
     return assumed
 
 
-def note_recompute(version: str | None, findings: Remarks) -> None:
-    """What is known to go wrong when failed loads are computed again."""
+def note_recompute(version: str | None, remarks: Remarks) -> None:
+    """Adds a note on the known risks of recomputing failed loads."""
     parsed = parsed_version(version) if version else None
     if parsed is not None and parsed < (0, 22):
         why = "before 0.22 the connector does not report failed loads, and wrong KV may be used"
@@ -81,4 +81,4 @@ def note_recompute(version: str | None, findings: Remarks) -> None:
             "garbled text after one failed load was reported for 0.22.1rc1 (vllm-ascend issue 12522, open);"
             " no version with a fix is known"
         )
-    findings.note("engine.recompute-risk", f'kv_load_failure_policy = "recompute" over memcache: {why}')
+    remarks.note("engine.recompute-risk", f'kv_load_failure_policy = "recompute" over memcache: {why}')

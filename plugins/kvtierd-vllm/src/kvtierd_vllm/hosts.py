@@ -1,4 +1,4 @@
-"""One engine over several hosts: data parallelism with a head and headless followers.
+"""Places an engine on several hosts: data parallelism with a head and headless followers.
 
 The head has the API server; every other node runs its share of the ranks and serves no HTTP. All come from the same
 settings: a node's place among the engine's nodes decides.
@@ -31,21 +31,21 @@ class Placement:
     handled: frozenset[str] = frozenset()
 
 
-def place(context: EngineContext, named: Mapping[str, Any], findings: Remarks) -> Placement:
+def place(context: EngineContext, named: Mapping[str, Any], remarks: Remarks) -> Placement:
     """This node's part of the engine.
 
     An engine spans its nodes when ``data-parallel-size`` is more than ``data-parallel-size-local``; otherwise each
     node runs one of its own.
     """
-    size = count_of(named, "data-parallel-size", findings)
-    local = count_of(named, "data-parallel-size-local", findings, default=size)
+    size = count_of(named, "data-parallel-size", remarks)
+    local = count_of(named, "data-parallel-size-local", remarks, default=size)
     if size <= local:
         # Prefill and decode send KV to each other, over the nodes' links where they are on several.
-        links = _links(context, findings) if context.role != "both" and len(context.addresses) > 1 else {}
+        links = _links(context, remarks) if context.role != "both" and len(context.addresses) > 1 else {}
         return Placement(ranks=local, env=links)
     nodes = len(context.nodes) or 1
     if local * nodes != size:
-        findings.refuse(
+        remarks.refuse(
             "engine.data-parallel",
             f"data-parallel-size is {size}, but {nodes} node(s) with data-parallel-size-local {local} are {local * nodes}",
             "make data-parallel-size the sum over the engine's nodes",
@@ -54,12 +54,12 @@ def place(context: EngineContext, named: Mapping[str, Any], findings: Remarks) -
     head = context.nodes[0] if context.nodes else context.node
     address = context.addresses.get(head)
     if address is None:
-        findings.refuse(
+        remarks.refuse(
             "engine.head-address",
             f"the address of the engine's first node {head!r} is not known",
             "name it among [cluster] peers",
         )
-    port = _port(named, findings)
+    port = _port(named, remarks)
     argv: list[str] = []
     if headless:
         argv += ["--headless", "--data-parallel-start-rank", str(context.node_index * local)]
@@ -69,21 +69,21 @@ def place(context: EngineContext, named: Mapping[str, Any], findings: Remarks) -
         spans_hosts=True,
         headless=headless,
         argv=tuple(argv),
-        env=_links(context, findings) | {"OMP_PROC_BIND": "false", "OMP_NUM_THREADS": "10"},
+        env=_links(context, remarks) | {"OMP_PROC_BIND": "false", "OMP_NUM_THREADS": "10"},
         ports={} if headless else {"data-parallel RPC": port},
         # A headless node has no API servers to count: vLLM refuses the option there.
         handled=frozenset({RPC_PORT_OPTION, *({API_SERVERS_OPTION} if headless else ())}),
     )
 
 
-def _links(context: EngineContext, findings: Remarks) -> dict[str, str]:
+def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
     """Interface and address for traffic between the nodes."""
     env: dict[str, str] = {}
     address = context.addresses.get(context.node)
     if address is not None:
         env["HCCL_IF_IP"] = address
     if context.nic is None:
-        findings.note(
+        remarks.note(
             "engine.nic-unknown",
             f"no interface of this host has the address {address}: GLOO_SOCKET_IFNAME, TP_SOCKET_IFNAME and"
             " HCCL_SOCKET_IFNAME are not set, and the libraries choose one themselves. Write [node] nic",
@@ -92,9 +92,9 @@ def _links(context: EngineContext, findings: Remarks) -> dict[str, str]:
     return env | dict.fromkeys(("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME", "HCCL_SOCKET_IFNAME"), context.nic)
 
 
-def _port(named: Mapping[str, Any], findings: Remarks) -> int:
-    port = count_of(named, RPC_PORT_OPTION, findings, default=DEFAULT_RPC_PORT)
+def _port(named: Mapping[str, Any], remarks: Remarks) -> int:
+    port = count_of(named, RPC_PORT_OPTION, remarks, default=DEFAULT_RPC_PORT)
     if port > 65535:
-        findings.refuse("engine.bad-argument", f"args.{RPC_PORT_OPTION} is {port}, not a port")
+        remarks.refuse("engine.bad-argument", f"args.{RPC_PORT_OPTION} is {port}, not a port")
         return DEFAULT_RPC_PORT
     return port

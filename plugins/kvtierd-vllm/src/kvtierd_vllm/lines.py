@@ -1,10 +1,10 @@
-"""What vLLM's log lines say: room of the KV cache, its memory, hit rates, failed loads, fatal signs. Pure.
+"""Parses vLLM's log: KV cache capacity and memory, hit rates, failed loads and fatal errors. No I/O.
 
 The engine's own line may have anything in front of it: process names, a container's or journald's prefix, colour
 codes, an unfinished line of another process. So nothing is anchored at a line's start, and a number counts only
 together with its label and its unit: a line that was cut inside a number says nothing. Unknown is ``None``.
 
-The shapes are those of vLLM 0.4 to 0.32 and vllm-ascend 0.7 to 0.23 (release sources, public reports and the logs in
+The formats are those of vLLM 0.4 to 0.32 and vllm-ascend 0.7 to 0.23 (release sources, public reports and the logs in
 ``tests/fixtures/engines/vllm``).
 """
 
@@ -44,7 +44,7 @@ _MEMORY: Final = (
 _MEMORY_CPU: Final = re.compile(rf"Explicitly set \({_DECIMAL}/{_DECIMAL}\) {_UNIT} for KV cache")
 _ENGINE: Final = re.compile(r"Engine (\d{1,6}): ")
 _AGGREGATED: Final = re.compile(r"\b\d{1,6} Engines Aggregated: ()")
-# Each begins with a text of its own, which is found fast. A patched build writes a hyphen behind some labels.
+# Each starts with a literal, which is fast to search. A patched build adds a hyphen after some labels.
 _RUNNING: Final = re.compile(r"Running-?: (\d+) reqs\b")
 _WAITING: Final = re.compile(r"Waiting-?: (\d+) reqs\b")
 _USAGE: Final = re.compile(r"KV cache usage-?: (\d+(?:\.\d+)?)%")
@@ -66,7 +66,7 @@ _FATAL: Final = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KvSize:
-    """Room of the L1 cache. ``by_concurrency`` is "maximum concurrency" times its request length.
+    """Capacity of the L1 cache. ``by_concurrency`` is "maximum concurrency" times its request length.
 
     For hybrid models ``tokens`` counts what no request can use, and ``by_concurrency`` is the figure to go by.
     ``blocks`` is the old form, which needs the block size (in tokens) to mean anything.
@@ -91,7 +91,7 @@ class Stats:
     prefix_rate: float | None = None
     external_rate: float | None = None
 
-    def says_something(self) -> bool:
+    def has_values(self) -> bool:
         """Whether any figure was readable."""
         return any(
             v is not None
@@ -106,8 +106,8 @@ def cleaned(line: str) -> str:
     return _ANSI.sub("", line) if "\x1b" in line else line
 
 
-def may_say_something(line: str) -> bool:
-    """A cheap test that drops most lines; all that the functions below can read passes.
+def may_match(line: str) -> bool:
+    """A cheap prefilter that rejects most lines but none that the parsers below can read.
 
     It runs on every line and is most of what a log costs. Single characters come first: finding one takes half the time
     of a word. "K" stands for all that says KV, "%" for the rates, "#" for V0's blocks.
@@ -125,7 +125,7 @@ def may_say_something(line: str) -> bool:
 
 
 def kv_size(text: str) -> KvSize | None:
-    """The cache's room from one line; of several figures on it (workers of one engine) the smallest."""
+    """The cache's capacity from one line; of several figures on it (workers of one engine) the smallest."""
     tokens = [_count(m) for m in _SIZE.findall(text)]
     by_concurrency = [
         round(_count(length) * float(times.replace(",", ""))) for length, times in _CONCURRENCY.findall(text)
@@ -158,11 +158,11 @@ def stats(text: str) -> Stats | None:
         starts = sorted((*starts, *_AGGREGATED.finditer(text)), key=lambda found: found.start())
     if not starts:
         record = _stats_record(text, None)
-        return record if record.says_something() else None
+        return record if record.has_values() else None
     end = len(text)
     for start in reversed(starts):
         record = _stats_record(text[start.end() : end], start[1])
-        if record.says_something():
+        if record.has_values():
             return record
         end = start.start()
     return None
@@ -174,8 +174,8 @@ def failed_loads(text: str) -> int | None:
     return None if found is None else int(next(g for g in found.groups() if g is not None))
 
 
-def fatal_sign(text: str) -> str | None:
-    """The engine's own words for "I cannot go on". They also appear in an ordinary stop."""
+def fatal_message(text: str) -> str | None:
+    """The fatal error message in a line, if any. These messages also appear during a normal stop."""
     for sign in _FATAL:
         at = text.find(sign)
         if at >= 0:

@@ -1,4 +1,4 @@
-"""vLLM's /metrics as one observation. Pure; unknown is ``None``.
+"""Parses vLLM's Prometheus metrics into an observation; unknown values are ``None``. No I/O.
 
 Names as in vLLM 0.11 to 0.35; those of L3's loads and saves are vllm-ascend's, from 0.35 on. With data parallelism every
 engine has its own series: counters are added, the share of the cache in use is that of the fullest.
@@ -32,11 +32,11 @@ _NAMES: Final = (
     _L1_QUERIES, _L1_HITS, _L3_QUERIES, _L3_HITS, _USED, _RUNNING, _WAITING, _INFO, _TTFT,
     _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, *_PROGRESS,
 )  # fmt: skip
-_ROOM: Final = frozenset({"kv_cache_size_tokens", "num_gpu_blocks", "block_size"})
+_CAPACITY_LABELS: Final = frozenset({"kv_cache_size_tokens", "num_gpu_blocks", "block_size"})
 
 
 def read_metrics(text: str) -> EngineObservation:
-    """One scrape.
+    """Parses one scrape.
 
     Args:
         text: the body, in Prometheus' text format.
@@ -82,8 +82,10 @@ def _memory_bytes(infos: Sequence[Sample]) -> int | None:
 
 
 def _capacity_tokens(labels: Mapping[str, str]) -> int | None:
-    """Room of one engine's cache: its own figure, else (older versions) blocks times block size."""
-    figures = {name: int(value) for name, value in labels.items() if name in _ROOM and value.isdecimal()}
+    """Capacity of one engine's cache: its own figure, else (older versions) blocks times block size."""
+    figures = {
+        name: int(value) for name, value in labels.items() if name in _CAPACITY_LABELS and value.isdecimal()
+    }
     if "kv_cache_size_tokens" in figures:
         return figures["kv_cache_size_tokens"]
     if {"num_gpu_blocks", "block_size"} <= figures.keys():

@@ -1,4 +1,4 @@
-"""What every vLLM has in common: its HTTP API, its metrics, its log, the ways it fails."""
+"""Driver code shared by all vLLM variants: HTTP API, metrics, log parsing, restart and stop policies."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _QUIET_OPTION: Final = "disable-access-log-for-endpoints"
 _SHUTDOWN_OPTION: Final = "shutdown-timeout"
 _EXIT_SECONDS: Final = 5  # for the API server, after the EngineCore has ended
 
-# Texts in the last lines of an engine that ended, after which a new start ends the same way. Not among them: a port
-# in use, too little memory on the card, a head that does not answer. Those pass.
+# Log messages of failures that a restart cannot fix. Transient ones are not listed: a port in use, too little card
+# memory, an unreachable head.
 FATAL_PATTERNS: Final = (
     "error: argument ",
     "error: unrecognized arguments",
@@ -54,19 +54,17 @@ class VllmServer:
     ready_seconds: float = 300.0
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
         return f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
-        """See :func:`kvtierd_vllm.metrics.read_metrics`."""
         return read_metrics(metrics_text)
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """One line of the log. ``failed_loads`` is how many this line tells of, not a total.
+        """One line of the log. ``failed_loads`` is how many this line reports, not a total.
 
         Memory of zero or less for the cache is a fatal sign: the card is occupied, or the share for vLLM too small.
         """
-        if not lines.may_say_something(line):
+        if not lines.may_match(line):
             return None
         line = line.partition(_QUOTES_A_PROMPT)[0]
         return read_text(lines.cleaned(line))
@@ -116,7 +114,7 @@ class VllmServer:
         return TierTokens(prompt=prompt, l1=split, l3=split, computed=computed)
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """Never: vLLM makes its KV connector at the start and has no request that ends it.
+        """Unsupported: vLLM creates its KV connector at startup and has no request to remove it.
 
         Raises:
             ValueError: always.
@@ -134,7 +132,7 @@ class VllmServer:
 
 
 def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPolicy:
-    """When an engine comes back by itself, and what makes that useless."""
+    """The restart backoff, with vLLM's permanent failures."""
     return RestartPolicy(
         first_seconds=first_seconds,
         longest_seconds=longest_seconds,
@@ -146,7 +144,7 @@ def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPo
 def read_text(text: str) -> EngineObservation | None:
     """A cleaned line as an observation; ``None`` when it says nothing.
 
-    A plain search comes before every regular expression: it is what a long log costs.
+    Substring checks guard the regular expressions, which would dominate the cost of a long log.
     """
     size = memory_bytes = record = failed = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
@@ -158,7 +156,7 @@ def read_text(text: str) -> EngineObservation | None:
     if "KV load failure" in text or "Failed to get " in text:
         failed = lines.failed_loads(text)
     if "ERROR" in text or "Error: " in text:
-        fatal = lines.fatal_sign(text)
+        fatal = lines.fatal_message(text)
     if fatal is None and memory_bytes is not None and memory_bytes <= 0:
         fatal = (
             f"no memory for the KV cache ({memory_bytes} bytes):"
@@ -199,7 +197,7 @@ def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCa
 
 
 def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
-    """The option that keeps kvtierd's own looks out of the access log, for an engine that has it."""
+    """The option that keeps kvtierd's own polling out of the access log, for an engine that has it."""
     given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & by_name(context.args).keys()
     if given or not _has_option(context, _QUIET_OPTION):
         return ()
@@ -207,7 +205,7 @@ def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
 
 
 def graceful_stop(
-    context: EngineContext, findings: Remarks, *, default_seconds: int
+    context: EngineContext, remarks: Remarks, *, default_seconds: int
 ) -> tuple[tuple[str, ...], StopPolicy]:
     """The option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
 
@@ -216,12 +214,12 @@ def graceful_stop(
 
     Args:
         context: the engine.
-        findings: where a refusal goes.
+        remarks: where a refusal goes.
         default_seconds: from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout.
     """
     named = by_name(context.args)
     if _SHUTDOWN_OPTION in named:
-        seconds = count_of(named, _SHUTDOWN_OPTION, findings, minimum=0)
+        seconds = count_of(named, _SHUTDOWN_OPTION, remarks, minimum=0)
         return (), StopPolicy(timeout_seconds=seconds + _EXIT_SECONDS)
     option = (f"--{_SHUTDOWN_OPTION}", str(default_seconds - _EXIT_SECONDS))
     return option if _has_option(context, _SHUTDOWN_OPTION) else (), StopPolicy(
@@ -230,7 +228,7 @@ def graceful_stop(
 
 
 def _has_option(context: EngineContext, name: str) -> bool:
-    """A recorded profile counts only for its own version: an engine stops at an option that it does not know."""
+    """A recorded profile counts only for its own version: an engine exits on an option that it does not know."""
     profile = context.profile
     known = not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
     return known and bool(profile.has(name))

@@ -1,4 +1,4 @@
-"""Makes a language model with random weights, on the spot and offline: for the demo, tests and measurements.
+"""Generates a language model with random weights offline, for the demo, tests and benchmarks.
 
     python -m kvtierd_vllm.tiny_model DIRECTORY [--size tiny|100m]
 
@@ -29,7 +29,7 @@ _CHAT: Final = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Shape:
-    """The model's numbers. ``context`` is the longest sequence in tokens."""
+    """The model's dimensions. ``context`` is the longest sequence in tokens."""
 
     layers: int
     hidden: int
@@ -52,7 +52,7 @@ SHAPES: Final = {
 
 
 def make(directory: Path, shape: Shape) -> bool:
-    """Writes the model; False when it was there already. Interrupted, it leaves no half of one."""
+    """Writes the model atomically; False if it already exists."""
     wanted = json.dumps(dataclasses.asdict(shape), sort_keys=True)
     stamp = directory / STAMP
     if stamp.is_file() and stamp.read_text(encoding="ascii") == wanted:
@@ -72,7 +72,7 @@ def make(directory: Path, shape: Shape) -> bool:
 
 
 def _write(directory: Path, shape: Shape) -> None:
-    # Here: every kvtierctl may import this package, and these are heavy and not in its interpreter.
+    # Imported late: every kvtierctl may import this package, and these are heavy and not in its interpreter.
     import torch
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast, Qwen3Config, Qwen3ForCausalLM

@@ -1,4 +1,4 @@
-"""``--kv-transfer-config`` as typed values.
+"""Builds and validates vLLM's ``--kv-transfer-config``.
 
 The operator's part is the table ``[engine.args.kv-transfer]`` under vLLM's and vllm-ascend's own names; kvtierd adds
 the connector, the role, the back end and a lookup port of the instance's own (two instances with the same one on a
@@ -26,7 +26,7 @@ DECODE_HDK: Final = "26.1.0"
 DEFAULT_KV_PORT: Final = 20001  # vllm-ascend's guide; ranks count up from it
 _KV_PORTS_PER_ENGINE: Final = 100
 
-# Of decode engines; versions that refuse the old name say the new one.
+# Renamed options of decode engines: old name -> new name.
 _RENAMED: Final = {"consumer_is_to_put": "save_decode_cache", "consumer_is_to_load": "enable_lookup"}
 
 Policy = Literal["fail", "recompute"]
@@ -49,11 +49,9 @@ class KvTransferConfig(Record):
     kv_connector_extra_config: dict[str, Any] = Field(default_factory=dict)
 
     def fields(self) -> dict[str, Any]:
-        """Only what is set."""
         return self.model_dump(exclude_none=True)
 
     def rendered(self) -> str:
-        """As the argument's text."""
         return compact_json(self.fields())
 
 
@@ -96,7 +94,7 @@ class TransferOptions(BaseModel):
         )
 
 
-def read_options(table: object, context: EngineContext, findings: Remarks) -> TransferOptions:
+def read_options(table: object, context: EngineContext, remarks: Remarks) -> TransferOptions:
     """The operator's table, checked; what is wrong with it is refused by name."""
     try:
         options = TransferOptions.model_validate({} if table is None else table)
@@ -104,7 +102,7 @@ def read_options(table: object, context: EngineContext, findings: Remarks) -> Tr
         for problem in error.errors():
             place = ".".join(str(part) for part in problem["loc"])
             message = f"args.{OPTIONS_KEY}.{place}: {problem['msg']}" if place else str(problem["msg"])
-            findings.refuse("engine.kv-transfer", message)
+            remarks.refuse("engine.kv-transfer", message)
         return TransferOptions()
     for name in options.model_extra or {}:
         if not context.profile.has_key(STORE_OPTIONS, name):
@@ -112,7 +110,7 @@ def read_options(table: object, context: EngineContext, findings: Remarks) -> Tr
             near = difflib.get_close_matches(
                 name, [*TransferOptions.model_fields, *(known.keys if known else ())], n=1
             )
-            findings.refuse(
+            remarks.refuse(
                 "engine.kv-transfer",
                 f"args.{OPTIONS_KEY}.{name} is not an option of the KV connector",
                 f"did you mean {near[0]}?" if near else "",
@@ -121,7 +119,7 @@ def read_options(table: object, context: EngineContext, findings: Remarks) -> Tr
 
 
 def _for_the_store(
-    context: EngineContext, options: TransferOptions, profile: EngineProfile, findings: Remarks
+    context: EngineContext, options: TransferOptions, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
     """The store's options under the names of this version."""
     found = options.for_the_store()
@@ -132,7 +130,7 @@ def _for_the_store(
         value = found.pop(old)
         if context.role == "decode":
             found.setdefault(new, value)
-        findings.note(
+        remarks.note(
             "engine.option-renamed",
             f"args.{OPTIONS_KEY}.{old} is called {new} in vllm-ascend {context.version}: "
             + (
@@ -145,11 +143,11 @@ def _for_the_store(
 
 
 def pool_in_decode(context: EngineContext, form: Form) -> bool:
-    """Whether this engine may open the pool: decode engines on A2 and A3 stop at it with an older driver."""
+    """Whether this engine may open the pool: decode engines on A2 and A3 fail to with an older driver."""
     driver = context.inventory.ascend.driver_version
     if not form.new or context.role != "decode" or context.series == "A5" or driver is None:
         return True
-    from packaging.version import InvalidVersion, Version  # here: not every kvtierctl needs it
+    from packaging.version import InvalidVersion, Version  # imported late for startup time
 
     try:
         return Version(driver) >= Version(DECODE_HDK)
@@ -158,12 +156,12 @@ def pool_in_decode(context: EngineContext, form: Form) -> bool:
 
 
 def ascend_transfer(
-    context: EngineContext, form: Form, options: TransferOptions, findings: Remarks
+    context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks
 ) -> KvTransferConfig:
     """The whole value for vllm-ascend: the store alone, or under a MultiConnector for prefill and decode."""
     role = _ROLES[context.role]
-    store_options = _for_the_store(context, options, context.profile, findings)
-    policy = _policy(context, form, options, findings)
+    store_options = _for_the_store(context, options, context.profile, remarks)
+    policy = _policy(context, form, options, remarks)
     store = KvTransferConfig(
         kv_connector="AscendStoreConnector",
         kv_role=role,
@@ -176,14 +174,14 @@ def ascend_transfer(
     if context.role == "both":
         for name in ("kv_port", "prefill", "decode"):
             if getattr(options, name) is not None:
-                findings.refuse(
+                remarks.refuse(
                     "engine.kv-transfer",
                     f'args.{OPTIONS_KEY}.{name} belongs to prefill/decode, but role is "both"',
                     'write role = "prefill" or "decode", or leave it out',
                 )
         return store.model_copy(update={"kv_load_failure_policy": policy})
     if options.prefill is None or options.decode is None:
-        findings.refuse(
+        remarks.refuse(
             "engine.kv-transfer",
             f'role "{context.role}" needs the split of both sides',
             f"[engine.args.{OPTIONS_KEY}] prefill = {{ dp_size = 1, tp_size = 8 }} and decode = {{ ... }}",
@@ -203,9 +201,9 @@ def ascend_transfer(
         driver = context.inventory.ascend.driver_version
         why = f"a decode engine of vllm-ascend {context.version} opens the pool with HDK {DECODE_HDK} or later, not {driver}"
         if store_options.get("save_decode_cache") or store_options.get("enable_lookup"):
-            findings.refuse("engine.decode-pool", why, "install a newer driver, or take these options out")
+            remarks.refuse("engine.decode-pool", why, "install a newer driver, or take these options out")
         else:
-            findings.note("engine.decode-pool", f"{why}: it runs without; prefill engines use the pool")
+            remarks.note("engine.decode-pool", f"{why}: it runs without; prefill engines use the pool")
         return mooncake.model_copy(update={"kv_load_failure_policy": policy})
     return KvTransferConfig(
         kv_connector="MultiConnector",
@@ -220,11 +218,11 @@ def kv_port(context: EngineContext, options: TransferOptions) -> int:
     return options.kv_port or DEFAULT_KV_PORT + _KV_PORTS_PER_ENGINE * context.index
 
 
-def _policy(context: EngineContext, form: Form, options: TransferOptions, findings: Remarks) -> Policy | None:
+def _policy(context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks) -> Policy | None:
     wanted = options.kv_load_failure_policy
     if form.old:
         if wanted is not None:
-            findings.refuse(
+            remarks.refuse(
                 "engine.kv-transfer",
                 f"vllm-ascend {form.name} does nothing with kv_load_failure_policy",
                 "leave it out, or run a newer vllm-ascend",
@@ -233,19 +231,19 @@ def _policy(context: EngineContext, form: Form, options: TransferOptions, findin
     hybrid = options.hybrid if options.hybrid is not None else bool(_HYBRID.search(context.model))
     if wanted == "recompute":
         if hybrid:
-            findings.refuse(
+            remarks.refuse(
                 "engine.recompute-hybrid",
                 f'kv_load_failure_policy = "recompute" does not work for models with hybrid attention'
                 f" ({context.model})",
                 f'write kv_load_failure_policy = "fail"; if the model is not hybrid: {OPTIONS_KEY}.hybrid = false',
             )
-        note_recompute(context.version, findings)
+        note_recompute(context.version, remarks)
     return wanted or "fail"  # vLLM's default, written out so that the plan shows it
 
 
-def wants_l3(named: Mapping[str, Any], findings: Remarks) -> bool:
+def wants_l3(named: Mapping[str, Any], remarks: Remarks) -> bool:
     """Whether the engine is to use the pool: always, unless ``args.l3`` is "off"."""
     value = named.get(L3_KEY, "on")
     if value not in {"on", "off", True, False}:
-        findings.refuse("engine.bad-argument", f"args.{L3_KEY} is {value!r}", 'write "on" or "off"')
+        remarks.refuse("engine.bad-argument", f"args.{L3_KEY} is {value!r}", 'write "on" or "off"')
     return value not in {"off", False}

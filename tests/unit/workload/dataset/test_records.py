@@ -67,13 +67,13 @@ def test_what_is_left_out_is_counted_with_its_first_place(tmp_path):
 def test_a_line_beyond_the_limit_is_skipped_and_the_next_one_is_read(tmp_path):
     skips = Skips()
     path = write(tmp_path, b'{"a": 1}\n{"b": "' + b"x" * 3_000_000 + b'"}\n{"c": 3}')
-    assert records(path, skips, longest_bytes=1000) == [{"a": 1}, {"c": 3}]
+    assert records(path, skips, max_record_bytes=1000) == [{"a": 1}, {"c": 3}]
     assert skips.count("a line longer than 1,000 bytes") == 1
 
 
 def test_a_line_of_just_the_limit_is_read(tmp_path):
     path = write(tmp_path, b'{"a": 1}\n{"a": 2}')
-    assert records(path, longest_bytes=8) == [{"a": 1}, {"a": 2}]
+    assert records(path, max_record_bytes=8) == [{"a": 1}, {"a": 2}]
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ class FakeOpenAi:
 
     Attributes:
         bodies: every request's body, in order; ``counted()`` leaves out the first ones of a run.
-        running, most_running: requests under way.
+        running, max_running: requests under way.
         prefixes: prompts seen, for the hit counters: a prompt seen before counts as found in L1.
     """
 
@@ -38,7 +38,7 @@ class FakeOpenAi:
     ):
         self.ttft, self.gap, self.fault, self.every, self.models = ttft, gap, fault, every, models
         self.tokens, self.metrics = tokens, metrics
-        self.bodies, self.at, self.running, self.most_running = [], [], 0, 0
+        self.bodies, self.at, self.running, self.max_running = [], [], 0, 0
         self.seen, self.looked_up, self.hits = set(), 0, 0
         self.early = early  # a comment and the role come at once; else with the first token, as from vLLM
         self.after = 0  # requests without faults before the first with one
@@ -85,7 +85,7 @@ class FakeOpenAi:
         self.bodies.append(body)
         self.at.append(time.monotonic())
         self.running += 1
-        self.most_running = max(self.most_running, self.running)
+        self.max_running = max(self.max_running, self.running)
         try:
             return await self._stream(request, body, chat)
         finally:

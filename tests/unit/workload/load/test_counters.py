@@ -4,20 +4,27 @@ import pytest
 
 from kvtierd.errors import WorkloadError
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.workload.load.counters import Counts, EngineCounters, driver_for, growth, tier_account, timeline
+from kvtierd.workload.load.counters import (
+    EngineCounters,
+    TierCounts,
+    driver_for,
+    growth,
+    tier_hit_rates,
+    timeline,
+)
 
 
 def counts(l1q=None, l1h=None, l2q=None, l2h=None, l3q=None, l3h=None):
-    return Counts(((l1q, l1h), (l2q, l2h), (l3q, l3h)))
+    return TierCounts(((l1q, l1h), (l2q, l2h), (l3q, l3h)))
 
 
 def test_an_observation():
     seen = EngineObservation(l1_query_tokens=9, l1_hit_tokens=4, l3_query_tokens=5, l3_hit_tokens=2)
-    assert Counts.of(seen) == counts(9, 4, None, None, 5, 2)
+    assert TierCounts.of(seen) == counts(9, 4, None, None, 5, 2)
 
 
 def test_shares_of_the_tiers_add_up_to_the_rate_of_all():
-    account = tier_account(counts(1000, 100, None, None, 900, 0), counts(2000, 400, None, None, 1600, 350))
+    account = tier_hit_rates(counts(1000, 100, None, None, 900, 0), counts(2000, 400, None, None, 1600, 350))
     assert account["looked_up_tokens"] == 1000
     assert account["l1"] == {"query_tokens": 1000, "hit_tokens": 300, "hit_rate": 0.3, "share": 0.3}
     assert account["l3"]["hit_rate"] == 0.5
@@ -28,7 +35,7 @@ def test_shares_of_the_tiers_add_up_to_the_rate_of_all():
 
 
 def test_no_counters_are_not_a_hit_rate_of_zero():
-    account = tier_account(counts(), counts())
+    account = tier_hit_rates(counts(), counts())
     assert account["hit_rate"] is None
     assert account["hit_tokens"] is None
 

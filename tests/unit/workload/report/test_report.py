@@ -12,10 +12,10 @@ from rich.cells import cell_len
 
 from kvtierd.errors import WorkloadError
 from kvtierd.readable import readable
-from kvtierd.workload.load.counters import Counts, tier_account
+from kvtierd.workload.load.counters import TierCounts, tier_hit_rates
 from kvtierd.workload.load.measure import RequestRecord, summarize
 from kvtierd.workload.report.page import page
-from kvtierd.workload.report.rows import rows_of, why_not
+from kvtierd.workload.report.rows import incomparable_reason, rows_of
 from kvtierd.workload.report.table import comparison_text, duration, percent, run_text
 from kvtierd.workload.report.write import write_report
 
@@ -35,15 +35,15 @@ def records(ttft=0.4, count=20, failed=0):
 
 
 def result(label, *, ttft=0.4, l1=0, l3=0, complete=True, counters=True, failed=0, **settings):
-    after = Counts(((20_000, l1), (None, None), (20_000 - l1, l3)))
-    before = Counts(((0, 0), (None, None), (0, 0)))
+    after = TierCounts(((20_000, l1), (None, None), (20_000 - l1, l3)))
+    before = TierCounts(((0, 0), (None, None), (0, 0)))
     return {
         "kind": "kvtierd-bench-run", "label": label, "complete": complete,
         "ended": "finished" if complete else "interrupted",
         "settings": {"concurrency": 4, "arrival": "closed", "rate": 0, "max_tokens": 50, "model": "m"} | settings,
         "sessions": {"planned": 20, "done": 20, "cut_off": 0}, "requests_not_sent": 0,
         "summary": summarize(records(ttft, failed=failed), [0.02] * 100, seconds=10.0),
-        "tiers": {"source": "http://e/metrics, read as vllm", **tier_account(before, after)} if counters else None,
+        "tiers": {"source": "http://e/metrics, read as vllm", **tier_hit_rates(before, after)} if counters else None,
         "timeline": [
             {"seconds": 1.0, "looked_up": 1000, "l1": 0, "l2": None, "l3": 0},
             {"seconds": 2.0, "looked_up": 1000, "l1": 400, "l2": None, "l3": 500},
@@ -80,7 +80,7 @@ def test_a_speed_up_with_hits():
     ],
 )
 def test_no_speed_up_is_told_when_it_would_mislead(base, other, why):
-    assert why in why_not(base, other)
+    assert why in incomparable_reason(base, other)
     row = rows_of([base, other])[1]
     assert row["speed_up"] is None
     assert row["ttft_reduction"] is None

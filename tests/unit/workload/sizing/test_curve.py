@@ -64,8 +64,8 @@ def test_every_size_has_the_hits_of_a_real_lru_cache(requests: list[Request], ba
     assert curve.hits(sizes).tolist() == [kept(requests, size) for size in sizes]
     chains = {tuple(blocks[: end + 1]) for blocks, _ in requests for end in range(len(blocks))}
     assert curve.distinct == len(chains)
-    assert curve.most_hits == kept(requests, 10_000)
-    assert curve.hits(curve.most_blocks) == curve.most_hits
+    assert curve.max_hits == kept(requests, 10_000)
+    assert curve.hits(curve.saturation_blocks) == curve.max_hits
     assert curve.error is None
 
 
@@ -83,8 +83,8 @@ def test_sums_of_weights_with_a_larger_key_before(entries: list[tuple[int, int]]
 
 
 def test_a_block_counts_as_the_same_only_behind_the_same_blocks() -> None:
-    assert curve_of([([1, 2], 2), ([3, 2], 2)]).most_hits == 0
-    assert curve_of([([1, 2], 2), ([1, 2], 2)]).most_hits == 2
+    assert curve_of([([1, 2], 2), ([3, 2], 2)]).max_hits == 0
+    assert curve_of([([1, 2], 2), ([1, 2], 2)]).max_hits == 2
 
 
 def test_the_tail_of_a_prompt_leaves_before_its_head() -> None:
@@ -112,7 +112,7 @@ def popular(count: int) -> list[Request]:
 def test_a_sample_is_within_its_stated_error_of_the_whole(rate: float) -> None:
     requests = popular(8000)
     whole, sampled = curve_of(requests), curve_of(requests, rate=rate)
-    sizes = np.geomspace(1, whole.most_blocks, 60)
+    sizes = np.geomspace(1, whole.saturation_blocks, 60)
     error = sampled.error
     assert error is not None
     off = np.abs(sampled.hits(sizes) - whole.hits(sizes)).max()
@@ -124,18 +124,18 @@ def test_a_sample_is_within_its_stated_error_of_the_whole(rate: float) -> None:
 
 def test_a_trace_that_outgrows_memory_is_sampled_as_if_it_had_been_from_the_start() -> None:
     requests = popular(3000)
-    grown = curve_of(requests, batch=100, most_references=8000)
+    grown = curve_of(requests, batch=100, max_references=8000)
     assert grown.rate in {0.25, 0.125}
     assert grown.references == 30_000
     direct = curve_of(requests, rate=grown.rate)
-    sizes = np.geomspace(1, direct.most_blocks, 40)
+    sizes = np.geomspace(1, direct.saturation_blocks, 40)
     assert grown.hits(sizes).tolist() == direct.hits(sizes).tolist()
 
 
 def test_nothing_is_no_error() -> None:
     empty = curve_of([])
-    assert (empty.references, empty.distinct, empty.most_hits, empty.most_blocks) == (0, 0, 0, 1)
-    assert curve_of([([], 0), ([], 0)]).most_hits == 0
+    assert (empty.references, empty.distinct, empty.max_hits, empty.saturation_blocks) == (0, 0, 0, 1)
+    assert curve_of([([], 0), ([], 0)]).max_hits == 0
 
 
 @pytest.mark.parametrize("rate", [0, -0.5, 1.5])

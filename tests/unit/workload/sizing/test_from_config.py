@@ -152,7 +152,7 @@ JAMBA = {
 )
 def test_each_kind_of_attention(config: dict[str, Any], bytes_per_token: int | None, says: str) -> None:
     if bytes_per_token is None:
-        with pytest.raises(WorkloadError, match="type the numbers"):
+        with pytest.raises(WorkloadError, match="data type"):
             figure_of_config(config)
         return
     found = figure_of_config(config)

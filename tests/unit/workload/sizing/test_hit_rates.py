@@ -44,9 +44,9 @@ def test_the_knee_is_the_smallest_pool_with_90_percent_of_the_hits() -> None:
     curve = loop(10, 5)
     rates = rates_of(curve)
     blocks = rates.knee.pool_bytes // 1000
-    assert curve.hits(blocks) >= 0.9 * curve.most_hits > curve.hits(blocks - 1)
+    assert curve.hits(blocks) >= 0.9 * curve.max_hits > curve.hits(blocks - 1)
     assert rates.knee.hit_rate >= 0.9 * rates.max_hit_rate
-    assert size_for(curve, 1.0) == curve.most_blocks == 20
+    assert size_for(curve, 1.0) == curve.saturation_blocks == 20
 
 
 def test_a_trace_without_repetition_has_a_flat_curve_and_one_without_blocks_is_refused() -> None:

@@ -33,9 +33,9 @@ def test_qa_pairs_are_prompts_as_they_are_and_the_last_token_is_computed(tmp_pat
     curve, facts = read(path)
     assert (facts.form, facts.unit, facts.requests) == ("qa", "bytes", 3)
     assert (curve.references, curve.prompt_tokens, curve.distinct) == (6, 24, 2)
-    assert curve.most_hits == 2  # the second block holds the last token, so it is computed each time
+    assert curve.max_hits == 2  # the second block holds the last token, so it is computed each time
     longer = lines(tmp_path / "longer.jsonl", *[{"question": "abcdefghi", "answer": ""}] * 3)
-    assert read(longer)[0].most_hits == 4
+    assert read(longer)[0].max_hits == 4
 
 
 def test_letters_outside_of_ascii_are_several_bytes(tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_a_conversation_is_a_request_for_each_question_with_all_before_it(tmp_pa
     assert (facts.form, facts.requests) == ("sharegpt", 2)
     first = len("user\n") + 40 + 1
     assert curve.prompt_tokens == first + first + len("assistant\n") + 41 + first
-    assert curve.most_hits == first // 4
+    assert curve.max_hits == first // 4
 
 
 def test_openai_messages(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_openai_messages(tmp_path: Path) -> None:
     path = lines(tmp_path / "openai.jsonl", {"messages": messages}, {"messages": messages})
     curve, facts = read(path)
     assert facts.form == "openai"
-    assert curve.most_hits == (curve.prompt_tokens // 2 - 1) // 4
+    assert curve.max_hits == (curve.prompt_tokens // 2 - 1) // 4
 
 
 def test_conversations_that_take_turns_need_a_larger_pool(tmp_path: Path) -> None:
@@ -78,8 +78,8 @@ def test_conversations_that_take_turns_need_a_larger_pool(tmp_path: Path) -> Non
     ]  # fmt: skip
     path = lines(tmp_path / "talks.jsonl", *talks)
     alone, together = read(path)[0], read(path, concurrent=6)[0]
-    assert alone.most_hits == together.most_hits > 0
-    assert together.most_blocks > 3 * alone.most_blocks
+    assert alone.max_hits == together.max_hits > 0
+    assert together.saturation_blocks > 3 * alone.saturation_blocks
 
 
 MOONCAKE = [
@@ -95,7 +95,7 @@ def test_a_mooncake_trace_says_its_block_size_and_its_partial_blocks_are_not_cac
     assert (facts.form, facts.block_tokens, facts.unit) == ("mooncake", 512, "tokens")
     assert "512 tokens each, not 128" in facts.notes[0]
     assert (curve.references, curve.distinct, curve.prompt_tokens) == (6, 2, 3149)
-    assert curve.most_hits == 1 + 2  # of 1,024 tokens the second block holds the last one
+    assert curve.max_hits == 1 + 2  # of 1,024 tokens the second block holds the last one
     assert facts.backwards == 1
     as_asked = lines(tmp_path / "128.jsonl", {"timestamp": 0, "input_length": 300, "hash_ids": [1, 2, 3]})
     assert read(as_asked, block_tokens=128)[1].block_tokens == 128
@@ -108,7 +108,7 @@ def test_no_request_of_a_trace_is_lost_behind_the_first_ones(tmp_path: Path) -> 
 
 def test_block_ids_of_64_bits_and_negative_ones(tmp_path: Path) -> None:
     big = {**MOONCAKE[0], "hash_ids": [2**64 - 1, -5, 3]}
-    assert read(lines(tmp_path / "trace.jsonl", big, big))[0].most_hits == 2
+    assert read(lines(tmp_path / "trace.jsonl", big, big))[0].max_hits == 2
 
 
 def test_a_trace_of_an_unusual_block_size_must_be_named(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_a_vllm_log_with_its_requests(tmp_path: Path) -> None:
     length = len('it\'s\na "prompt" of some length')
     assert (facts.form, facts.requests) == ("vllm-log", 3)
     assert curve.prompt_tokens == 2 * length + 9
-    assert curve.most_hits == (length - 1) // 4
+    assert curve.max_hits == (length - 1) // 4
     assert skips.total == 1
 
 
@@ -150,7 +150,7 @@ def test_the_engine_s_tokenizer_counts(tmp_path: Path) -> None:
     question = {"question": "one two three four one", "answer": ""}
     path = lines(tmp_path / "qa.jsonl", question, question)
     curve, facts = read(path, tokenizer=tmp_path)
-    assert (facts.unit, curve.prompt_tokens, curve.most_hits) == ("tokens", 10, 1)
+    assert (facts.unit, curve.prompt_tokens, curve.max_hits) == ("tokens", 10, 1)
     assert not facts.notes
     (tmp_path / "tokenizer.json").write_text("{}")
     with pytest.raises(WorkloadError) as error:

@@ -2,7 +2,7 @@ import pytest
 
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.verdict import (
-    Stored,
+    RestoreContext,
     VerifyStep,
     enough_restored,
     judge_again,
@@ -55,7 +55,7 @@ def test_warm(warm, expected):
     assert code(judge_warm(warm)) == expected
 
 
-ALL_WRITTEN = Stored(written_tokens=960, has_l3=True)
+ALL_WRITTEN = RestoreContext(written_tokens=960, has_l3=True)
 
 
 @pytest.mark.parametrize(
@@ -64,17 +64,17 @@ ALL_WRITTEN = Stored(written_tokens=960, has_l3=True)
         (step(l3=960), ALL_WRITTEN, None),
         (step(l3=864), ALL_WRITTEN, None),
         (step(l3=863), ALL_WRITTEN, "partly-restored"),
-        (step(l3=500), Stored(960, True, l2_capacity_tokens=512), "host-too-small"),
-        (step(l3=500), Stored(960, True, l2_capacity_tokens=5000), "partly-restored"),
+        (step(l3=500), RestoreContext(960, True, l2_capacity_tokens=512), "host-too-small"),
+        (step(l3=500), RestoreContext(960, True, l2_capacity_tokens=5000), "partly-restored"),
         (step(l3=0), ALL_WRITTEN, "not-prefetched"),
-        (step(l3=0), Stored(written_tokens=0, has_l3=True), "not-persisted"),
-        (step(l3=500), Stored(written_tokens=500, has_l3=True), "not-persisted"),
-        (step(l3=0), Stored(written_tokens=None, has_l3=True), "not-restored"),
-        (step(l3=0), Stored(written_tokens=None, has_l3=None), "not-restored"),
-        (step(l3=0), Stored(has_l3=False), "no-l3"),
-        (step(l3=0), Stored(960, True, after_restart=True), "hash-seed"),
-        (step(l3=0), Stored(960, True, after_restart=True, hash_seed="random"), "hash-seed"),
-        (step(l3=0), Stored(960, True, after_restart=True, hash_seed="0"), "not-prefetched"),
+        (step(l3=0), RestoreContext(written_tokens=0, has_l3=True), "not-persisted"),
+        (step(l3=500), RestoreContext(written_tokens=500, has_l3=True), "not-persisted"),
+        (step(l3=0), RestoreContext(written_tokens=None, has_l3=True), "not-restored"),
+        (step(l3=0), RestoreContext(written_tokens=None, has_l3=None), "not-restored"),
+        (step(l3=0), RestoreContext(has_l3=False), "no-l3"),
+        (step(l3=0), RestoreContext(960, True, after_restart=True), "hash-seed"),
+        (step(l3=0), RestoreContext(960, True, after_restart=True, hash_seed="random"), "hash-seed"),
+        (step(l3=0), RestoreContext(960, True, after_restart=True, hash_seed="0"), "not-prefetched"),
         (step(l1=960), ALL_WRITTEN, "flush-no-effect"),
         (step(l2=960), ALL_WRITTEN, "flush-no-effect"),
         (step(l1=None, l3=None), ALL_WRITTEN, "details-off"),

@@ -1,1 +1,1 @@
-"""What each known version of SGLang says of its command line; ``make engine-versions`` records more."""
+"""Recorded command-line profiles of SGLang versions; ``make engine-versions`` records more."""

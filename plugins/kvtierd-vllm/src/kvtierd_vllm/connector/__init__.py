@@ -5,8 +5,8 @@ vLLM loads it by name: ``--kv-transfer-config '{"kv_connector": "KvtierConnector
 ``MMC_LOCAL_CONFIG_PATH`` and ``PYTHONHASHSEED`` in the environment. It needs vLLM's interpreter with
 ``memcache_hybrid`` in it, and nothing else of kvtierd.
 
-One object holds one block of all layers. Every byte goes through registered *lanes* beside the KV cache: a MemCache
-call that hangs can end a minute later, and by then it must not find a block that serves another request.
+One object holds one block of all layers. All data is copied through registered staging buffers (*lanes*): a hung
+MemCache call can complete a minute later and must not write to a block that another request uses by then.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""A time limit for every MemCache call, and a breaker that skips the tier until it answers again.
+"""A timeout for MemCache calls, and a circuit breaker that skips the tier until it responds again.
 
-A call that is in flight when the MetaService goes away can block for 60 s, and nothing can wake it. So every call runs
-in a thread of its own: when the limit passes, the caller goes on without an answer. What the call was given stays with
-it until it ends; ``on_late`` says when.
+A call in flight when the MetaService goes away can block for 60 s and cannot be interrupted. So each call runs in its
+own thread, which is abandoned on timeout. Its buffers stay in use until it returns, which ``on_late`` signals.
 
-After a failure the tier is skipped at once, and a probe in the background finds out when it answers again. So a hang
-costs the requests of one moment, once, and not one in every cool-down.
+A failure opens the breaker and a background probe closes it, so a hang delays requests once rather than after every
+cool-down.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from typing import Final, Generic, TypeVar, cast
 
 _Result = TypeVar("_Result")
 _log = logging.getLogger(__name__)
-_LONGEST_PROBE_SECONDS: Final = 30.0
+_MAX_PROBE_SECONDS: Final = 30.0
 
 
 class TierUnavailableError(Exception):
-    """The tier gave no usable answer. ``late``: the call still runs, and keeps what it was given."""
+    """The tier gave no usable answer. ``late``: the call still runs, and owns its buffers."""
 
     def __init__(self, message: str, *, late: bool = False) -> None:
         super().__init__(message)
@@ -30,7 +29,7 @@ class TierUnavailableError(Exception):
 
 
 class PendingCall(Generic[_Result]):
-    """A call under way. Its starter looks at it when it likes."""
+    """A running call, to be passed to :meth:`TierGuard.poll`."""
 
     def __init__(self, what: str, deadline: float) -> None:
         self.what = what
@@ -45,7 +44,7 @@ class TierGuard:
     """Runs calls with a limit. Thread-safe.
 
     Args:
-        name: Stands in front of log lines.
+        name: The prefix of log lines.
         limit_seconds: The longest that a caller waits.
         probe: A cheap call; it returns when the tier answers as it should, else it raises. None: the tier is tried
             again after ``probe_seconds`` without one.
@@ -53,7 +52,7 @@ class TierGuard:
         clock: Monotonic seconds.
     """
 
-    # Calls left behind: each holds a thread and perhaps a buffer, for a minute at the most.
+    # Abandoned calls: each holds a thread and perhaps a buffer, for a minute at the most.
     MAX_LATE: Final = 8
 
     def __init__(
@@ -89,7 +88,6 @@ class TierGuard:
             return self._in_flight
 
     def shut(self) -> None:
-        """Refuses every further call."""
         self._wake.set()
 
     def trip(self, reason: str) -> None:
@@ -109,7 +107,7 @@ class TierGuard:
         limit_seconds: float | None = None,
         on_late: Callable[[], None] = lambda: None,
     ) -> _Result:
-        """The function's result.
+        """Runs the function within the timeout and returns its result.
 
         Raises:
             TierUnavailableError: The tier is being skipped, the limit has passed or the function raised. With ``late``
@@ -130,7 +128,7 @@ class TierGuard:
         limit_seconds: float | None = None,
         on_late: Callable[[], None] = lambda: None,
     ) -> PendingCall[_Result]:
-        """Starts a call; :meth:`poll` tells its outcome."""
+        """Starts a call; :meth:`poll` returns its outcome."""
         with self._lock:
             if self._refuses():
                 raise TierUnavailableError(f"{what}: the tier is being skipped")
@@ -138,7 +136,7 @@ class TierGuard:
         return self._spawn(what, function, limit, on_late)
 
     def poll(self, pending: PendingCall[_Result]) -> _Result | None:
-        """The result of a call that has ended, None while it may still take its time.
+        """The call's result, or ``None`` while it is running within its timeout.
 
         Raises:
             TierUnavailableError: As for :meth:`call`.
@@ -202,7 +200,7 @@ class TierGuard:
     def _recover(self) -> None:
         delay = self._probe_seconds
         while not self._wake.wait(delay):
-            delay = min(2 * delay, _LONGEST_PROBE_SECONDS)
+            delay = min(2 * delay, _MAX_PROBE_SECONDS)
             if self._answers():
                 with self._lock:
                     self._skipping = False

@@ -1,6 +1,6 @@
-"""Names of the objects in the pool.
+"""Builds the keys of the objects in the pool.
 
-A key is ``namespace@identity@block size@block hash``, and ``@rank.size`` behind it when tensor parallelism splits a
+A key is ``namespace@identity@block size@block hash``, and ``@rank.size`` appended when tensor parallelism splits a
 block. The identity is a hash over everything that decides what the bytes of a block mean: two engines that differ in
 any of it never see each other's blocks. vLLM's block hash covers the tokens and all tokens before them; it is the same
 in two processes only when ``PYTHONHASHSEED`` is.
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 # Part of every identity: change it whenever the form of an object changes (the order of layers, the seals).
-OBJECT_FORM: Final = 1
+OBJECT_FORMAT: Final = 1
 SEAL_BYTES: Final = 32
 
 
@@ -35,8 +35,7 @@ class ModelIdentity:
     extra: tuple[str, ...] = ()
 
     def digest(self) -> str:
-        """24 hexadecimal digits."""
-        text = json.dumps([OBJECT_FORM, dataclasses.asdict(self)], sort_keys=True)
+        text = json.dumps([OBJECT_FORMAT, dataclasses.asdict(self)], sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:24]
 
 
@@ -53,7 +52,7 @@ class KeyMaker:
         return self._prefix + self._generation
 
     def renew(self, token: str) -> None:
-        """Makes other keys from now on: what is in the pool is not found any more, by this engine until it ends."""
+        """Changes the key prefix, so that this engine no longer finds the objects stored so far."""
         self._generation = f"{token}@"
 
     def key(self, block_hash: bytes) -> str:
@@ -72,9 +71,9 @@ def all_rank_keys(keys: Sequence[str], size: int) -> list[str]:
 
 
 def seal(key: str) -> bytes:
-    """What stands before and behind a block's bytes in its object.
+    """The integrity tag written before and after a block's data.
 
-    A MetaService killed under load has come back with keys that named other keys' bytes. The seal notices: it is a
-    hash of the key (``SEAL_BYTES`` long).
+    A MetaService killed under load has been seen to map keys to other keys' data. The seal, a hash of the key,
+    detects that.
     """
     return hashlib.blake2b(key.encode(), digest_size=SEAL_BYTES).digest()

@@ -1,4 +1,4 @@
-"""vLLM's KV cache tensors and the lanes' memory, in torch."""
+"""Allocates the staging buffers and copies blocks between them and vLLM's KV cache tensors."""
 
 from __future__ import annotations
 
@@ -47,14 +47,12 @@ class KvMemory:
         return Span(self._lanes.data_ptr(), self._lanes.numel())
 
     def copy_out(self, block_id: int, offset: int) -> None:
-        """See ``BlockCopier``."""
         for layer in self._layers:
             end = offset + layer.shape[1]
             self._lanes[offset:end].copy_(layer[block_id])
             offset = end
 
     def copy_in(self, block_id: int, offset: int) -> None:
-        """See ``BlockCopier``."""
         for layer in self._layers:
             end = offset + layer.shape[1]
             layer[block_id].copy_(self._lanes[offset:end])

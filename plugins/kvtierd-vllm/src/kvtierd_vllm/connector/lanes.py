@@ -1,7 +1,7 @@
-"""Transfer buffers beside the KV cache, and the form of an object in them.
+"""Staging buffers (*lanes*) for transfers, and the layout of the objects in them.
 
-An object is ``seal, block of layer 0, block of layer 1, ..., seal``. A lane holds a few objects one behind the other. A
-call that hangs keeps its lane, and the KV cache never sees what it does in the end.
+An object is ``seal, block of layer 0, block of layer 1, ..., seal``, and a lane holds a few consecutive objects. A
+hung call keeps its lane, so a late write never reaches the KV cache.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class BlockCopier(Protocol):
 
 
 class Lane:
-    """A row of objects. ``offset`` is its place in the memory of all lanes, in bytes."""
+    """One staging buffer. ``offset`` is its byte offset in the memory of all lanes."""
 
     def __init__(self, memory: memoryview, address: int, offset: int, block_bytes: int, blocks: int) -> None:
         self._memory = memory
@@ -49,7 +49,7 @@ class Lane:
         """Where the block of this object begins."""
         return self._offset + index * (self._block_bytes + SEALS_BYTES) + SEAL_BYTES
 
-    def close_object(self, index: int, key: str) -> None:
+    def write_seals(self, index: int, key: str) -> None:
         """Puts the seals around a block."""
         mark = seal(key)
         for place in self._seals(index):
@@ -60,8 +60,8 @@ class Lane:
         expected = seal(key)
         return all(self._memory[place] == expected for place in self._seals(index))
 
-    def break_object(self, index: int) -> None:
-        """Makes sure that an object which is not written does not look like the one before."""
+    def clear_seals(self, index: int) -> None:
+        """Clears the seals, so that stale data cannot pass for a loaded object."""
         for place in self._seals(index):
             self._memory[place] = bytes(SEAL_BYTES)
 
@@ -81,14 +81,13 @@ class Lanes:
             self._free.put(lane)
 
     def take(self, timeout_seconds: float) -> Lane | None:
-        """A free lane, or None when there is none for so long."""
+        """A free lane, or ``None`` on timeout."""
         try:
             return self._free.get(timeout=max(0.0, timeout_seconds))
         except queue.Empty:
             return None
 
-    def give_back(self, lane: Lane) -> None:
-        """The lane is nobody's again."""
+    def release(self, lane: Lane) -> None:
         self._free.put(lane)
 
 

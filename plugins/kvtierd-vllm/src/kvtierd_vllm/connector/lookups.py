@@ -1,7 +1,7 @@
-"""The scheduler's side: which blocks of a new request the pool has.
+"""Looks up, for the scheduler, which blocks of a new request are in the pool.
 
-A lookup takes about a millisecond. It runs beside the scheduler, which waits a few milliseconds for it and asks again
-in its next step: a MetaService that hangs then holds up the request that asks, and no other.
+A lookup takes about a millisecond and runs in a thread. The scheduler waits a few milliseconds and polls again in its
+next step, so a hung MetaService delays only that request.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _INLINE_SECONDS: Final = 0.005
 
 
 class Lookups:
-    """Answers "how many blocks can be loaded" for one request after the other. For one thread.
+    """Tracks the pending lookup of each request. Not thread-safe.
 
     Args:
         store: The pool.
@@ -26,7 +26,7 @@ class Lookups:
         joined: Whether the pool can be used at all.
         planner: Learns what is in the pool.
         ranks: How many objects a block has.
-        inline_seconds: How long one question may hold up the caller.
+        inline_seconds: How long one lookup may block the caller.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Lookups:
         return len(self._pending)
 
     def loadable_blocks(self, request_id: str, prompt_tokens: int, computed_tokens: int) -> int | None:
-        """How many blocks behind the computed tokens; None: not known yet, ask again."""
+        """The number of loadable blocks after the computed tokens; ``None`` while the lookup is pending."""
         pending = self._pending.get(request_id)
         try:
             if pending is None:
@@ -71,11 +71,10 @@ class Lookups:
         return self._planner.hit_blocks(request_id, present, computed_tokens) if present else 0
 
     def forget(self, request_id: str) -> None:
-        """The answer is not wanted any more."""
+        """Discards a request's pending lookup."""
         self._pending.pop(request_id, None)
 
     def forget_all(self) -> None:
-        """No answer is wanted any more."""
         self._pending.clear()
 
     def _start(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:

@@ -1,8 +1,8 @@
-"""Joining the pool without holding up the engine, and leaving it in time.
+"""Joins the pool in the background and leaves it within a timeout.
 
-``init`` can fail at once (wrong configuration, a full world) or never return (MetaService down, a half-finished
-handshake). A failed one is tried again. A hanging one cannot be helped: a process has one client, and a second ``init``
-beside it does nothing. The engine then serves without the tier, and joins late if ``init`` does return.
+``init`` can fail at once (wrong configuration, world size reached) or hang (MetaService down, or an incomplete
+handshake). A failure is retried. A hang cannot be: a process has one client, and a concurrent ``init`` does nothing.
+The engine then serves without the tier and joins if ``init`` returns later.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from .store import BlockStore, Span
 State = Literal["joining", "joined", "failed", "hung", "left"]
 _log = logging.getLogger(__name__)
 _FIRST_RETRY_SECONDS: Final = 2.0
-_LONGEST_RETRY_SECONDS: Final = 30.0
+_MAX_RETRY_SECONDS: Final = 30.0
 
 
 class Membership:
-    """One store's place in the pool. Thread-safe.
+    """The connection state of one store. Thread-safe.
 
     Args:
-        name: Stands in front of log lines.
+        name: The prefix of log lines.
         store: Whose ``open``, ``register`` and ``close`` are called.
         spans: Memory to register.
         deadline_seconds: When ``open`` counts as hung.
-        around_open: What to hold while ``open`` runs.
+        around_open: A context manager entered while ``open`` runs.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Membership:
         threading.Thread(target=self._watch, name=f"kvtierd-{self._name}-join-watch", daemon=True).start()
 
     def leave(self, timeout_seconds: float) -> bool:
-        """Leaves the pool, waiting at most so long. False when the client has not said goodbye in time."""
+        """Leaves the pool. False if the client did not close within the timeout."""
         self._leaving.set()
         self._settled.set()
         with self._lock:
@@ -88,32 +88,32 @@ class Membership:
     def _run(self) -> None:
         delay = self._first_retry_seconds
         while not self._leaving.is_set():
-            self._become("joining")
+            self._set_state("joining")
             started = time.monotonic()
             problem, may_retry = self._attempt()
             self._settled.set()
             if self._leaving.is_set():
                 return
             if not problem:
-                self._become("joined")
+                self._set_state("joined")
                 _log.info("kvtierd: %s: joined the pool in %.2f s", self._name, time.monotonic() - started)
                 return
-            self._become("failed")
+            self._set_state("failed")
             after = f"trying again in {delay:.0f} s" if may_retry else "not trying again"
             _log.warning(
                 "kvtierd: %s: not in the pool: %s. Serving without it; %s.", self._name, problem, after
             )
             if not may_retry or self._leaving.wait(delay):
                 return
-            delay = min(2 * delay, _LONGEST_RETRY_SECONDS)
+            delay = min(2 * delay, _MAX_RETRY_SECONDS)
 
-    def _become(self, state: State) -> None:
+    def _set_state(self, state: State) -> None:
         with self._lock:
             if self._state != "left":
                 self._state = state
 
     def _attempt(self) -> tuple[str, bool]:
-        """What went wrong (empty: nothing), and whether another attempt can help."""
+        """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
         try:
             with self._around_open():
                 code = self._store.open()

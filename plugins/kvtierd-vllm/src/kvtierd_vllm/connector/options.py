@@ -13,7 +13,7 @@ MIB: Final = 1024 * 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Options:
-    """All of them have defaults.
+    """The connector's options, all optional.
 
     Attributes:
         namespace: First part of every key. Engines share blocks only within one namespace.
@@ -31,7 +31,7 @@ class Options:
 
     @classmethod
     def read(cls, extra: Mapping[str, Any]) -> Options:
-        """Checks what vLLM hands over.
+        """Validates ``kv_connector_extra_config``.
 
         Raises:
             ValueError: An unknown name or an unusable value; the text says which and what would do.

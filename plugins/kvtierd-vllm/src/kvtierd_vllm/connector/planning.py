@@ -1,4 +1,4 @@
-"""What to look up, load and save: the scheduler's side without vLLM, MemCache or a clock.
+"""Decides which blocks to look up, load and save. Uses no vLLM, MemCache or clock.
 
 Block numbers count a request's blocks from its first token; block ids are places in the engine's KV cache.
 """
@@ -49,7 +49,7 @@ class ScheduledRequest:
 
 
 @dataclasses.dataclass(slots=True)
-class _Track:
+class _RequestState:
     hashes: Sequence[bytes]  # the request's own list: it grows while the request generates
     block_ids: list[int] = dataclasses.field(default_factory=list)
     stored: set[int] = dataclasses.field(
@@ -69,18 +69,18 @@ class Planner:
         self._block_tokens = block_tokens
         self._loads = loads
         self._saves = saves
-        self._tracks: dict[str, _Track] = {}
+        self._tracks: dict[str, _RequestState] = {}
         self._pending: list[LoadJob] = []
 
     def __len__(self) -> int:
         return len(self._tracks)
 
     def track(self, request_id: str, hashes: Sequence[bytes]) -> None:
-        """Begins to follow a request; again for one that is known is fine."""
-        self._tracks.setdefault(request_id, _Track(hashes))
+        """Starts tracking a request. Idempotent."""
+        self._tracks.setdefault(request_id, _RequestState(hashes))
 
     def may_load(self, request_id: str) -> bool:
-        """Whether it is worth looking: not after a load of this request has failed."""
+        """Whether the request may load from the pool; false after one of its loads failed."""
         track = self._tracks.get(request_id)
         return self._loads and track is not None and track.may_load
 
@@ -95,7 +95,7 @@ class Planner:
         return [self._key(block_hash) for block_hash in track.hashes[:count]]
 
     def hit_blocks(self, request_id: str, present: Sequence[bool], computed_tokens: int) -> int:
-        """How many blocks behind the computed tokens can be loaded: up to the first that is missing."""
+        """How many blocks after the computed tokens can be loaded: up to the first that is missing."""
         track = self._tracks[request_id]
         track.stored = {number for number, there in enumerate(present) if there}
         track.saved_up_to = 0
@@ -105,7 +105,7 @@ class Planner:
         return end - first if end > first else 0
 
     def allocated(self, request_id: str, block_ids: Sequence[int], external_tokens: int) -> None:
-        """The engine took the last offer, or the beginning of it; ``block_ids`` are all blocks of the request."""
+        """Schedules the load of the tokens that the engine accepted; ``block_ids`` are all blocks of the request."""
         track = self._tracks.get(request_id)
         if track is None or external_tokens <= 0:
             return
@@ -146,16 +146,15 @@ class Planner:
         return plan
 
     def finished(self, request_id: str) -> None:
-        """The request is over."""
         self._tracks.pop(request_id, None)
 
     def forget_stored(self) -> None:
-        """Nothing that is in the pool counts any more (its keys have changed)."""
+        """Marks all blocks as unsaved, after the keys have changed."""
         for track in self._tracks.values():
             track.stored.clear()
             track.saved_up_to = 0
 
-    def _to_save(self, track: _Track, tokens: int) -> Iterator[BlockRef]:
+    def _to_save(self, track: _RequestState, tokens: int) -> Iterator[BlockRef]:
         full = min(tokens // self._block_tokens, len(track.hashes), len(track.block_ids))
         for number in range(track.saved_up_to, full):
             if number not in track.stored:

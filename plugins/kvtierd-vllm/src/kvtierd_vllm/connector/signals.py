@@ -1,9 +1,8 @@
-"""Keeps the engine's signal handlers while MemCache joins.
+"""Preserves the engine's signal handlers during MemCache's ``init``.
 
-MemCache's ``init`` installs native handlers for SIGTERM and its like over whoever was there first, and an ``init`` that
-hangs swallows the signal: the engine could then only be killed. So the handlers that stood before are put back, again
-and again while ``init`` runs and once behind it. Python cannot do that outside the main thread; libc's ``sigaction``
-can.
+``init`` replaces the handlers of SIGTERM and other signals in native code and swallows the signals while it hangs, so
+the engine could only be killed. The original handlers are restored periodically during ``init`` and once after it,
+with libc's ``sigaction`` because Python allows that only in the main thread.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ class _Handlers:
         now = ctypes.create_string_buffer(_SIGACTION_BYTES)
         return now.raw if self._libc.sigaction(int(number), None, now) == 0 else b""
 
-    def put_back(self) -> list[str]:
-        """Names of the signals whose handler had been changed."""
+    def restore(self) -> list[str]:
+        """Restores the handlers; returns the names of the signals whose handler had changed."""
         changed = []
         for number, saved in self._saved.items():
             if saved and self._read(number) != saved:
@@ -46,14 +45,14 @@ class _Handlers:
 
 @contextlib.contextmanager
 def kept_handlers() -> Iterator[None]:
-    """While the body runs (in any thread) and behind it, the handlers of the process stay as they are now."""
+    """Preserves the current signal handlers during and after the block. Works in any thread."""
     handlers = _Handlers()
     over = threading.Event()
     seen: set[str] = set()
 
     def watch() -> None:
         while not over.wait(_PERIOD_SECONDS):
-            seen.update(handlers.put_back())
+            seen.update(handlers.restore())
 
     watcher = threading.Thread(target=watch, name="kvtierd-signals", daemon=True)
     watcher.start()
@@ -62,6 +61,6 @@ def kept_handlers() -> Iterator[None]:
     finally:
         over.set()
         watcher.join()
-        seen.update(handlers.put_back())
+        seen.update(handlers.restore())
         if seen:
             _log.info("kvtierd: put back handlers that MemCache had replaced: %s", ", ".join(sorted(seen)))

@@ -1,4 +1,4 @@
-"""The worker's side: loads and saves in the background, over lanes.
+"""Runs a worker's loads and saves in background threads, through staging buffers.
 
 A load is announced as finished exactly once, with the blocks that it could not fill. The engine holds the request and
 its blocks back until then, so nothing is ever computed from a failed load, and no other request waits for it. A save
@@ -23,7 +23,7 @@ from .store import KEY_GONE, SIZE_DIFFERS, BlockStore
 
 _log = logging.getLogger(__name__)
 # How long one step of the engine waits for a free lane, altogether. A healthy pool empties one in 20 ms.
-_SAVE_PATIENCE_SECONDS: Final = 0.1
+_SAVE_WAIT_SECONDS: Final = 0.1
 # How long nothing is saved after the pool has refused everything, as it does while it comes back.
 _SAVE_PAUSE_SECONDS: Final = 1.0
 
@@ -84,7 +84,7 @@ class Transfers:
         threading.Thread(target=self._serve_saves, name="kvtierd-saves", daemon=True).start()
 
     def submit_load(self, job: LoadJob) -> None:
-        """Takes a load. It ends within the guard's limit from now on, one way or the other."""
+        """Queues a load, which succeeds or fails within the guard's timeout."""
         self._loads.put((job, self._clock() + self._guard.limit_seconds))
 
     def finished_loads(self) -> list[FinishedLoad]:
@@ -95,19 +95,19 @@ class Transfers:
         return finished
 
     def save(self, blocks: Sequence[BlockRef]) -> int:
-        """Copies blocks and sees to it that the pool gets them. How many there was no room for; they are dropped."""
+        """Copies blocks to lanes and queues them for the pool. Returns how many were dropped."""
         if not self._joined() or self._guard.skipping or self._clock() < self._save_pause_ends:
             return len(blocks)
-        patience_ends = self._clock() + _SAVE_PATIENCE_SECONDS
+        deadline = self._clock() + _SAVE_WAIT_SECONDS
         for first in range(0, len(blocks), self._save_lanes.blocks):
             batch = blocks[first : first + self._save_lanes.blocks]
-            lane = self._save_lanes.take(patience_ends - self._clock())
+            lane = self._save_lanes.take(deadline - self._clock())
             if lane is None:
                 return len(blocks) - first
             keys = [rank_key(block.key, self._rank, self._ranks) for block in batch]
             for index, (block, key) in enumerate(zip(batch, keys, strict=True)):
                 self._copier.copy_out(block.block_id, lane.block_offset(index))
-                lane.close_object(index, key)
+                lane.write_seals(index, key)
             self._saves.put((lane, keys))
         return 0
 
@@ -134,7 +134,7 @@ class Transfers:
             self._finished.put(FinishedLoad(job.request_id, failed))
 
     def _load(self, job: LoadJob, deadline: float) -> tuple[int, str]:
-        """How many blocks from the first on are in place, and why not all."""
+        """Returns the length of the loaded prefix in blocks, and the reason if it is incomplete."""
         good = 0
         while good < len(job.blocks):
             if not self._joined():
@@ -143,7 +143,7 @@ class Transfers:
             remaining = deadline - self._clock()
             if lane is None or remaining <= 0:
                 if lane is not None:
-                    self._load_lanes.give_back(lane)
+                    self._load_lanes.release(lane)
                 return good, "no time left"
             batch = job.blocks[good : good + lane.blocks]
             try:
@@ -159,7 +159,7 @@ class Transfers:
         """Gets these blocks over this lane, which is given back in any case, and copies the good ones in."""
         keys = [rank_key(block.key, self._rank, self._ranks) for block in batch]
         for index in range(len(batch)):
-            lane.break_object(index)
+            lane.clear_seals(index)
         spans = lane.spans(len(batch))
         codes = self._call("get", lambda: self._store.get(keys, spans), limit_seconds, lane, self._load_lanes)
         try:
@@ -168,16 +168,16 @@ class Transfers:
                 if code == 0 and not lane.is_object_of(index, keys[index]):
                     return index, self._reject(keys[index], "its bytes belong to another key")
                 if code == SIZE_DIFFERS:
-                    return index, self._reject(keys[index], "its size is another")
+                    return index, self._reject(keys[index], "its size differs")
                 if code == KEY_GONE:
-                    # Evicted between the lookup and the get: everyday life of a cache, no reason to skip the tier.
+                    # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
                     return index, "evicted meanwhile"
                 if code != 0:
                     self._guard.trip(f"get answered {code}")
                     return index, f"get answered {code}"
                 self._copier.copy_in(block.block_id, lane.block_offset(index))
         finally:
-            self._load_lanes.give_back(lane)
+            self._load_lanes.release(lane)
         return len(batch), ""
 
     def _reject(self, key: str, why: str) -> str:
@@ -204,7 +204,7 @@ class Transfers:
     def _put(self, lane: Lane, keys: Sequence[str]) -> None:
         spans = lane.spans(len(keys))
         codes = self._call("put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes)
-        self._save_lanes.give_back(lane)
+        self._save_lanes.release(lane)
         stored = sum(code == 0 for code in codes)
         _log.debug("kvtierd: saved %d of %d blocks", stored, len(keys))
         if stored == 0:
@@ -226,12 +226,12 @@ class Transfers:
         lane: Lane,
         lanes: Lanes,
     ) -> list[int]:
-        """The call's codes; the lane is then still the caller's. After an exception it is not."""
+        """Returns the call's codes, and the caller keeps the lane. If it raises, the lane is released here."""
         try:
             return self._guard.call(
-                what, function, limit_seconds=limit_seconds, on_late=lambda: lanes.give_back(lane)
+                what, function, limit_seconds=limit_seconds, on_late=lambda: lanes.release(lane)
             )
         except TierUnavailableError as error:
             if not error.late:
-                lanes.give_back(lane)
+                lanes.release(lane)
             raise

@@ -1,4 +1,4 @@
-"""Where vLLM 0.32 and 0.35 say the same thing in different words."""
+"""Hides the API differences between vLLM 0.32 and 0.35."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ FULL_ATTENTION: Final = "FullAttention"
 _ALIKE: Final = frozenset({"0.32", "0.35"})
 
 
-def block_form(version: str) -> str:
-    """The same for all versions of vLLM whose blocks the others can read."""
+def block_format(version: str) -> str:
+    """An identifier shared by the vLLM versions with compatible blocks."""
     release = ".".join(version.split(".")[:2])
     return min(_ALIKE) if release in _ALIKE else release
 
 
 def kind(group: Any) -> str:
-    """How a group of layers attends: 0.35 tells by the manager of its blocks, 0.32 by their specification."""
+    """A layer group's attention type, from its block manager (0.35) or its cache spec (0.32)."""
     if hasattr(group, "manager_cls"):
         return str(group.manager_cls.__name__).removesuffix("Manager")
     return type(group.kv_cache_spec).__name__.removesuffix("Spec")

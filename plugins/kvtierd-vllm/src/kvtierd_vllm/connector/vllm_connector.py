@@ -1,4 +1,4 @@
-"""The class that vLLM loads: it hands vLLM's calls on to the parts and keeps no logic of its own.
+"""The connector class that vLLM loads; it delegates to the other modules of this package.
 
 Written for vLLM 0.32 and 0.35 on a CPU. Loads are asynchronous in vLLM's sense: a request waits for its blocks
 outside the running batch, failed blocks are never computed on, and a tier that hangs holds up no other request.
@@ -32,7 +32,7 @@ from .planning import Planner, ScheduledRequest, StepPlan
 from .signals import kept_handlers
 from .store import BlockStore, MemcacheStore, Span
 from .transfers import Transfers
-from .versions import FULL_ATTENTION, block_form, is_resumed, kind, layer_specs, reads_no_external_kv
+from .versions import FULL_ATTENTION, block_format, is_resumed, kind, layer_specs, reads_no_external_kv
 
 _log = logging.getLogger(__name__)
 # vLLM gives its workers 4 s before it kills them; MemCache's close takes 2.5 s.
@@ -42,13 +42,13 @@ _PROBE_KEY: Final = "kvtierd-probe"
 
 @dataclasses.dataclass
 class StepMetadata(KVConnectorMetadata):  # type: ignore[misc]
-    """What the scheduler tells the workers for one step."""
+    """The plan that the scheduler sends to the workers for one step."""
 
     plan: StepPlan
 
 
 class _Tier:
-    """This process' client of the pool, with everything that keeps it from doing harm."""
+    """This process's MemCache client with its guard and membership."""
 
     def __init__(self, name: str, options: Options, *, lookups_only: bool) -> None:
         self.store: BlockStore = MemcacheStore(lookups_only=lookups_only)
@@ -74,13 +74,12 @@ class _Tier:
         self._membership.start()
 
     def joined(self) -> bool:
-        """Whether calls make sense."""
         return self._membership is not None and self._membership.state == "joined"
 
     def leave(self) -> None:
         """Leaves the pool within a few seconds.
 
-        A client that is closed under a call of its own can crash: with a call stuck there is no goodbye.
+        Closing a client during a call can crash, so it is left open if a call is stuck.
         """
         self.guard.shut()
         if self._membership is None:
@@ -103,7 +102,7 @@ class _Tier:
 
 
 class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
-    """See the package's text for how vLLM is told to use it."""
+    """vLLM's KV connector interface over MemCache; the package docstring shows how to configure it."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
@@ -151,7 +150,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- scheduler ---------------------------------------------------------------------------------------------------
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """How many tokens the pool has behind the computed ones. None: not known yet."""
+        """How many tokens the pool has after the computed ones. None: not known yet."""
         self._planner.track(request.request_id, request.block_hashes)
         if reads_no_external_kv(request):
             return 0, False
@@ -176,7 +175,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
             self._planner.loaded(request_id, connector_output.invalid_block_ids or ())
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """The blocks can go at once: what is being saved is in a lane."""
+        """The blocks can be freed at once: pending saves were copied to lanes."""
         self._lookups.forget(request.request_id)
         self._planner.finished(request.request_id)
         return False, None
@@ -216,16 +215,15 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         self._tier.join((memory.span,))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Begins this step's loads."""
         if self._transfers is not None:
             for job in self._get_connector_metadata().plan.loads:
                 self._transfers.submit_load(job)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """Nothing: a request runs when its load has ended."""
+        """No-op:a request runs when its load has ended."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
-        """Nothing: blocks are saved whole, after the step."""
+        """No-op:blocks are saved whole, after the step."""
 
     def wait_for_save(self) -> None:
         """Copies what the step has completed; the pool gets it in the background."""
@@ -279,7 +277,7 @@ def _identity(vllm_config: Any, kv_cache_config: Any) -> ModelIdentity:
         tensor_parallel_size=int(vllm_config.parallel_config.tensor_parallel_size),
         hash_algorithm=str(cache.prefix_caching_hash_algo),
         extra=(
-            f"vllm={block_form(vllm.__version__)}",
+            f"vllm={block_format(vllm.__version__)}",
             f"layout={cache.get_resolved_kv_cache_layout().name}",
             f"cpu={cpu['architecture']} {' '.join(sorted(name for name in cpu if cpu[name] is True))}",
             f"revision={model.revision}",

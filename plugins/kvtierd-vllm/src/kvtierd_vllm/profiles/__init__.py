@@ -1,1 +1,1 @@
-"""What each known version of vLLM and vllm-ascend says of its command line; ``make engine-versions`` records more."""
+"""Recorded command-line profiles of vLLM and vllm-ascend versions; ``make engine-versions`` records more."""

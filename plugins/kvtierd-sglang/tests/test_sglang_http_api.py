@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvtierd_sglang.answers import generated, generation, tokens
+from kvtierd_sglang.http_api import generated, generation, tokens
 from sglang_contexts import context
 
 from kvtierd.plan.engine import TierTokens

@@ -1,4 +1,4 @@
-"""SGLang's HTTP API as kvtierd uses it: one token to prove readiness, the tiers' parts of a prompt, flushing."""
+"""Builds requests for SGLang's HTTP API and parses the responses: readiness, tokens per tier, flushing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def generation(context: EngineContext) -> HttpCall:
 def generated(body: bytes) -> str:
     """The text of an answer of /generate or of the OpenAI API.
 
-    A token need not be a whole character: SGLang then gives an empty text, told here as U+FFFD.
+    A token need not be a whole character: SGLang then gives an empty text, returned here as U+FFFD.
 
     Raises:
         ValueError: There is no generated token in it.

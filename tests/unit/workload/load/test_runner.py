@@ -70,7 +70,7 @@ def test_a_run_measures_what_the_server_did(tmp_path):
         assert (summary[name]["min"], summary[name]["max"]) == pytest.approx((seconds, seconds))
     assert summary["inter_token_seconds"]["count"] == 12 * 5  # from all gaps, not from means
     assert summary["output_tokens"] == 72
-    assert server.most_running == 4
+    assert server.max_running == 4
     assert result == read_result(tmp_path / "out")
     records = read_requests(tmp_path / "out")
     assert len(records) == 12
@@ -465,7 +465,7 @@ def starts(tmp_path):
 def test_a_rate_does_not_wait_for_answers(tmp_path):
     server = FakeOpenAi(ttft=0.5)
     result, _ = go(tmp_path, server, concurrency=None, arrival="constant", rate=40.0, serve=simulated)
-    assert server.most_running == 12
+    assert server.max_running == 12
     assert starts(tmp_path) == pytest.approx([n / 40 for n in range(12)])
     assert result["summary"]["start_lag_seconds"]["max"] == 0
 
@@ -473,7 +473,7 @@ def test_a_rate_does_not_wait_for_answers(tmp_path):
 def test_a_bound_on_what_is_under_way_shows_as_lag(tmp_path):
     server = FakeOpenAi(ttft=0.1)
     result, _ = go(tmp_path, server, concurrency=2, arrival="constant", rate=100.0, serve=simulated)
-    assert server.most_running == 2
+    assert server.max_running == 2
     assert result["summary"]["start_lag_seconds"]["max"] == pytest.approx(5 * (0.1 - 0.02))
 
 
@@ -524,7 +524,7 @@ def test_a_key_comes_from_a_file_and_is_shown_nowhere(tmp_path):
 def test_a_wrong_key(tmp_path):
     error = refused(tmp_path, FakeOpenAi(fault="key"), key="wrong")
     assert error.stable_code == "load.key"
-    assert "wrong" not in str(error).replace("wants another key", "")
+    assert "wrong" not in str(error)
 
 
 def test_keys_that_are_none(tmp_path):
