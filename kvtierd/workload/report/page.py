@@ -1,4 +1,4 @@
-"""PURE: the report as one HTML page that needs nothing else: plots are inside it, no script, no address."""
+"""Renders the report as a self-contained HTML page without scripts or external resources. No I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from kvtierd.readable import readable
 from kvtierd.workload.report.plots import Plotted
 from kvtierd.workload.report.rows import Row
-from kvtierd.workload.report.table import duration, percent, run_text
+from kvtierd.workload.report.table import row_cells, run_text
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; background: #fff;
@@ -44,7 +44,7 @@ def page(
         *(_table_row(row) for row in rows),
         "</table></div>",
         *(
-            f"<p class=note>No speed-up is told for {_text(r['label'])}: {_text(r['no_speed_up_because'])}.</p>"
+            f"<p class=note>No speed-up is reported for {_text(r['label'])}: {_text(r['no_speed_up_because'])}.</p>"
             for r in rows
             if r["no_speed_up_because"]
         ),
@@ -64,13 +64,7 @@ def page(
 
 def _table_row(row: Row) -> str:
     label = _text(row["label"]) + ("" if row["complete"] else " <span class=partial>partial</span>")
-    speed = "-" if row["speed_up"] is None else f"{row['speed_up']:.2f} x"
-    cells = [
-        label, str(row["requests"]), str(row["failed"]), percent(row["hit_rate"]), percent(row["l1_share"]),
-        percent(row["l2_share"]), percent(row["l3_share"]), duration(row["ttft_mean_seconds"]),
-        duration(row["ttft_p50_seconds"]), duration(row["ttft_p99_seconds"]), duration(row["tpot_mean_seconds"]),
-        duration(row["e2e_mean_seconds"]), f"{row['output_tokens_per_second']:.1f}", percent(row["ttft_reduction"]),
-    ]  # fmt: skip
+    *cells, speed = label, *row_cells(row)
     better = " class=better" if (row["speed_up"] or 0) > 1 else ""
     return "<tr>" + "".join(f"<td>{c}" for c in cells) + f"<td{better}>{speed}"
 
