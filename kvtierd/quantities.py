@@ -16,6 +16,7 @@ KIB = 1024
 MIB = 1024**2
 GIB = 1024**3
 TIB = 1024**4
+HOUR_SECONDS = 3600
 
 _SIZE_UNITS = {
     "": 1, "b": 1, "bytes": 1,

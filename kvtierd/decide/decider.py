@@ -13,31 +13,20 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from kvtierd.decide.finding import HOUR_SECONDS, Detached, Finding, Memory, State, hit_rate, pool_of
-from kvtierd.decide.limits import Advised, Blocked, Circumstances, Limits
-from kvtierd.decide.policy import RULES, Policy
+from kvtierd.decide.finding import Finding, Rule, State
+from kvtierd.decide.history import History
+from kvtierd.decide.limits import Advised, Circumstances, Limits
 from kvtierd.decide.proposals import (
-    AddHolder,
-    AttachL3,
-    DetachL3,
     Proposal,
-    Rebalance,
-    RemoveHolder,
-    SetThresholds,
     proposal_from_json,
     proposal_to_json,
 )
-from kvtierd.decide.rules.registry import REGISTRY
+from kvtierd.decide.rules.readings import hit_rate, pool_of
+from kvtierd.decide.rules.registry import RULES
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.quantities import format_duration
-from kvtierd.state_file import from_stored
-
-FUTILE_IN_A_ROW = 2
-FORGET_DETACHED_SECONDS = 86400.0
-FORGET_REFUSED_SECONDS = 86400.0
-FILL_MARGIN = 1.25
-_TRIAL_PATIENCE = 4  # so many times the wait, then a growth that cannot be measured is not judged
+from kvtierd.settings.policy import PolicySettings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,30 +62,16 @@ class Decision:
     text: str = ""
 
 
-@dataclasses.dataclass(slots=True)
-class _Trial:
-    """A growth whose use is not known yet."""
-
-    at_seconds: float
-    hit_rate_before: float
-    wait_seconds: float
-
-
 class Decider:
     """Feed it with ``step``; carry out what it returns; tell it with ``outcome`` how that ended."""
 
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: PolicySettings) -> None:
         self.policy = policy
         self.limits = Limits(policy)
         self.last: Decision | None = None
         self._now = -math.inf
         self._since: dict[tuple[str, str], float] = {}  # a finding's name -> since when it has held
-        self._detached: dict[str, Detached] = {}
-        self._trial: _Trial | None = None
-        self._futile_in_a_row = 0
-        self._futile_until_seconds = 0.0
-        self._refused: tuple[int, float] | None = None  # the evict_high at which values failed, and when
-        self._short: dict[str, float] = {}  # node -> when it was relieved of a holder
+        self._history = History()
         self._explained: tuple[Explanation, ...] = ()
 
     # -- in
@@ -112,28 +87,23 @@ class Decider:
         for late in self.limits.overdue(now):
             if late.id in around.under_way:
                 continue  # to begin something else beside it would be worse than to wait
-            waited = format_duration(self.policy.deadline_seconds)
+            waited = format_duration(self.policy.deadline)
             self.outcome(late.id, ok=False, text=f"no word of it within {waited}", now_seconds=now)
-        self._judge_growth(snapshot)
-        self._forget(now)
+        pool = pool_of(snapshot, self.policy)
+        rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window_seconds))
+        self._history.evaluate_trial(rate, self.policy, now)
+        self._history.prune(self.policy, now)
+        self.limits.prune(now)
         fired: list[Proposal] = []
         told: list[Explanation] = []
         seen: set[tuple[str, str]] = set()
-        trial = self._trial
-        memory = Memory(
-            detached=dict(self._detached),
-            futile_until_seconds=self._futile_until_seconds,
-            refused_high_percent=self._refused[0] if self._refused else None,
-            trial_until_seconds=None if trial is None else trial.at_seconds + trial.wait_seconds,
-            short_nodes=frozenset(self._short),
-        )
-        for rule in RULES:
-            if rule in self.policy.off:
-                told.append(Explanation(rule, "", "off", "switched off by [policy] off", "off"))
+        for name, rule in RULES.items():
+            if name in self.policy.off:
+                told.append(Explanation(name, "", "off", "switched off by [policy] off", "off"))
                 continue
-            for finding in REGISTRY[rule](snapshot, self.policy, memory):
+            for finding in rule.evaluate(snapshot, self.policy, self._history):
                 seen.add(finding.name)
-                explanation = self._weigh(finding, snapshot, around)
+                explanation = self._weigh(rule, finding, snapshot, around)
                 told.append(explanation)
                 if explanation.verdict == "fires" and explanation.proposal is not None:
                     fired.append(self._fire(finding, explanation.proposal, now))
@@ -148,22 +118,8 @@ class Decider:
             return
         if self.last is not None and self.last.proposal.id == proposal_id:
             self.last = dataclasses.replace(self.last, outcome="done" if ok else "failed", text=text)
-        if not ok:
-            return
-        action = proposal.action
-        if isinstance(action, DetachL3):
-            before = self._detached.get(action.engine)
-            self._detached[action.engine] = Detached(now_seconds, (before.times if before else 0) + 1)
-        elif isinstance(action, AttachL3) and action.engine in self._detached:
-            kept = self._detached[action.engine]
-            self._detached[action.engine] = Detached(now_seconds, kept.times, attached=True)
-        elif isinstance(action, SetThresholds) and proposal.direction == "lower":
-            self._refused = (int(proposal.numbers["high_percent"]), now_seconds)
-        elif isinstance(action, AddHolder) and (rate := proposal.numbers.get("hit_rate")) is not None:
-            self._trial = _Trial(now_seconds, float(rate), self._time_to_show(proposal, action))
-        elif isinstance(action, RemoveHolder | Rebalance) and proposal.rule == "host-short":
-            removed = action.remove if isinstance(action, Rebalance) else action
-            self._short[removed.node] = now_seconds
+        if ok:
+            self._history.record_success(proposal, self.policy, now_seconds)
 
     # -- out
 
@@ -186,71 +142,13 @@ class Decider:
         if now < self._now:
             # Another clock: nothing that was counted by the old one counts.
             self._since.clear()
-            self._not_after(now)
-        elif now - self._now > self.policy.stale_seconds:
+            self.limits.clamp_times(now)
+            self._history.clamp_times(self.policy, now)
+        elif now - self._now > self.policy.stale:
             self._since.clear()  # nobody looked: what held before may have been over in between
         self._now = now
 
-    def _not_after(self, now: float, *, all_of_it: bool = False) -> None:
-        self.limits.not_after(now, all_of_it=all_of_it)
-        for unit, kept in self._detached.items():
-            if all_of_it or kept.at_seconds > now:
-                self._detached[unit] = dataclasses.replace(kept, at_seconds=now)
-        if self._trial is not None and (all_of_it or self._trial.at_seconds > now):
-            self._trial = None
-        self._short = {n: now if all_of_it or at > now else at for n, at in self._short.items()}
-        if self._refused is not None and (all_of_it or self._refused[1] > now):
-            self._refused = (self._refused[0], now)
-        self._futile_until_seconds = (
-            min(self._futile_until_seconds, now + self.policy.futile_seconds)
-            if not all_of_it
-            else (now + self.policy.futile_seconds if self._futile_until_seconds else 0.0)
-        )
-
-    def _forget(self, now: float) -> None:
-        self.limits.prune(now)
-        if self._refused is not None and now - self._refused[1] >= FORGET_REFUSED_SECONDS:
-            self._refused = None
-        self._short = {node: at for node, at in self._short.items() if now - at < self.policy.futile_seconds}
-        self._detached = {
-            unit: kept
-            for unit, kept in self._detached.items()
-            if not kept.attached or now - kept.at_seconds < FORGET_DETACHED_SECONDS
-        }
-
-    def _judge_growth(self, snapshot: Snapshot) -> None:
-        """Whether the last growth was of use. Two in a row that were not end the growing for a while."""
-        trial = self._trial
-        if trial is None:
-            return
-        wait = trial.wait_seconds
-        age = snapshot.now_seconds - trial.at_seconds
-        if age < wait:
-            return
-        pool = pool_of(snapshot, self.policy)
-        rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window))
-        if rate is None:
-            if age > wait * _TRIAL_PATIENCE:
-                self._trial = None
-            return
-        self._trial = None
-        if rate - trial.hit_rate_before >= self.policy.grow_gain:
-            self._futile_in_a_row = 0
-            return
-        self._futile_in_a_row += 1
-        if self._futile_in_a_row >= FUTILE_IN_A_ROW:
-            self._futile_in_a_row = 0
-            self._futile_until_seconds = snapshot.now_seconds + self.policy.futile_seconds
-
-    def _time_to_show(self, proposal: Proposal, action: AddHolder) -> float:
-        """New memory is of use when it has been filled, and that takes as long as the pool's turnover says."""
-        policy = self.policy
-        turnovers = float(proposal.numbers.get("turnovers_per_hour", 0.0))
-        capacity = float(proposal.numbers.get("capacity_bytes", 0))
-        fill = action.bytes / capacity / turnovers * HOUR_SECONDS if capacity and turnovers else 0.0
-        return max(policy.settle_seconds, min(FILL_MARGIN * fill, HOUR_SECONDS)) + policy.window_seconds
-
-    def _weigh(self, finding: Finding, snapshot: Snapshot, around: Circumstances) -> Explanation:
+    def _weigh(self, rule: Rule, finding: Finding, snapshot: Snapshot, around: Circumstances) -> Explanation:
         now, name = snapshot.now_seconds, finding.name
         if finding.state in {"unknown", "clear"}:
             self._since.pop(name, None)
@@ -266,8 +164,11 @@ class Decider:
         since = self._since.setdefault(name, now)
         if finding.proposal is None:
             return self._told(finding, finding.waiting or "nothing can be done", finding.until_seconds)
-        hold = self.policy.hold_seconds(finding.rule)
-        blocked = self._blocked(finding, finding.proposal, snapshot, around)
+        hold = rule.hold_seconds(self.policy)
+        if finding.proposal.is_advice:
+            blocked = self.limits.why_no_advice(name, now)
+        else:
+            blocked = self.limits.why_not(finding.proposal, rule, now, around, snapshot.master)
         due = since + hold
         if now < due:
             told = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
@@ -276,14 +177,6 @@ class Decider:
         if blocked is not None:
             return self._told(finding, blocked.why, blocked.until_seconds)
         return self._told(finding, "fires", now)
-
-    def _blocked(
-        self, finding: Finding, proposal: Proposal, snapshot: Snapshot, around: Circumstances
-    ) -> Blocked | None:
-        now = snapshot.now_seconds
-        if proposal.is_advice:
-            return self.limits.why_no_advice(finding.name, now)
-        return self.limits.why_not(proposal, now, around, snapshot.master)
 
     @staticmethod
     def _told(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
@@ -313,11 +206,7 @@ class Decider:
         return {
             "boot": boot,
             "limits": self.limits.save(),
-            "detached": {unit: dataclasses.asdict(kept) for unit, kept in self._detached.items()},
-            "trial": None if self._trial is None else dataclasses.astuple(self._trial),
-            "short": dict(self._short),
-            "refused": None if self._refused is None else list(self._refused),
-            "futile": [self._futile_in_a_row, self._futile_until_seconds],
+            **self._history.save(),
             "last": None
             if last is None
             else [last.at_seconds, proposal_to_json(last.proposal), last.outcome, last.text],
@@ -329,36 +218,20 @@ class Decider:
         Returns:
             "" or why it cannot be read; then nothing is done for the length of a cool-down.
         """
-        fresh = Decider(self.policy)
+        limits, last = Limits(self.policy), None
         try:
-            fresh.limits.restore(kept["limits"])
-            fresh._detached = {unit: from_stored(Detached, d) for unit, d in kept["detached"].items()}
-            if kept["trial"] is not None:
-                fresh._trial = _Trial(*map(float, kept["trial"]))
-            fresh._short = {str(node): float(at) for node, at in kept["short"].items()}
-            if kept["refused"] is not None:
-                high, at = kept["refused"]
-                fresh._refused = (int(high), float(at))
-            in_a_row, until = kept["futile"]
-            fresh._futile_in_a_row, fresh._futile_until_seconds = int(in_a_row), float(until)
+            limits.restore(kept["limits"])
+            history = History.restore(kept)
             if kept["last"] is not None:
                 at, proposal, outcome, text = kept["last"]
-                fresh.last = Decision(float(at), proposal_from_json(proposal), outcome, text)
-            fresh._not_after(now_seconds, all_of_it=kept["boot"] != boot)
+                last = Decision(float(at), proposal_from_json(proposal), outcome, text)
+            rebooted = kept["boot"] != boot
+            limits.clamp_times(now_seconds, rebooted=rebooted)
+            history.clamp_times(self.policy, now_seconds, rebooted=rebooted)
         except (KeyError, TypeError, ValueError, AttributeError, StateError) as error:
-            self.limits.quiet_until_seconds = now_seconds + self.policy.cooldown_seconds
+            self.limits.quiet_until_seconds = now_seconds + self.policy.cooldown
             return f"what was decided before cannot be read, so nothing is done for a while: {error}"
-        for name in (
-            "limits",
-            "last",
-            "_detached",
-            "_trial",
-            "_refused",
-            "_short",
-            "_futile_in_a_row",
-            "_futile_until_seconds",
-        ):
-            setattr(self, name, getattr(fresh, name))
+        self.limits, self._history, self.last = limits, history, last
         return ""
 
 

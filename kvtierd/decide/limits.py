@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable, Mapping, Set
 from typing import Any
 
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Rule
 from kvtierd.decide.proposals import (
     EVERYTHING,
     POOL,
@@ -23,14 +23,11 @@ from kvtierd.decide.proposals import (
     proposal_to_json,
 )
 from kvtierd.errors import StateError
-from kvtierd.quantities import format_duration
+from kvtierd.quantities import HOUR_SECONDS, format_duration
+from kvtierd.settings.policy import PolicySettings
 from kvtierd.state_file import from_stored
 
-HOUR_SECONDS = 3600.0
 MAX_DOUBLINGS = 3
-ENGINE_HUNG = "engine-hung"
-HASTE = {"host-short": 0.2}
-"""Rules that may come again sooner, as a share of the cool-down: a host that is short of memory cannot wait."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -90,7 +87,7 @@ class Blocked:
 class Limits:
     """Ask with ``why_not``; tell with ``begun``, ``ended``, ``advised``."""
 
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: PolicySettings) -> None:
         self._policy = policy
         self.done: list[Done] = []
         self.pending: dict[int, PendingAction] = {}
@@ -125,7 +122,7 @@ class Limits:
 
     def overdue(self, now: float) -> list[Proposal]:
         """Actions of which nothing was heard within the deadline."""
-        late = self._policy.deadline_seconds
+        late = self._policy.deadline
         return [f.proposal for f in self.pending.values() if now - f.at_seconds >= late]
 
     def prune(self, now: float) -> None:
@@ -133,14 +130,14 @@ class Limits:
         policy = self._policy
         longest = max(
             HOUR_SECONDS,
-            policy.reversal_seconds,
-            policy.settle_seconds,
-            policy.cooldown_seconds * 2 ** (MAX_DOUBLINGS + 1),
+            policy.reversal,
+            policy.settle,
+            policy.cooldown * 2 ** (MAX_DOUBLINGS + 1),
         )
         self.done = [d for d in self.done if now - d.at_seconds < longest]
         live = {(d.rule, d.target) for d in self.done}
         self.failures = {name: n for name, n in self.failures.items() if name in live}
-        keep = max(policy.advise_every_seconds, policy.cooldown_seconds)
+        keep = max(policy.advise_every, policy.cooldown)
         self.advice = {name: a for name, a in self.advice.items() if now - a.at_seconds < keep}
 
     # -- what may be done
@@ -150,33 +147,37 @@ class Limits:
         given = self.advice.get(name)
         if given is None:
             return None
-        wait = self._policy.cooldown_seconds if given.over else self._policy.advise_every_seconds
+        wait = self._policy.cooldown if given.over else self._policy.advise_every
         until = given.at_seconds + wait
         if now >= until:
             return None
         return Blocked(f"said {format_duration(now - given.at_seconds)} ago", until)
 
-    def why_not(self, proposal: Proposal, now: float, around: Circumstances, master: str) -> Blocked | None:
+    def why_not(
+        self, proposal: Proposal, rule: Rule, now: float, around: Circumstances, master: str
+    ) -> Blocked | None:
         """Why this is not done now; ``None`` when it may be."""
         if around.paused:
             return Blocked("paused by the operator")
         if now < self.quiet_until_seconds:
             return Blocked("what was done before is not known", self.quiet_until_seconds)
-        # Neither taking L3 away from an engine nor ending one that hangs needs anybody's pool.
-        local = isinstance(proposal.action, DetachL3) or proposal.rule == ENGINE_HUNG
-        if (around.no_master or not master) and not local:
+        # Detaching L3 is local to the engine, whichever rule asks for it.
+        needs_master = rule.needs_master and not isinstance(proposal.action, DetachL3)
+        if needs_master and (around.no_master or not master):
             return Blocked("the cluster has no master")
         if isinstance(proposal.action, RestartUnit) and (why := around.restart_waits(proposal)):
             return Blocked(why)
         return (
-            self._beside(proposal, around) or self._too_soon(proposal, now) or self.over_budget(proposal, now)
+            self._beside(proposal, rule, around)
+            or self._too_soon(proposal, rule, now)
+            or self.over_budget(proposal, now)
         )
 
-    def _beside(self, proposal: Proposal, around: Circumstances) -> Blocked | None:
-        disturbs = proposal.disruptive and proposal.rule != ENGINE_HUNG  # a hung engine serves nobody
+    def _beside(self, proposal: Proposal, rule: Rule, around: Circumstances) -> Blocked | None:
+        disturbs = proposal.disruptive and not rule.target_is_down
         for flight in self.pending.values():
             other = flight.proposal
-            until = flight.at_seconds + self._policy.deadline_seconds
+            until = flight.at_seconds + self._policy.deadline
             if other.target == proposal.target:
                 return Blocked(f"{other.action.text} is not done yet", until)
             if other.disruptive and disturbs and _meet(other.group, proposal.group):
@@ -187,14 +188,14 @@ class Limits:
                     return Blocked(f"another node does something disruptive in {group}")
         return None
 
-    def _too_soon(self, proposal: Proposal, now: float) -> Blocked | None:
+    def _too_soon(self, proposal: Proposal, rule: Rule, now: float) -> Blocked | None:
         policy = self._policy
         failures = self.failures.get((proposal.rule, proposal.target), 0)
         if isinstance(proposal.action, RestartUnit):
             # A restart that has to be repeated did not help; it is not the same thing as a second holder.
             before = [d for d in self.done if (d.rule, d.target) == (proposal.rule, proposal.target)]
             failures = max(failures, len(before))
-        cooldown = policy.cooldown_seconds * HASTE.get(proposal.rule, 1.0) * 2 ** min(failures, MAX_DOUBLINGS)
+        cooldown = policy.cooldown * rule.cooldown_factor * 2 ** min(failures, MAX_DOUBLINGS)
         waits: list[tuple[float, str]] = []
         for done in self.done:
             if done.target != proposal.target:
@@ -203,11 +204,9 @@ class Limits:
                 told = f" after {failures} that did not help" if failures else ""
                 waits.append((done.at_seconds + cooldown, f"cool-down{told}"))
             if not proposal.urgent:
-                waits.append((done.at_seconds + policy.settle_seconds, f"{done.rule} acted on it lately"))
+                waits.append((done.at_seconds + policy.settle, f"{done.rule} acted on it lately"))
                 if done.direction and done.direction == opposite_of(proposal.direction):
-                    waits.append(
-                        (done.at_seconds + policy.reversal_seconds, f"it would take {done.rule} back")
-                    )
+                    waits.append((done.at_seconds + policy.reversal, f"it would take {done.rule} back"))
         until, why = max(waits, default=(now, ""))
         return Blocked(f"{why}: {format_duration(until - now)} more", until) if until > now else None
 
@@ -273,13 +272,13 @@ class Limits:
                 code="state.decisions-damaged",
             ) from error
 
-    def not_after(self, now: float, *, all_of_it: bool = False) -> None:
+    def clamp_times(self, now: float, *, rebooted: bool = False) -> None:
         """What is remembered from another boot, or from a clock that went back, happened now."""
 
         def moved(at: float) -> float:
-            return now if all_of_it or at > now else at
+            return now if rebooted or at > now else at
 
-        if all_of_it or self.quiet_until_seconds > now + self._policy.cooldown_seconds:
+        if rebooted or self.quiet_until_seconds > now + self._policy.cooldown:
             self.quiet_until_seconds = 0.0
         self.done = [dataclasses.replace(d, at_seconds=moved(d.at_seconds)) for d in self.done]
         self.pending = {

@@ -12,10 +12,10 @@ from typing import Any
 
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Circumstances
-from kvtierd.decide.policy import Policy
 from kvtierd.decide.proposals import Proposal, action_to_json
 from kvtierd.decide.recorded import read_line
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.settings.policy import PolicySettings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,7 +60,9 @@ class Replay:
     kept_back: dict[str, dict[str, int]]
 
 
-def replay(snapshots: Iterable[Snapshot], policy: Policy, around: Circumstances | None = None) -> Replay:
+def replay(
+    snapshots: Iterable[Snapshot], policy: PolicySettings, around: Circumstances | None = None
+) -> Replay:
     """Plays the snapshots to a new decider; every action is taken to succeed at once."""
     decider = Decider(policy)
     decided: list[Simulated] = []

@@ -167,6 +167,11 @@ class PolicySettings(Section):
         4.0, gt=1, description="l2-costs: the pool must give so many times more hits for the same memory"
     )
 
+    @property
+    def window_seconds(self) -> int:
+        """``window`` as the key of a snapshot's windows."""
+        return int(self.window)
+
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         if self.window not in {60.0, 300.0, 3600.0}:

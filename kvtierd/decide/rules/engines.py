@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtierd.decide.finding import Finding, Memory, engine_problem, known, pool_of, unit_group
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import History
 from kvtierd.decide.proposals import (
     POOL,
     Action,
@@ -21,13 +21,15 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     Severity,
 )
+from kvtierd.decide.rules.readings import engine_problem, known, pool_of, unit_group
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_duration
+from kvtierd.settings.policy import PolicySettings
 
 MAX_WAIT_SECONDS = 86400.0
 
 
-def engine_unregistered(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def engine_unregistered(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """A ready engine that has no links with the MetaService."""
     rule = "engine-unregistered"
     using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
@@ -80,7 +82,7 @@ def _cure(engine: EngineSnapshot, how: str, advice: str) -> Action:
     return RestartUnit(engine.unit, drained=True, rolling=True)
 
 
-def _failing(snapshot: Snapshot, policy: Policy) -> tuple[list[EngineSnapshot], int]:
+def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
     """Engines whose loads go on failing, and how many use the pool and can be seen."""
     seen = [
         e
@@ -88,12 +90,14 @@ def _failing(snapshot: Snapshot, policy: Policy) -> tuple[list[EngineSnapshot], 
         if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
     ]
     bad = [
-        e for e in seen if (known(e.failed_loads_windows.get(policy.window)) or 0) >= policy.failed_loads_most
+        e
+        for e in seen
+        if (known(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
     ]
     return bad, len(seen)
 
 
-def failed_loads(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """Loads from L3 that failed: said at the first, acted on when they go on."""
     rule = "failed-loads"
     bad, seen = _failing(snapshot, policy)
@@ -101,7 +105,7 @@ def failed_loads(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterato
     for engine in snapshot.engines:
         first = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
-        failed = known(engine.failed_loads_windows.get(policy.window))
+        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now", key=first)
@@ -140,7 +144,9 @@ def failed_loads(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterato
             )  # fmt: skip
 
 
-def failed_loads_everywhere(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def failed_loads_everywhere(
+    snapshot: Snapshot, policy: PolicySettings, _history: History
+) -> Iterator[Finding]:
     """All engines' loads fail: the pool is at fault."""
     rule = "failed-loads-everywhere"
     bad, seen = _failing(snapshot, policy)
@@ -176,11 +182,11 @@ def failed_loads_everywhere(snapshot: Snapshot, policy: Policy, _memory: Memory)
         )
 
 
-def l3_attach(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
     """An engine whose L3 was taken away by a rule gets it back after a while, later each time."""
     rule = "l3-attach"
     for engine in snapshot.engines:
-        kept = memory.detached.get(engine.unit)
+        kept = history.detached.get(engine.unit)
         why = engine_problem(engine, snapshot, policy)
         if kept is None or kept.attached or not engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "no rule has detached its L3")
@@ -193,10 +199,10 @@ def l3_attach(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Fi
                 why or _pool_away(snapshot) or "its L3 cannot be switched while it runs",
             )
             continue
-        wait = min(policy.attach_after_seconds * 2 ** min(kept.times - 1, 20), MAX_WAIT_SECONDS)
+        wait = min(policy.attach_after * 2 ** min(kept.times - 1, 20), MAX_WAIT_SECONDS)
         gone = snapshot.now_seconds - kept.at_seconds
         text = f"{engine.unit} has been without L3 for {format_duration(max(gone, 0.0))} of {format_duration(wait)}"
-        failed = known(engine.failed_loads_windows.get(policy.window))
+        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
         if gone < wait or failed:
             yield Finding(rule, engine.unit, "between", text)
         else:

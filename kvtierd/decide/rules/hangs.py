@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtierd.decide.finding import Finding, Memory, unit_group
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import History
 from kvtierd.decide.proposals import Proposal, RestartUnit
+from kvtierd.decide.rules.readings import unit_group
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.settings.policy import PolicySettings
 
 
-def engine_hung(snapshot: Snapshot, _policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """Without a drain: its requests would never end."""
     rule = "engine-hung"
     for engine in snapshot.engines:

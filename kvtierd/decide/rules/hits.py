@@ -8,21 +8,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Iterator
 
-from kvtierd.decide.finding import (
-    HOUR_SECONDS,
-    Finding,
-    Memory,
-    engine_problem,
-    known,
-    pool_of,
-    tier_of,
-    tokens,
-    unit_group,
-)
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import History
 from kvtierd.decide.proposals import Advise, Proposal
+from kvtierd.decide.rules.readings import engine_problem, known, pool_of, tier_of, tokens, unit_group
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
-from kvtierd.quantities import GIB, format_size
+from kvtierd.quantities import GIB, HOUR_SECONDS, format_size
+from kvtierd.settings.policy import PolicySettings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,7 +28,7 @@ class _Identity:
     block_tokens: int | None
 
 
-def zero_hits(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """L3 is asked for much and never hits, while L1 or L2 show that prefixes repeat."""
     rule = "zero-hits"
     for engine in snapshot.engines:
@@ -76,7 +68,7 @@ def _repeats(engine: EngineSnapshot) -> float | None:
     return max(rates, default=None)
 
 
-def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: Policy) -> str:
+def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
     """Why, in words: the surest cause first."""
     own = _Identity(engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens)
     others = list(_others(engine, snapshot))
@@ -109,7 +101,7 @@ def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_Identity]:
         yield _Identity(f"{o.unit} on {o.node}", o.group, o.hash_seed, o.model, o.block_tokens)
 
 
-def _cause_in_pool(snapshot: Snapshot, policy: Policy) -> str:
+def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
     pool = pool_of(snapshot, policy)
     if not isinstance(pool, str):
         if pool.capacity_bytes == 0:
@@ -127,7 +119,7 @@ def _cause_in_pool(snapshot: Snapshot, policy: Policy) -> str:
     )
 
 
-def l2_costs(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """Host memory in L2 that hits far less than the same memory does in the pool.
 
     The node's own hits are held against the whole pool, which speaks for L2 where there are other nodes.

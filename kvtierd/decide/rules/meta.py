@@ -8,19 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtierd.decide.finding import Finding, Memory, known, share, watched_pool
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import History
 from kvtierd.decide.proposals import POOL, Advise, Proposal, RestartUnit
+from kvtierd.decide.rules.readings import known, share, watched_pool
 from kvtierd.decide.rules.thresholds import LEAST_ALLOCATIONS
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID
 from kvtierd.quantities import format_duration
+from kvtierd.settings.policy import PolicySettings
 
 ROOM_SHARE = 0.8  # of evict_low: below it there is room, and no reason for an allocation to fail
 DEFAULT_LOW_PERCENT = 80
 
 
-def meta_hung(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """It runs and does not answer."""
     rule = "meta-hung"
     pool = snapshot.pool
@@ -34,7 +36,7 @@ def meta_hung(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[F
         yield Finding(rule, POOL, "clear", "the MetaService answers")
     else:
         text = f"the MetaService runs and has not answered for {format_duration(hung)}"
-        if hung < policy.meta_hung_seconds:
+        if hung < policy.meta_hung:
             yield Finding(rule, POOL, "between", text)
             return
         yield Finding(rule, POOL, "holds", text, Proposal(
@@ -44,10 +46,10 @@ def meta_hung(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[F
         ))  # fmt: skip
 
 
-def alloc_failing(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """Allocations fail though there is room for them."""
     rule = "alloc-failing"
-    watched = watched_pool(snapshot, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return

@@ -8,22 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtierd.decide.finding import (
-    HOUR_SECONDS,
-    Finding,
-    Memory,
-    hit_rate,
-    holder_to_relieve,
-    holders_of,
-    hosts_of,
-    known,
-    place_for_holder,
-    pool_of,
-    share,
-    step_bytes,
-    watched_pool,
-)
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import History
 from kvtierd.decide.proposals import (
     POOL,
     Action,
@@ -34,8 +20,11 @@ from kvtierd.decide.proposals import (
     Severity,
     direction_of,
 )
+from kvtierd.decide.rules.placement import holder_to_relieve, holders_of, place_for_holder, step_bytes
+from kvtierd.decide.rules.readings import hit_rate, hosts_of, known, pool_of, share, watched_pool
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
-from kvtierd.quantities import format_size
+from kvtierd.quantities import HOUR_SECONDS, format_size
+from kvtierd.settings.policy import PolicySettings
 
 CLEAR_HIT_RATE = 0.05  # so much above grow_hit_rate it is over
 IDLE_TURNOVERS = 0.05  # an hour: less is no eviction to speak of
@@ -45,15 +34,15 @@ UNBALANCED_CLEAR = 0.6  # of the difference at which it fires
 LEAST_STEP = 0.5  # of the step: a smaller holder is not worth a rank
 
 
-def pool_small(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def pool_small(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
     """Sustained turnover with a poor or falling hit rate."""
     rule = "pool-small"
-    watched = watched_pool(snapshot, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
     pool, window = watched
-    hour = pool.windows.get(HOUR_SECONDS) if policy.window < HOUR_SECONDS else None
+    hour = pool.windows.get(HOUR_SECONDS) if policy.window_seconds < HOUR_SECONDS else None
     # Eviction comes in bursts of a tenth of the pool, so a short window sees none or too much of it: the hour, once there.
     turnovers = known((hour or window).turnovers_per_hour)
     queries, rate = known(window.query_keys), hit_rate(window)
@@ -77,10 +66,10 @@ def pool_small(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[F
         yield Finding(rule, POOL, "between", text)
     elif known(window.turnovers_per_hour) == 0:
         yield Finding(rule, POOL, "between", f"{text}, but nothing is evicted now")
-    elif memory.trial_until_seconds is not None:
+    elif history.trial is not None:
         yield Finding(
             rule, POOL, "holds", text, waiting="whether the last growth is of use is still being measured",
-            until_seconds=memory.trial_until_seconds,
+            until_seconds=history.trial.at_seconds + history.trial.wait_seconds,
         )  # fmt: skip
     else:
         step = step_bytes(int(capacity), policy)
@@ -90,25 +79,25 @@ def pool_small(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[F
             "capacity_bytes": int(capacity),
             "query_keys": int(queries),
         }
-        yield _grow(snapshot, policy, memory, text, step, numbers)
+        yield _grow(snapshot, policy, history, text, step, numbers)
 
 
 def _grow(
     snapshot: Snapshot,
-    policy: Policy,
-    memory: Memory,
+    policy: PolicySettings,
+    history: History,
     text: str,
     step: int,
     numbers: dict[str, float | int | str],
 ) -> Finding:
     action: Action
-    if memory.futile_until_seconds > snapshot.now_seconds:
+    if history.futile_until_seconds > snapshot.now_seconds:
         action = Advise(
             "more memory did not raise the hit rate lately: prefixes repeat too rarely for this pool, or too far apart; "
             "see which engine asks for what never comes back"
         )
     else:
-        place = place_for_holder(snapshot, policy, memory, step, least_bytes=int(step * LEAST_STEP))
+        place = place_for_holder(snapshot, policy, history, step, least_bytes=int(step * LEAST_STEP))
         if isinstance(place, AddHolder):
             action = place
         elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
@@ -121,7 +110,7 @@ def _grow(
     )  # fmt: skip
 
 
-def pool_idle(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """Hardly used and nothing evicted: an added holder can go back to its host."""
     rule = "pool-idle"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
@@ -158,7 +147,7 @@ def pool_idle(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[F
     )  # fmt: skip
 
 
-def host_short(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def host_short(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
     """A host has less memory than must stay for it: an added holder there goes, or moves to a host with room."""
     rule = "host-short"
     pool = pool_of(snapshot, policy)
@@ -180,7 +169,7 @@ def host_short(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[F
             yield Finding(rule, POOL, "between", text, key=host.node)
         else:
             yield _finding(
-                rule, _relieve(host, pool, snapshot, policy, memory), text, key=host.node, severity="error", urgent=True,
+                rule, _relieve(host, pool, snapshot, policy, history), text, key=host.node, severity="error", urgent=True,
                 numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
                 expected="the host has its reserve again",
                 verified_by="the holder's segment is gone and the host's available memory rises",
@@ -188,7 +177,7 @@ def host_short(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[F
 
 
 def _relieve(
-    host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: Policy, memory: Memory
+    host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: History
 ) -> Action:
     victim = holder_to_relieve(
         host, pool, host.headroom_bytes * SHORT_CLEAR - (known(host.available_bytes) or 0)
@@ -197,21 +186,21 @@ def _relieve(
         return Advise(
             f"{host.node} is short of memory and has no added pool holder: make [pool] dram smaller, or see what takes it"
         )
-    window = pool.windows.get(policy.window)
+    window = pool.windows.get(policy.window_seconds)
     turnovers = known(window.turnovers_per_hour) if window else None
     if victim.bytes and turnovers is not None and turnovers >= policy.grow_turnovers / 2:
         place = place_for_holder(
-            snapshot, policy, memory, victim.bytes, least_bytes=int(victim.bytes * LEAST_STEP), but=host.node
+            snapshot, policy, history, victim.bytes, least_bytes=int(victim.bytes * LEAST_STEP), but=host.node
         )
         if isinstance(place, AddHolder):
             return Rebalance(place, victim.removal)
     return victim.removal
 
 
-def pool_unbalanced(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def pool_unbalanced(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
     """One node's segments are full and evict while another's have room."""
     rule = "pool-unbalanced"
-    watched = watched_pool(snapshot, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
@@ -233,7 +222,7 @@ def pool_unbalanced(snapshot: Snapshot, policy: Policy, memory: Memory) -> Itera
         yield Finding(rule, POOL, "between", text)
     else:
         yield _finding(
-            rule, _balance(full, idle, pool, snapshot, policy, memory), text,
+            rule, _balance(full, idle, pool, snapshot, policy, history), text,
             numbers={"most_used": most, "least_used": least, "evicted_keys_per_second": evicted},
             expected=f"{full} evicts less", verified_by="the difference in use between the two nodes falls",
         )  # fmt: skip
@@ -255,12 +244,12 @@ def _use_by_node(pool: PoolSnapshot) -> dict[str, float] | None:
 
 
 def _balance(
-    full: str, idle: str, pool: PoolSnapshot, snapshot: Snapshot, policy: Policy, memory: Memory
+    full: str, idle: str, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: History
 ) -> Action:
     host = next((h for h in hosts_of(snapshot, policy) if h.node == idle), None)
     spare = next((h for h in holders_of(host, pool) if h.bytes), None) if host else None
     size = spare.bytes if spare else step_bytes(pool.capacity_bytes or 0, policy)
-    place = place_for_holder(snapshot, policy, memory, size, least_bytes=int(size * LEAST_STEP), on=full)
+    place = place_for_holder(snapshot, policy, history, size, least_bytes=int(size * LEAST_STEP), on=full)
     if not isinstance(place, AddHolder):
         return Advise(
             f"the pool's memory is on {idle} and its writers on {full}, which cannot take more: {place}; move an engine"
@@ -269,7 +258,7 @@ def _balance(
     return Rebalance(place, spare.removal) if spare else place
 
 
-def idle_memory(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
     """A host's memory lies idle for good while the pool evicts: the settings could give it to the pool."""
     rule = "idle-memory"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)

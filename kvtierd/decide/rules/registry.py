@@ -1,32 +1,29 @@
-"""PURE: all rules, the most urgent first."""
+"""All rules by name, the most urgent first: the decider evaluates them in this order."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from kvtierd.decide.finding import Rule
-from kvtierd.decide.rules import engines as engine_rules
-from kvtierd.decide.rules import hangs as hang_rule
-from kvtierd.decide.rules import hits as hit_rules
-from kvtierd.decide.rules import meta as meta_rules
-from kvtierd.decide.rules import pool as pool_rules
-from kvtierd.decide.rules import thresholds as threshold_rules
+from kvtierd.decide.rules import engines, hangs, hits, meta, pool, thresholds
 from kvtierd.settings.policy import RuleName
 
-REGISTRY: Mapping[RuleName, Rule] = {
-    "meta-hung": meta_rules.meta_hung,
-    "engine-hung": hang_rule.engine_hung,
-    "failed-loads": engine_rules.failed_loads,
-    "failed-loads-everywhere": engine_rules.failed_loads_everywhere,
-    "host-short": pool_rules.host_short,
-    "engine-unregistered": engine_rules.engine_unregistered,
-    "alloc-failing": meta_rules.alloc_failing,
-    "thresholds": threshold_rules.thresholds,
-    "pool-unbalanced": pool_rules.pool_unbalanced,
-    "pool-small": pool_rules.pool_small,
-    "pool-idle": pool_rules.pool_idle,
-    "l3-attach": engine_rules.l3_attach,
-    "idle-memory": pool_rules.idle_memory,
-    "zero-hits": hit_rules.zero_hits,
-    "l2-costs": hit_rules.l2_costs,
+RULES: Mapping[RuleName, Rule] = {
+    # Hangs need no hold time: the snapshot has timed them already.
+    "meta-hung": Rule(meta.meta_hung),
+    "engine-hung": Rule(hangs.engine_hung, needs_master=False, target_is_down=True),
+    "failed-loads": Rule(engines.failed_loads),
+    "failed-loads-everywhere": Rule(engines.failed_loads_everywhere),
+    # A host that is short of memory cannot wait a whole cool-down for the next holder to go.
+    "host-short": Rule(pool.host_short, lambda policy: policy.short_hold, cooldown_factor=0.2),
+    "engine-unregistered": Rule(engines.engine_unregistered, lambda policy: policy.unregistered_hold),
+    "alloc-failing": Rule(meta.alloc_failing, lambda policy: policy.alloc_hold),
+    "thresholds": Rule(thresholds.thresholds, lambda policy: policy.alloc_hold),
+    "pool-unbalanced": Rule(pool.pool_unbalanced, lambda policy: policy.grow_hold),
+    "pool-small": Rule(pool.pool_small, lambda policy: policy.grow_hold),
+    "pool-idle": Rule(pool.pool_idle, lambda policy: policy.idle_hold),
+    "l3-attach": Rule(engines.l3_attach),
+    "idle-memory": Rule(pool.idle_memory, lambda policy: policy.idle_hold),
+    "zero-hits": Rule(hits.zero_hits, lambda policy: policy.grow_hold),
+    "l2-costs": Rule(hits.l2_costs, lambda policy: policy.idle_hold),
 }

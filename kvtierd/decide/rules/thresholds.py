@@ -10,18 +10,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from kvtierd.decide.finding import (
-    HOUR_SECONDS,
-    Finding,
-    Memory,
-    known,
-    share,
-    watched_pool,
-)
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import History
 from kvtierd.decide.proposals import POOL, Action, Advise, Proposal, SetThresholds, Severity, direction_of
+from kvtierd.decide.rules.readings import known, share, watched_pool
 from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow, Snapshot
-from kvtierd.quantities import format_size
+from kvtierd.quantities import HOUR_SECONDS, format_size
+from kvtierd.settings.policy import PolicySettings
 
 RULE = "thresholds"
 LEAST_ALLOCATIONS = 20  # fewer say nothing about how many fail
@@ -30,9 +25,9 @@ RAISE_MARGIN = 2.0  # so many times what the values need must stay free after ra
 RAISE_TURNOVERS = 0.25  # an hour: a pool that evicts less gains nothing
 
 
-def thresholds(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
+def thresholds(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
     """Lower them when values fail for lack of room above them; raise them when much is free for nothing."""
-    watched = watched_pool(snapshot, policy, policy.window)
+    watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(RULE, POOL, "unknown", watched, key="lower")
         return
@@ -45,10 +40,10 @@ def thresholds(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[F
         )
         return
     yield _lower(pool, window, policy, high, low, need)
-    yield _raise(pool, window, policy, memory, high, low, need)
+    yield _raise(pool, window, policy, history, high, low, need)
 
 
-def _need_percent(pool: PoolSnapshot, policy: Policy) -> float | None:
+def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
     """The room that values need above the threshold, in percent of the smallest segment."""
     mean = known(pool.mean_value_bytes)
     smallest = min((s.total_bytes for s in pool.segments if s.total_bytes > 0), default=0)
@@ -59,7 +54,7 @@ def _need_percent(pool: PoolSnapshot, policy: Policy) -> float | None:
 
 
 def _lower(
-    pool: PoolSnapshot, window: PoolWindow, policy: Policy, high: int, low: int, need: float
+    pool: PoolSnapshot, window: PoolWindow, policy: PolicySettings, high: int, low: int, need: float
 ) -> Finding:
     asked, failing = (
         known(window.allocations),
@@ -94,7 +89,13 @@ def _lower(
 
 
 def _raise(
-    pool: PoolSnapshot, window: PoolWindow, policy: Policy, memory: Memory, high: int, low: int, need: float
+    pool: PoolSnapshot,
+    window: PoolWindow,
+    policy: PolicySettings,
+    history: History,
+    high: int,
+    low: int,
+    need: float,
 ) -> Finding:
     hour = pool.windows.get(HOUR_SECONDS)
     turnovers = known(hour.turnovers_per_hour) if hour else None
@@ -103,13 +104,13 @@ def _raise(
         return Finding(
             RULE, POOL, "unknown", "a whole hour of evictions and failures is not known yet", key="raise"
         )
-    wanted = min(policy.evict_high_most, high + STEP_PERCENT, (memory.refused_high_percent or 100) - 1)
+    wanted = min(policy.evict_high_most, high + STEP_PERCENT, (history.refused_high_percent or 100) - 1)
     text = (
         f"no allocation failed for an hour at {turnovers:.2f} turnovers; {100 - high} % are kept free and values need"
         f" {need:.1f} %"
     )
     if failed or window.failed_allocations or wanted <= high or 100 - wanted < need * RAISE_MARGIN:
-        refused = memory.refused_high_percent
+        refused = history.refused_high_percent
         told = f"; at {refused} % they failed not long ago" if refused else ""
         return Finding(
             RULE, POOL, "clear", f"{100 - high} % are kept free; values need {need:.1f} %{told}", key="raise"

@@ -6,14 +6,15 @@ Each must break what is promised in the scenario that is named: what can be take
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import sys
 from unittest import mock
 
-from kvtierd.decide import finding, limits
+from kvtierd.decide import limits
 from kvtierd.decide.decider import Decider
+from kvtierd.decide.history import History
 from kvtierd.decide.limits import Circumstances, Limits
-from kvtierd.decide.policy import default_policy
+from kvtierd.decide.rules import readings
+from kvtierd.settings.policy import PolicySettings
 
 from .run import play
 from .scenarios import SCENARIOS
@@ -30,17 +31,17 @@ def mutant(scenario):
 
 
 def changed(**values):
-    return dataclasses.replace(default_policy(), **values)
+    return PolicySettings().model_copy(update=values)
 
 
 @mutant("bursts")
 def no_hold(_stack):
-    return changed(grow_hold_seconds=0.0)
+    return changed(grow_hold=0.0)
 
 
 @mutant("spikes of memory")
 def no_hold_for_a_short_host(_stack):
-    return changed(short_hold_seconds=0.0)
+    return changed(short_hold=0.0)
 
 
 @mutant("spikes of memory")
@@ -48,9 +49,9 @@ def what_is_over_still_counts(stack):
     """A condition that has cleared keeps its time."""
     real = Decider._weigh
 
-    def weigh(self, found, snapshot, around):
+    def weigh(self, rule, found, snapshot, around):
         before = dict(self._since)
-        told = real(self, found, snapshot, around)
+        told = real(self, rule, found, snapshot, around)
         if found.state == "clear" and found.name in before:
             self._since[found.name] = before[found.name]
         return told
@@ -60,12 +61,12 @@ def what_is_over_still_counts(stack):
 
 @mutant("lukewarm")
 def one_level_for_begin_and_end(_stack):
-    return changed(grow_turnovers=default_policy().grow_turnovers / 2)
+    return changed(grow_turnovers=PolicySettings().grow_turnovers / 2)
 
 
 @mutant("actions fail")
 def no_cool_down(_stack):
-    return changed(cooldown_seconds=0.0, settle_seconds=0.0)
+    return changed(cooldown=0.0, settle=0.0)
 
 
 @mutant("actions fail")
@@ -86,18 +87,18 @@ def all_at_once(stack):
 @mutant("scan")
 def growth_is_not_judged(stack):
     stack.enter_context(
-        mock.patch.object(Decider, "_judge_growth", lambda self, _: setattr(self, "_trial", None))
+        mock.patch.object(History, "evaluate_trial", lambda self, *_: setattr(self, "trial", None))
     )
 
 
 @mutant("tide")
 def short_hosts_are_forgotten(_stack):
-    return changed(futile_seconds=1.0)
+    return changed(futile=1.0)
 
 
 @mutant("figures stand still")
 def old_figures_count(stack):
-    stack.enter_context(mock.patch.object(finding, "age_problem", return_value=""))
+    stack.enter_context(mock.patch.object(readings, "age_problem", return_value=""))
 
 
 @mutant("paused")
@@ -105,7 +106,9 @@ def a_pause_is_overlooked(stack):
     real = Limits.why_not
     stack.enter_context(
         mock.patch.object(
-            Limits, "why_not", lambda self, p, now, _, master: real(self, p, now, Circumstances(), master)
+            Limits,
+            "why_not",
+            lambda self, p, rule, now, _, master: real(self, p, rule, now, Circumstances(), master),
         )
     )
 

@@ -6,9 +6,9 @@ import argparse
 import dataclasses
 import sys
 
-from kvtierd.decide.limits import HASTE
-from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import POOL, opposite_of
+from kvtierd.decide.rules.registry import RULES
+from kvtierd.settings.policy import PolicySettings
 
 from .scenarios import SCENARIOS
 from .world import World
@@ -40,7 +40,7 @@ def turns_of(acts):
 
 def problems_of(world, scenario, without):
     """What was promised and does not hold."""
-    policy, acts, found = default_policy(), world.acts, []
+    policy, acts, found = PolicySettings(), world.acts, []
 
     def check(holds, text):
         if not holds:
@@ -72,11 +72,9 @@ def problems_of(world, scenario, without):
             "two disturbances at once",
         )
         since = [now - a.at_seconds for a in before if a.proposal.target == proposal.target == POOL]
-        check(
-            not since or act.urgent or min(since) >= policy.settle_seconds, "the pool was not left to settle"
-        )
+        check(not since or act.urgent or min(since) >= policy.settle, "the pool was not left to settle")
         same = [now - a.at_seconds for a in before if _name(a) == _name(act)]
-        least = policy.cooldown_seconds * HASTE.get(proposal.rule, 1.0)
+        least = policy.cooldown * RULES[proposal.rule].cooldown_factor
         check(not same or min(same) >= least, f"{proposal.rule} again after {min(same, default=0):.0f} s")
     return sorted(set(found))
 

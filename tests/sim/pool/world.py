@@ -13,7 +13,6 @@ import random
 
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Circumstances
-from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import (
     AddHolder,
     AttachL3,
@@ -33,6 +32,7 @@ from kvtierd.observe.snapshot import (
     Snapshot,
 )
 from kvtierd.plan.units import META_ID
+from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3
 MIB = 1024**2
@@ -164,7 +164,7 @@ class World:
             self.pool.join(node, "kvtier-pool-0", size)
         self.hosts = [Host(node, total, 8 * GIB, other) for node, total, other in scenario.hosts]
         self.engines = [Engine(f"kvtier-engine-{i}") for i in range(scenario.engines)]
-        self.policy = policy or default_policy()
+        self.policy = policy or PolicySettings()
         self.decider = Decider(self.policy) if decider else None
         self.now = 0.0
         self.history = collections.deque(maxlen=WINDOWS[-1] // int(TICK_SECONDS) + 1)

@@ -3,9 +3,8 @@
 import dataclasses
 
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.finding import Memory
-from kvtierd.decide.policy import default_policy
-from kvtierd.decide.rules.registry import REGISTRY
+from kvtierd.decide.history import History
+from kvtierd.decide.rules.registry import RULES
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
     HostSnapshot,
@@ -15,6 +14,7 @@ from kvtierd.observe.snapshot import (
     Snapshot,
     TierWindow,
 )
+from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3
 MIB = 1024**2
@@ -34,7 +34,8 @@ PRESSED = dataclasses.replace(QUIET, evicted_keys_per_second=20.0, turnovers_per
 
 def policy(**changes):
     """The defaults with a shorter hold, so that times in tests are round."""
-    return dataclasses.replace(default_policy(), **{"grow_hold_seconds": 300.0, **changes})
+    assert changes.keys() <= PolicySettings.model_fields.keys()
+    return PolicySettings().model_copy(update={"grow_hold": 300.0, **changes})
 
 
 def pool(window=QUIET, *, hour=None, **changes):
@@ -125,8 +126,8 @@ def at(seconds, scene):
     )
 
 
-def findings(rule, scene, a_policy=None, memory=None):
-    return list(REGISTRY[rule](scene, a_policy or policy(), memory or Memory()))
+def findings(rule, scene, a_policy=None, history=None):
+    return list(RULES[rule].evaluate(scene, a_policy or policy(), history or History()))
 
 
 def play(decider: Decider, scene, seconds, *, step=None, around=None, succeed=True):

@@ -8,7 +8,6 @@ import pytest
 
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Circumstances
-from kvtierd.decide.policy import RULES
 from kvtierd.decide.proposals import (
     AddHolder,
     Advise,
@@ -24,7 +23,7 @@ from kvtierd.decide.proposals import (
     proposal_from_json,
     proposal_to_json,
 )
-from kvtierd.decide.rules.registry import REGISTRY
+from kvtierd.decide.rules.registry import RULES
 from kvtierd.errors import StateError
 
 from .scenes import GIB, NOW, PRESSED, at, engine, host, play, policy, pool, snapshot, verdict
@@ -37,10 +36,6 @@ HOUR = 3600.0
 
 def actions(fired):
     return [(t, p.action) for t, p in fired if not p.is_advice]
-
-
-def test_every_rule_of_the_policy_exists_and_is_in_order():
-    assert list(REGISTRY) == list(RULES)
 
 
 def test_a_condition_acts_when_it_has_held_long_enough_and_not_again_within_the_cool_down():
@@ -104,7 +99,7 @@ def test_time_in_which_nobody_looked_does_not_count():
 def test_a_clock_that_goes_back_or_is_no_number_leads_to_nothing():
     decider = Decider(policy())
     play(decider, SMALL, 400)
-    assert decider.step(at(NOW + 5000, replace(SMALL, now_seconds=NOW))) or True
+    decider.step(at(NOW + 5000, SMALL))
     for now in (float("nan"), float("inf")):
         assert decider.step(replace(SMALL, now_seconds=now)) == ()
     # a boot: everything that was done counts as done now
@@ -239,7 +234,7 @@ def test_budgets():
     )
     decider = Decider(policy(actions_per_hour=3, disruptive_per_hour=9))
     assert len(actions(play(decider, snapshot(engines=lost), 1800))) == 3
-    decider = Decider(policy(engine_actions_per_hour=1, cooldown_seconds=0.0, settle_seconds=0.0))
+    decider = Decider(policy(engine_actions_per_hour=1, cooldown=0.0, settle=0.0))
     assert len(actions(play(decider, snapshot(engines=(lost[0], lost[-1])), 3500))) == 1
     decider = Decider(policy(actions_per_hour=0))
     assert actions(play(decider, snapshot(engines=lost), 1800)) == []

@@ -9,26 +9,25 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtierd.decide import finding, limits
+from kvtierd.decide import limits
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Blocked, Circumstances, Limits
-from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
 from kvtierd.decide.recorded import snapshot_from_json, snapshot_line
+from kvtierd.decide.rules import readings
 from kvtierd.observe.snapshot import SegmentSnapshot, TierWindow
 
-from .scenes import GIB, NOW, PRESSED, engine, host, pool, snapshot
+from .scenes import GIB, NOW, PRESSED, engine, host, policy, pool, snapshot
 
 replace = dataclasses.replace
 BROKEN = [None, math.nan, math.inf, -1.0, 0.0, 1e30]
 AGES = [0.0, 1.0, 5.0, 29.0, 31.0, 1e6, -100.0, math.nan]
 
 # Short, so that a run of some hundred steps sees many actions.
-HASTY = replace(
-    default_policy(),
-    cooldown_seconds=60.0, settle_seconds=30.0, reversal_seconds=120.0, deadline_seconds=200.0,
-    grow_hold_seconds=20.0, idle_hold_seconds=20.0, short_hold_seconds=10.0, alloc_hold_seconds=10.0,
-    unregistered_hold_seconds=10.0, attach_after_seconds=60.0, futile_seconds=300.0, failed_loads_everywhere="purge",
+HASTY = policy(
+    cooldown=60.0, settle=30.0, reversal=120.0, deadline=200.0,
+    grow_hold=20.0, idle_hold=20.0, short_hold=10.0, alloc_hold=10.0,
+    unregistered_hold=10.0, attach_after=60.0, futile=300.0, failed_loads_everywhere="purge",
     actions_per_hour=12, disruptive_per_hour=5, engine_actions_per_hour=4,
 )  # fmt: skip
 
@@ -177,10 +176,10 @@ def check(log):
             assert scene.is_master
             assert scene.pool is not None
             if proposal.rule != "meta-hung" and proposal.rule != "failed-loads-everywhere":
-                assert 0 <= now - scene.pool.at_seconds <= HASTY.stale_seconds
+                assert 0 <= now - scene.pool.at_seconds <= HASTY.stale
         else:
             engine_seen = next(e for e in scene.engines if e.unit == proposal.target)
-            assert 0 <= now - engine_seen.at_seconds <= HASTY.stale_seconds
+            assert 0 <= now - engine_seen.at_seconds <= HASTY.stale
             assert engine_seen.ready
         if isinstance(proposal.action, SetThresholds):
             assert 1 <= proposal.action.low_percent < proposal.action.high_percent <= 99
@@ -191,7 +190,7 @@ def check(log):
     for t1, _, p1, _, _ in acts:
         for t2, _, p2, _, _ in acts:
             if p1.id < p2.id and (p1.rule, p1.target) == (p2.rule, p2.target):
-                assert t2 - t1 >= HASTY.cooldown_seconds * (0.2 if p1.rule == "host-short" else 1.0)
+                assert t2 - t1 >= HASTY.cooldown * (0.2 if p1.rule == "host-short" else 1.0)
     ids = [p.id for _, _, p, _ in log]
     assert ids == sorted(set(ids))
 
@@ -226,7 +225,7 @@ def test_the_runs_are_not_empty():
         (Limits, "over_budget", lambda *_: None),
         (Limits, "_beside", lambda *_: None),
         (Limits, "_too_soon", lambda *_: None),
-        (finding, "age_problem", lambda *_: ""),
+        (readings, "age_problem", lambda *_: ""),
         (limits, "Blocked", lambda why, until=None: None if "paused" in why else Blocked(why, until)),
         (limits, "Blocked", lambda why, until=None: None if "master" in why else Blocked(why, until)),
         (Limits, "save", lambda self: Limits(self._policy)._save()),
@@ -248,10 +247,10 @@ def test_a_decider_without_one_of_its_limits_breaks_a_promise(monkeypatch, owner
 def leaky(real, pass_on):
     """``why_not`` that overlooks one reason and asks again without it."""
 
-    def why_not(self, proposal, now, around, master):
-        blocked = real(self, proposal, now, around, master)
+    def why_not(self, proposal, rule, now, around, master):
+        blocked = real(self, proposal, rule, now, around, master)
         if blocked is not None and pass_on(blocked.why) is None:
-            return real(self, proposal, now, Circumstances(busy_groups=around.busy_groups), "a")
+            return real(self, proposal, rule, now, Circumstances(busy_groups=around.busy_groups), "a")
         return blocked
 
     return why_not

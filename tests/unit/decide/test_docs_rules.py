@@ -5,7 +5,7 @@ from pathlib import Path
 
 from kvpack.keys import tables
 
-from kvtierd.decide.policy import RULES
+from kvtierd.decide.rules.registry import RULES
 
 PAGE = (Path(__file__).parents[3] / "docs" / "observability.md").read_text()
 SECTION = PAGE[PAGE.index("\n## Rules\n") :]

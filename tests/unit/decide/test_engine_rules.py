@@ -2,7 +2,7 @@ import dataclasses
 
 import pytest
 
-from kvtierd.decide.finding import Detached, Memory
+from kvtierd.decide.history import Detached, History
 from kvtierd.decide.proposals import Advise, AttachL3, DetachL3, Purge, RestartUnit
 from kvtierd.observe.snapshot import EngineIdentity, TierWindow
 
@@ -12,8 +12,8 @@ replace = dataclasses.replace
 ONE, TWO = "kvtier-engine-one", "kvtier-engine-two"
 
 
-def of(rule, scene, a_policy=None, memory=None, key=ONE):
-    return next(f for f in findings(rule, scene, a_policy, memory) if (f.key or f.target) == key)
+def of(rule, scene, a_policy=None, history=None, key=ONE):
+    return next(f for f in findings(rule, scene, a_policy, history) if (f.key or f.target) == key)
 
 
 def with_one(**changes):
@@ -159,16 +159,16 @@ def test_with_purge_the_engines_are_not_blamed_one_by_one():
     ],
 )
 def test_l3_attach(why, gone, times, changes, state):
-    memory = Memory(detached={ONE: Detached(NOW - gone, times)})
-    found = of("l3-attach", with_one(**{"l3_detached": True, **changes}), memory=memory)
+    history = History(detached={ONE: Detached(NOW - gone, times)})
+    found = of("l3-attach", with_one(**{"l3_detached": True, **changes}), history=history)
     assert found.state == state, why
     assert (found.proposal and found.proposal.action) == (AttachL3(ONE) if state == "holds" else None)
 
 
 def test_what_an_operator_detached_stays_so():
     assert of("l3-attach", with_one(l3_detached=True)).state == "clear"
-    memory = Memory(detached={ONE: Detached(0.0, 1, attached=True)})
-    assert of("l3-attach", with_one(l3_detached=True), memory=memory).state == "clear"
+    history = History(detached={ONE: Detached(0.0, 1, attached=True)})
+    assert of("l3-attach", with_one(l3_detached=True), history=history).state == "clear"
 
 
 ZERO = {**HITS, "L3": TierWindow(600_000, 0)}

@@ -1,45 +1,32 @@
-"""[policy] and the decider's policy are the same, key by key, and every key is read by something."""
+"""[policy] knows every rule, every key is read by something, and invalid values are refused."""
 
-import dataclasses
 import re
 from pathlib import Path
+from typing import get_args
 
 import pytest
 from pydantic import ValidationError
 
-from kvtierd.decide import policy as module
-from kvtierd.decide.policy import RULES, Policy, default_policy, policy_from
-from kvtierd.settings import PolicySettings
+from kvtierd import decide
+from kvtierd.decide.rules.registry import RULES
+from kvtierd.settings.policy import PolicySettings, RuleName
 
-SOURCES = Path(module.__file__).parent
-
-
-def bare(name):
-    return re.sub(r"_(seconds|bytes)$", "", name)
+SOURCES = Path(decide.__file__).parent
 
 
-def test_every_key_is_one_field_and_every_field_one_key():
-    fields = [f.name for f in dataclasses.fields(Policy)]
-    assert [bare(n) for n in fields] == list(PolicySettings.model_fields)
+def test_the_settings_name_exactly_the_registered_rules():
+    assert get_args(RuleName) == tuple(RULES)
 
 
-def test_values_arrive():
-    made = policy_from(
-        PolicySettings(window="1m", grow_step="2GiB", off=("pool-small",), actions_per_hour=9, futile="1h")
-    )
-    assert (made.window, made.grow_step_bytes, made.off) == (60, 2 * 1024**3, ("pool-small",))
-    assert (made.actions_per_hour, made.futile_seconds) == (9, 3600.0)
-
-
-@pytest.mark.parametrize("field", [f.name for f in dataclasses.fields(Policy)])
-def test_every_value_is_read_by_a_rule_or_a_limit(field):
+def test_every_key_is_read_by_a_rule_or_a_limit():
     text = "".join(p.read_text() for p in (*SOURCES.rglob("*.py"), SOURCES.parent / "node" / "hangs.py"))
-    assert re.search(rf"policy\.{field}\b|self\.{field}\b|policy\.{bare(field)}\b", text), field
+    read = {name.removesuffix("_seconds") for name in re.findall(r"policy\.(\w+)", text)}
+    assert PolicySettings.model_fields.keys() <= read
 
 
-@pytest.mark.parametrize("rule", RULES)
-def test_every_rule_says_how_long_it_must_hold(rule):
-    assert default_policy().hold_seconds(rule) >= 0
+@pytest.mark.parametrize("name", RULES)
+def test_every_rule_has_a_hold_time(name):
+    assert RULES[name].hold_seconds(PolicySettings()) >= 0
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ def test_another_policy_decides_otherwise():
         len(
             replay(
                 snapshots_of(lines),
-                policy(grow_hold_seconds=60.0, cooldown_seconds=300.0, settle_seconds=60.0),
+                policy(grow_hold=60.0, cooldown=300.0, settle=60.0),
             ).decided
         )
         > 2

@@ -1,0 +1,120 @@
+"""Validated readings from a snapshot, shared by the rules.
+
+A number that is missing, not finite or negative is unknown. Unknown or stale data never leads to an action: the rule
+reports ``unknown`` with the reason.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from kvtierd.observe.snapshot import (
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
+    PoolWindow,
+    Snapshot,
+    Tier,
+    TierWindow,
+)
+from kvtierd.quantities import format_duration
+from kvtierd.settings.policy import PolicySettings
+
+_FUTURE_SECONDS = 1.0  # a sample from further in the future was timed by another clock
+
+
+def known(value: float | None) -> float | None:
+    """The number, unless it cannot be one."""
+    if value is None or not math.isfinite(value) or value < 0:
+        return None
+    return value
+
+
+def share(part: float | None, whole: float | None) -> float | None:
+    """A part of a whole, 0 to 1; unknown when either is, or when the whole is nothing."""
+    part, whole = known(part), known(whole)
+    if part is None or not whole:
+        return None
+    return min(part / whole, 1.0)
+
+
+def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
+    """Why figures are too old to be acted on; "" when they are not."""
+    if at_seconds is None or not math.isfinite(at_seconds):
+        return f"{what} has not been seen yet"
+    age = snapshot.now_seconds - at_seconds
+    if age < -_FUTURE_SECONDS:
+        return f"{what} was seen {format_duration(-age)} in the future"
+    if age > policy.stale:
+        return f"{what} was seen last {format_duration(age)} ago"
+    return ""
+
+
+def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
+    """The pool as it is now, or why it is not known."""
+    pool = snapshot.pool
+    if not snapshot.is_master:
+        return "the master decides about the pool"
+    if pool is None:
+        return "the MetaService has not answered yet"
+    if known(pool.hung_seconds) != 0:
+        return "the MetaService does not answer"
+    return age_problem("the pool", pool.at_seconds, snapshot, policy) or pool
+
+
+def window_of(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
+    """The pool's figures over a window, or why there are none."""
+    window = pool.windows.get(seconds)
+    return window if window is not None else f"it has not been watched for {format_duration(seconds)} yet"
+
+
+def watched_pool(
+    snapshot: Snapshot, policy: PolicySettings, seconds: int
+) -> tuple[PoolSnapshot, PoolWindow] | str:
+    """The pool as it is now and its figures over a window, or why either is not known."""
+    pool = pool_of(snapshot, policy)
+    if isinstance(pool, str):
+        return pool
+    window = window_of(pool, seconds)
+    return window if isinstance(window, str) else (pool, window)
+
+
+def hit_rate(window: PoolWindow | None) -> float | None:
+    """Keys found over keys looked up."""
+    return None if window is None else share(window.hit_keys, window.query_keys)
+
+
+def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
+    """Why an engine's figures say nothing now; "" when they do."""
+    if engine.instance is None:
+        return "it does not run"
+    if not engine.ready:
+        return "it is not ready"
+    if engine.problem:
+        return f"its metrics cannot be read: {engine.problem}"
+    return age_problem("it", engine.at_seconds, snapshot, policy)
+
+
+def tier_of(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
+    """One tier of one engine over a window."""
+    return engine.windows.get(seconds, {}).get(tier)
+
+
+def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
+    """Tokens asked for and found; unknown unless they are numbers that can be."""
+    if window is None:
+        return None, None
+    return known(window.query_tokens), known(window.hit_tokens)
+
+
+def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
+    """The hosts whose memory is known as it is now, this one first."""
+    for host in (*((snapshot.host,) if snapshot.host else ()), *sorted(snapshot.peers, key=lambda p: p.node)):
+        if not age_problem(host.node, host.at_seconds, snapshot, policy):
+            yield host
+
+
+def unit_group(engine: EngineSnapshot) -> str:
+    """The group whose load it shares; an engine without one is its own."""
+    return engine.group or engine.unit
