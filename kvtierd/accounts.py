@@ -1,4 +1,4 @@
-"""Accounts of this host: whom files are given to, and as whom root runs programs that are not the system's."""
+"""Looks up user accounts, and decides who owns a unit's files and as whom root runs untrusted programs."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Account:
 
     Attributes:
         name: For messages.
-        owner: The numbers of the user and of its group, for chown.
-        process: What makes a child of ``subprocess`` run as this user.
+        owner: The uid and gid, for chown.
+        process: Keyword arguments for ``subprocess`` to run a child as this user.
     """
 
     def __init__(self, name: str, uid: int, gid: int, groups: list[int]) -> None:
@@ -51,7 +51,7 @@ def find_account(user: str) -> Account:
 
 
 def given_to(user: str | None) -> Account | None:
-    """Who gets what is made for a unit of this user; ``None``: it stays ours, as all does where we are not root.
+    """The owner for the files of a unit of this user; ``None`` (no chown) for root, or if we are not root.
 
     Raises:
         HostError: ``host.no-user``.
@@ -61,7 +61,9 @@ def given_to(user: str | None) -> Account | None:
 
 
 def runs_as(program: str, user: str | None = None) -> Account | None:
-    """As whom a program is run: the unit's user, else who owns it or a directory on its way; ``None``: as we are.
+    """The account to run a program as: the unit's user, else the first non-root owner along its path.
+
+    ``None`` means the current user.
 
     Programs without a directory are found on root's own PATH, and the interpreter that we run in is trusted already.
 
@@ -70,20 +72,20 @@ def runs_as(program: str, user: str | None = None) -> Account | None:
     """
     if os.geteuid() != 0 or user is not None or "/" not in program or program == sys.executable:
         return given_to(user)
-    stranger = next((passed.st_uid for passed in way_to(program) if passed.st_uid), 0)
+    owner_uid = next((component.st_uid for component in way_to(program) if component.st_uid), 0)
     try:
-        return find_account(str(stranger)) if stranger else None
+        return find_account(str(owner_uid)) if owner_uid else None
     except HostError:  # files of another host or from outside of a container
-        return Account(f"user {stranger}", stranger, NO_GROUP, [])
+        return Account(f"user {owner_uid}", owner_uid, NO_GROUP, [])
 
 
 def who_can_change(program: str) -> str:
-    """Who but root may write to a program or to a directory on its way, the first of them; "": nobody."""
-    for passed in way_to(program):
-        if passed.st_uid:
-            return f"user {passed.st_uid}"
-        if passed.st_mode & 0o002 and not passed.st_mode & stat.S_ISVTX:
+    """The first party other than root that can write to a program or a directory on its path; "" if none."""
+    for component in way_to(program):
+        if component.st_uid:
+            return f"user {component.st_uid}"
+        if component.st_mode & 0o002 and not component.st_mode & stat.S_ISVTX:
             return "everybody"
-        if passed.st_mode & 0o020 and passed.st_gid:
-            return f"group {passed.st_gid}"
+        if component.st_mode & 0o020 and component.st_gid:
+            return f"group {component.st_gid}"
     return ""

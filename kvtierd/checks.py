@@ -1,7 +1,7 @@
-"""What a check of ``kvtierctl doctor`` is: a plain function over a host that can be anywhere.
+"""The API for checks of ``kvtierctl doctor``: a check is a function from a ``CheckContext`` to an ``Outcome``.
 
-A plugin brings checks of its own by the hook ``kvtierd_doctor_checks``. A check looks and changes nothing; it takes
-at most ``CHECK_SECONDS``, and what it cannot find out is ``unknown`` with the reason, never a guess.
+Plugins add checks with the hook ``kvtierd_doctor_checks``. A check is read-only and takes at most ``CHECK_SECONDS``.
+What it cannot determine it reports as ``unknown`` with the reason, never as a guess.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ COMMAND_SECONDS: Final = 4.0
 
 
 class Outcome(NamedTuple):
-    """What one check found: values, in words. ``fix`` overrides the check's own when it knows better."""
+    """The result of a check. ``found`` describes what was seen; ``fix`` overrides the check's default advice."""
 
     severity: Severity
     found: str
@@ -38,17 +38,17 @@ class Outcome(NamedTuple):
 
 
 def ok(found: str) -> Outcome:
-    """As it should be."""
+    """The check passed, with these findings."""
     return Outcome("ok", found)
 
 
 def note(found: str, fix: str = "") -> Outcome:
-    """Worth knowing, nothing to mend."""
+    """Worth knowing, but nothing needs fixing."""
     return Outcome("note", found, fix)
 
 
 def warn(found: str, fix: str = "") -> Outcome:
-    """It works now and will hurt."""
+    """It works now but is likely to cause problems."""
     return Outcome("warn", found, fix)
 
 
@@ -63,12 +63,12 @@ def unknown(found: str, fix: str = "") -> Outcome:
 
 
 def absent(reason: str) -> Outcome:
-    """There is nothing here for this check to look at."""
+    """The check does not apply to this host."""
     return Outcome("ok", f"does not apply: {reason}")
 
 
 def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
-    """One outcome of many: the worst severity with everything that was found at it; ``good`` when there is none."""
+    """Combines the outcomes of the worst severity into one; ``ok(good)`` if all passed."""
     found = [o for o in outcomes if o.severity != "ok"]
     if not found:
         return ok(good)
@@ -78,18 +78,18 @@ def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
 
 
 class CannotTellError(Exception):
-    """Raised by a check, or by what it asks: the reason becomes its ``unknown``."""
+    """Ends a check with the outcome ``unknown`` and this message."""
 
 
 class Daemon(Protocol):
-    """A kvtierd that answered: what its ``status`` and ``peers`` say, as JSON values."""
+    """The ``status`` and ``peers`` replies of a running kvtierd, as JSON values."""
 
     status: Mapping[str, Any]
     peers: Mapping[str, Any]
 
 
 class CheckContext:
-    """The host, the settings and the files that are looked at. Everything is asked for once and kept.
+    """Gives checks access to the host, the settings and the daemon. Commands, inventory and plan are cached.
 
     Args:
         view: The host's files and commands; its root may be anywhere.
@@ -127,8 +127,8 @@ class CheckContext:
         self.daemon = daemon
         self.now_unix = now_unix
         self._take_inventory, self._make_plan = inventory, plan
-        self._asked: dict[object, asyncio.Future[Any]] = {}
-        self._looks = ForeignCalls()
+        self._cache: dict[object, asyncio.Future[Any]] = {}
+        self._blocking_calls = ForeignCalls()
 
     def read(self, name: str) -> str:
         """A file's text, as ``HostView.read``. Raises ``CannotTellError``."""
@@ -140,33 +140,33 @@ class CheckContext:
     async def run(
         self, *argv: str, seconds: float = COMMAND_SECONDS, user: str | None = None
     ) -> CommandResult:
-        """The result of a command on that host; the same words are run once.
+        """Runs a command on the host; the result is cached by argv.
 
         ``user``: whose program it is. Without one, a program named by its path is run as whoever could change it.
         """
 
-        async def asking() -> CommandResult:
+        async def compute() -> CommandResult:
             return await self.view.runner.run(argv, timeout_seconds=seconds, user=user)
 
-        result: CommandResult = await self.once(argv, asking)
+        result: CommandResult = await self.once(argv, compute)
         return result
 
     async def inventory(self) -> Inventory:
-        """What the host has. Raises ``CannotTellError``."""
+        """The host's hardware and software. Raises ``CannotTellError``."""
 
-        async def asking() -> Inventory:
+        async def compute() -> Inventory:
             try:
                 return await self._take_inventory()
             except KvtierError as error:
                 raise CannotTellError(f"there is no inventory: {error.message}") from None
 
-        result: Inventory = await self.once("inventory", asking)
+        result: Inventory = await self.once("inventory", compute)
         return result
 
     async def plan(self) -> NodePlan | None:
         """The plan for this host, ``None`` without settings. Raises ``CannotTellError``."""
 
-        async def asking() -> NodePlan | None:
+        async def compute() -> NodePlan | None:
             if self._make_plan is None:
                 return None
             try:
@@ -174,28 +174,28 @@ class CheckContext:
             except KvtierError as error:
                 raise CannotTellError(f"there is no plan: {error.message}") from None
 
-        result: NodePlan | None = await self.once("plan", asking)
+        result: NodePlan | None = await self.once("plan", compute)
         return result
 
     async def look(self, what: str, function: Callable[[], T]) -> T:
-        """What a blocking function finds, for checks that are coroutines: a file may be a pipe, or of a dead mount.
+        """Runs a blocking function in a thread with a deadline: a file may be a pipe or on a dead mount.
 
         Raises:
             CannotTellError: no answer in time.
             Exception: whatever the function raised.
         """
         try:
-            return await self._looks.ask(what, function, seconds=COMMAND_SECONDS)
+            return await self._blocking_calls.ask(what, function, seconds=COMMAND_SECONDS)
         except PluginError as error:
             if error.stable_code != "plugin.hangs":
                 raise
             raise CannotTellError(f"{what}: no answer within {COMMAND_SECONDS:.0f} s") from None
 
     async def once(self, key: object, ask: Callable[[], Awaitable[Any]]) -> Any:
-        """One asking for all checks that want the same; one check's deadline does not end it for the others."""
-        if key not in self._asked:
-            self._asked[key] = asyncio.ensure_future(ask())
-        return await asyncio.shield(self._asked[key])
+        """Runs ``ask`` once per key and shares the result. One check's timeout does not cancel it for others."""
+        if key not in self._cache:
+            self._cache[key] = asyncio.ensure_future(ask())
+        return await asyncio.shield(self._cache[key])
 
 
 Examine = Callable[[CheckContext], Outcome | Awaitable[Outcome]]
@@ -204,15 +204,15 @@ Unless = Callable[[CheckContext], str]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Check:
-    """One check: what it is called, why it matters, how to mend it, and the function that looks.
+    """One check: its id, its texts, and the function that runs it.
 
     Attributes:
         id: ``group.name``, stable.
-        title: What should be so, a short sentence.
+        title: The expected state, as a short sentence.
         why: What goes wrong otherwise.
-        fix: How to mend it; a command where there is one.
+        fix: How to fix it; a command where there is one.
         blocks: Kinds of units that must not start when it fails: "meta", "pool", "engine".
-        unless: Why it does not apply to this host; an empty text when it does. Asked first, in a thread.
+        unless: Why it does not apply to this host; an empty text when it does. Called first, in a thread.
     """
 
     id: str

@@ -1,4 +1,4 @@
-"""A plugin's driver as the planner gets it: every call comes back in time, and what an older API lacks is answered."""
+"""Wraps a plugin's driver so that every call has a deadline, and loads recorded engine profiles."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def recorded_profile(files: str, package: str, version: str | None) -> EnginePro
 
 
 class BoundedDriver:
-    """Passes every call on, in a thread of its own and with a deadline.
+    """An ``EngineDriver`` that runs each call of the wrapped driver in a thread, with a deadline.
 
     Raises:
         PluginError: ``plugin.hangs``, from any method; else what the driver raises.
@@ -81,43 +81,34 @@ class BoundedDriver:
         )
 
     def profile(self, version: str | None) -> ProfileSource:
-        """Bounded; empty for a driver that has none."""
+        """Empty for a driver without this optional method."""
         if not hasattr(self._driver, "profile"):
             return ProfileSource()
         return self._call("profile", version)  # type: ignore[no-any-return]
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """See :class:`kvtierd.plan.engine.EngineDriver`, as for all methods."""
         return self._call("launch", context)  # type: ignore[no-any-return]
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """Bounded."""
         return self._call("metrics_url", context)  # type: ignore[no-any-return]
 
     def observe(self, metrics_text: str) -> EngineObservation:
-        """Bounded."""
         return self._call("observe", metrics_text)  # type: ignore[no-any-return]
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """Bounded."""
         return self._call("read_line", line)  # type: ignore[no-any-return]
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """Bounded."""
         return self._call("generation", context)  # type: ignore[no-any-return]
 
     def generated(self, body: bytes) -> str:
-        """Bounded."""
         return self._call("generated", body)  # type: ignore[no-any-return]
 
     def tokens(self, body: bytes) -> TierTokens:
-        """Bounded."""
         return self._call("tokens", body)  # type: ignore[no-any-return]
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """Bounded."""
         return self._call("flush", context, tiers)  # type: ignore[no-any-return]
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """Bounded."""
         return self._call("l3_switch", context, on=on)  # type: ignore[no-any-return]

@@ -1,4 +1,4 @@
-"""The one exception root of kvtierd.
+"""The exception hierarchy of kvtierd.
 
 Every error an operator can meet says what happened, why, and what to do, and carries a stable code
 that scripts may match. This module imports nothing of ours.
@@ -6,7 +6,7 @@ that scripts may match. This module imports nothing of ours.
 
 from __future__ import annotations
 
-TYPE_CHECKING = False  # ``typing`` costs the keeper of each unit half a megabyte
+TYPE_CHECKING = False  # ``typing`` costs the shim of each unit half a megabyte
 if TYPE_CHECKING:
     from typing import Any
 
@@ -64,7 +64,7 @@ class PlanError(KvtierError):
 
 
 class HostError(KvtierError):
-    """The host does not give what was asked of it (memory, ports, permissions)."""
+    """The host cannot provide a resource (memory, ports, permissions)."""
 
     code = "host"
 
@@ -124,7 +124,7 @@ class ActionError(KvtierError):
 
 
 class WorkloadError(KvtierError):
-    """A dataset cannot be read, a load cannot be run, or its result says nothing."""
+    """A dataset cannot be read, a load cannot be run, or its result is meaningless."""
 
     code = "workload"
 

@@ -1,6 +1,6 @@
-"""What happened on this node: kept in memory for the control service, appended to a bounded file.
+"""The node's event log: kept in memory for the control service, and appended to a file of bounded size.
 
-An event that cannot be written (full disk) is still kept in memory; the loss is counted and said.
+An event that cannot be written (full disk) stays in memory and is counted in ``unwritten``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvtierd.state_file import from_stored
 log = structlog.get_logger(__name__)
 
 Severity = Literal["info", "warning", "error"]
-KEPT = 1000
+MAX_EVENTS = 1000
 MAX_FILE_BYTES = 1024 * 1024
 QUEUE_LIMIT = 1000
 NO_PLAN_EVENT = "daemon.no-plan"  # the first plan after a start failed; it is tried again
@@ -30,7 +30,7 @@ NO_PLAN_EVENT = "daemon.no-plan"  # the first plan after a start failed; it is t
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Event:
-    """One thing that happened. ``id`` grows by one; ``unit`` is empty for the node as a whole."""
+    """One event. ``id`` is a sequence number; ``unit`` is empty for events of the whole node."""
 
     id: int
     at_unix_seconds: float
@@ -46,7 +46,7 @@ class EventLog:
     def __init__(self, directory: Path, *, now: Callable[[], float] = time.time) -> None:
         self._path = directory / "events.jsonl"
         self._now = now
-        self._events: collections.deque[Event] = collections.deque(maxlen=KEPT)
+        self._events: collections.deque[Event] = collections.deque(maxlen=MAX_EVENTS)
         self._followers: set[asyncio.Queue[Event]] = set()
         self.unwritten = 0
         lost = self._load()
@@ -63,16 +63,14 @@ class EventLog:
         self._events.append(event)
         self._append(event)
         for queue in self._followers:
-            with contextlib.suppress(
-                asyncio.QueueFull
-            ):  # a follower that does not read loses events, not us memory
+            with contextlib.suppress(asyncio.QueueFull):  # a slow follower loses events
                 queue.put_nowait(event)
         emit = {"info": log.info, "warning": log.warning, "error": log.error}[severity]
         emit(message, kind=kind, **({"unit": unit} if unit else {}))
         return event
 
     def damaged(self, text: str) -> None:
-        """A stored file cannot be used: what is wrong with it, and what follows."""
+        """Records that a stored file is unusable."""
         self.add("warning", "state.damaged", text)
 
     def last(self, count: int = 0) -> list[Event]:
@@ -103,7 +101,7 @@ class EventLog:
             self.unwritten += 1
 
     def _load(self) -> int:
-        """The kept events; how many lines could not be read."""
+        """Reads the stored events and returns the number of damaged lines."""
         lost = 0
         for path in (self._path.with_suffix(".jsonl.1"), self._path):
             with contextlib.suppress(OSError), path.open(encoding="utf-8", errors="replace") as stream:

@@ -1,4 +1,4 @@
-"""The command that adds an extra or a plugin to this installation. No package index has kvtierd itself."""
+"""Builds the command that adds an extra or a plugin to this installation. kvtierd itself is on no package index."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Writing files so that nothing is ever half there: temporary file, fsync, rename, fsync of the directory; and locks.
+"""Atomic file writes (temporary file, fsync, rename, fsync of the directory) and file locks.
 
-Imports little: the keeper of each unit uses it.
+Keep the imports light: the shim of each unit loads this module.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def write_atomic(
 ) -> None:
     """Replaces ``path`` by a real file with this content, as ``replacing`` does.
 
-    ``owner`` is the numbers of the user and the group that get the file. ``attributes`` are extended ones, as far as the
+    ``owner`` is the file's uid and gid. ``attributes`` are extended attributes, set as far as the
     file system and our rights allow them.
 
     Raises:
@@ -78,7 +78,7 @@ def replacing(
                 raise
             os.fsync(directory)
     except OSError as error:
-        raise _explained(path, error) from error
+        raise _write_error(path, error) from error
 
 
 def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> bool:
@@ -97,7 +97,7 @@ def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | 
 
 
 def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
-    """A free name beside ``path`` for a file that cannot be used and must not be lost: ``NAME.MARK-DATE[-N]``."""
+    """An unused name ``NAME.MARK-DATE[-N]`` next to ``path``, under which to preserve a damaged file."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_seconds))
     first = target = path.with_name(f"{path.name}.{mark}-{stamp}")
     number = 1
@@ -107,7 +107,7 @@ def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
     return target
 
 
-def _explained(path: Path | str, error: OSError) -> StateError:
+def _write_error(path: Path | str, error: OSError) -> StateError:
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return StateError(
             f"no space to write {path}",
@@ -168,7 +168,7 @@ class DirectoryLock:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise _explained(self._path, error) from error
+            raise _write_error(self._path, error) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -181,14 +181,13 @@ class DirectoryLock:
                 code="state.locked",
             ) from None
         self._descriptor = descriptor
-        # The owner's number is only for the message; a full disk must not keep the lock from being taken.
+        # The pid is only for the message; a full disk must not keep the lock from being taken.
         with contextlib.suppress(OSError):
-            os.fchmod(descriptor, 0o600)  # who can read a file can lock it; 0.1.0 let everybody
+            os.fchmod(descriptor, 0o600)  # any reader can take the lock, and 0.1.0 made it world-readable
             os.ftruncate(descriptor, 0)
             os.write(descriptor, str(os.getpid()).encode())
 
     def release(self) -> None:
-        """Gives the lock back."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

@@ -1,8 +1,8 @@
-"""Calls into plugins, which are foreign code: each in a thread of its own, with a deadline.
+"""Runs third-party (plugin) code in a thread, with a deadline.
 
-A call that does not come back costs one thread, and no second one: until it is back, the same key is refused at once.
-What no thread can help against is code that never lets go of the interpreter, such as a regular expression that
-backtracks without end: the watchdog of the service manager ends that, and the units go on.
+A hung call leaks at most one thread: further calls with its key fail at once until it returns. Threads do not help
+against code that holds the GIL, such as a regular expression that backtracks for ever. The service manager's watchdog
+then kills the daemon, and the units keep running.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ from kvtierd.errors import KvtierError, PluginError
 T = TypeVar("T")
 
 
-class _Outcome(NamedTuple, Generic[T]):
-    """What came of a call: a value, unless there is an exception."""
+class _CallResult(NamedTuple, Generic[T]):
+    """A call's return value or exception."""
 
     value: T | None
     error: BaseException | None
 
 
 class ForeignCalls:
-    """Bounded calls, by key: what belongs together must not hang twice."""
+    """Runs calls with a deadline and tracks the hung ones by key."""
 
     def __init__(self) -> None:
-        self._late: dict[str, threading.Thread] = {}  # calls that were given up and are still not back
+        self._hung: dict[str, threading.Thread] = {}  # timed-out calls that are still running
 
     def call(self, key: str, function: Callable[[], T], *, seconds: float) -> T:
-        """Waits for the answer; for threads that may wait.
+        """Runs the function and blocks until it returns or times out.
 
         Args:
-            key: whose call it is, for people as well: ``"refengine launch()"``.
+            key: identifies the call, also in messages: ``"refengine launch()"``.
             function: the call.
-            seconds: the longest to wait.
+            seconds: the timeout.
 
         Raises:
-            PluginError: ``plugin.hangs``: no answer in time, or an earlier call that was given up is still not back.
+            PluginError: ``plugin.hangs``: it timed out, or an earlier call with this key still hangs.
             Exception: whatever the call raised.
         """
-        answer: queue.SimpleQueue[_Outcome[T]] = queue.SimpleQueue()
+        answer: queue.SimpleQueue[_CallResult[T]] = queue.SimpleQueue()
         thread = self._start(key, function, answer.put)
         try:
             outcome = answer.get(timeout=seconds)
@@ -53,15 +53,15 @@ class ForeignCalls:
         return _unwrap(outcome)
 
     async def ask(self, key: str, function: Callable[[], T], *, seconds: float) -> T:
-        """The same from a coroutine: the loop goes on meanwhile."""
+        """Like ``call``, without blocking the event loop."""
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[_Outcome[T]] = loop.create_future()
+        answer: asyncio.Future[_CallResult[T]] = loop.create_future()
 
-        def tell(outcome: _Outcome[T]) -> None:
+        def deliver(outcome: _CallResult[T]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
-                loop.call_soon_threadsafe(_settle, answer, outcome)
+                loop.call_soon_threadsafe(_resolve, answer, outcome)
 
-        thread = self._start(key, function, tell)
+        thread = self._start(key, function, deliver)
         try:
             outcome = await asyncio.wait_for(answer, seconds)
         except TimeoutError:
@@ -69,44 +69,44 @@ class ForeignCalls:
         return _unwrap(outcome)
 
     def _start(
-        self, key: str, function: Callable[[], T], tell: Callable[[_Outcome[T]], None]
+        self, key: str, function: Callable[[], T], deliver: Callable[[_CallResult[T]], None]
     ) -> threading.Thread:
-        late = self._late.get(key)
-        if late is not None:
-            if late.is_alive():
+        hung = self._hung.get(key)
+        if hung is not None:
+            if hung.is_alive():
                 raise PluginError(f"{key} still hangs on an earlier call", code="plugin.hangs")
-            del self._late[key]
+            del self._hung[key]
 
         def run() -> None:
             try:
-                outcome: _Outcome[T] = _Outcome(function(), None)
-            except BaseException as error:  # noqa: BLE001 - foreign code; told to whoever waits
-                outcome = _Outcome(None, error)
-            tell(outcome)
+                outcome: _CallResult[T] = _CallResult(function(), None)
+            except BaseException as error:  # noqa: BLE001 - foreign code; passed to the caller
+                outcome = _CallResult(None, error)
+            deliver(outcome)
 
         thread = threading.Thread(target=run, daemon=True, name=key)
         thread.start()
         return thread
 
     def _give_up(self, key: str, thread: threading.Thread, seconds: float) -> PluginError:
-        self._late[key] = thread
+        self._hung[key] = thread
         return PluginError(f"{key} has not come back within {seconds:g} s", code="plugin.hangs")
 
 
 def told_of(error: BaseException) -> str:
-    """An exception of foreign code, for people: with its type, unless it is an error of ours."""
+    """An exception as a message, prefixed with its type unless it is a ``KvtierError``."""
     return error.message if isinstance(error, KvtierError) else f"{type(error).__name__}: {error}"
 
 
-def _unwrap(outcome: _Outcome[T]) -> T:
+def _unwrap(outcome: _CallResult[T]) -> T:
     if outcome.error is None:
         return cast("T", outcome.value)
     if isinstance(outcome.error, Exception):
         raise outcome.error
-    # SystemExit and the like: a plugin must not end who called it.
+    # SystemExit and the like: a plugin must not terminate its caller.
     raise RuntimeError(f"{type(outcome.error).__name__}: {outcome.error}") from outcome.error
 
 
-def _settle(future: asyncio.Future[_Outcome[T]], outcome: _Outcome[T]) -> None:
+def _resolve(future: asyncio.Future[_CallResult[T]], outcome: _CallResult[T]) -> None:
     if not future.done():
         future.set_result(outcome)

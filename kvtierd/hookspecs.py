@@ -27,7 +27,7 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 @hookspec
 def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
-    """The engine drivers this plugin brings.
+    """The engine drivers this plugin provides.
 
     Called once when plugins are loaded. A driver's ``name`` is what ``[[engine]] plugin = "..."`` selects.
     """

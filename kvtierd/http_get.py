@@ -22,18 +22,17 @@ MAX_HEAD_BYTES = 16 * 1024
 
 
 class HttpError(KvtierError):
-    """A GET that gave no HTTP answer.
+    """A request that got no valid HTTP response.
 
-    ``stable_code`` is ``http.url``, ``http.unreachable``, ``http.timeout``, ``http.tls`` (no certificate that
-    fits) or ``http.answer`` (what came is no HTTP,
-    incomplete or too long).
+    ``stable_code`` is ``http.url``, ``http.unreachable``, ``http.timeout``, ``http.tls`` (certificate problem) or
+    ``http.answer`` (the response is not HTTP, incomplete or too long).
     """
 
     code = "http"
 
 
 class TlsFiles(NamedTuple):
-    """For ``https://``: whom to believe, what to show, and the name that the other side's certificate must have."""
+    """For ``https://``: the trusted CA, the client certificate and key, and the expected server name."""
 
     ca: str
     cert: str
@@ -42,7 +41,7 @@ class TlsFiles(NamedTuple):
 
 
 class HttpAnswer(NamedTuple):
-    """Any answer, whatever its status."""
+    """An HTTP response with any status."""
 
     status: int
     body: bytes
@@ -59,29 +58,29 @@ async def http_get(
     bearer: str | None = None,
     tls: TlsFiles | None = None,
 ) -> HttpAnswer:
-    """The answer to a GET (or to another ``method``, with ``json_body`` as its body) of an ``http://`` address.
+    """Sends one request, by default a GET, and returns the response.
 
     Args:
         url: ``http://HOST:PORT/PATH``, already quoted; ``https://`` with ``tls``, and only with it.
         timeout_seconds: The limit of the whole call, from connecting to the last byte.
         most_body_bytes: A longer body is an error.
         body_of_status: Read the body only of an answer with this status; ``None``: of any.
-        bearer: A key for ``Authorization: Bearer``: letters, digits and ``._~+/=-``. It is in no error.
+        bearer: A key for ``Authorization: Bearer``: letters, digits and ``._~+/=-``. It never appears in errors.
 
     Raises:
         HttpError: There was no answer; see its codes.
     """
     host, port, authority, path = _split(url, "https" if tls is not None else "http")
-    secured: dict[str, Any] = {}
+    tls_options: dict[str, Any] = {}
     if tls is not None:
-        secured = {"ssl": _context(url, tls), "server_hostname": tls.server_name}
+        tls_options = {"ssl": _context(url, tls), "server_hostname": tls.server_name}
     try:
         async with asyncio.timeout(timeout_seconds):
-            reader, writer = await asyncio.open_connection(host, port, limit=MAX_HEAD_BYTES, **secured)
+            reader, writer = await asyncio.open_connection(host, port, limit=MAX_HEAD_BYTES, **tls_options)
             try:
                 writer.write(_request(method, path, authority, json_body, bearer))
                 await writer.drain()
-                return await _read_answer(reader, most_body_bytes, body_of_status)
+                return await _read_response(reader, most_body_bytes, body_of_status)
             finally:
                 writer.transport.abort()
     except TimeoutError as error:
@@ -128,7 +127,7 @@ async def fetch_text(url: str, *, timeout_seconds: float = 2.0) -> str:
 
 
 def _context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """Made anew for each call, so that renewed certificates count; a few milliseconds, on loopback, every 2 s."""
+    """Built for each call to pick up renewed certificates; that costs a few milliseconds every 2 s."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
@@ -159,7 +158,7 @@ def _split(url: str, scheme: str) -> tuple[str, int, str, str]:
         or " " in url
     ):
         raise HttpError(
-            f"{url!r} is not an address to ask",
+            f"{url!r} is not a valid URL",
             hint=f"write it as {scheme}://HOST:PORT/PATH",
             code="http.url",
         )
@@ -171,7 +170,7 @@ def _split(url: str, scheme: str) -> tuple[str, int, str, str]:
     )
 
 
-async def _read_answer(
+async def _read_response(
     reader: asyncio.StreamReader, most_body_bytes: int, body_of_status: int | None
 ) -> HttpAnswer:
     head = await reader.readuntil(b"\r\n\r\n")

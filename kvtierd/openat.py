@@ -1,8 +1,8 @@
-"""Opening and making what lies in other users' directories, where a link may take the place of anything at any moment.
+"""Symlink-safe file access in other users' directories, where any entry can become a link at any moment.
 
-The way is walked by directory descriptors. Where root meets a link that a user has made, or can make, it follows it only
-to what belongs to that user: anything else would have root read or change for users what they may not. Everybody but
-root follows links as usual.
+Paths are resolved one component at a time through directory descriptors. Root follows a link that a user made, or
+could have made, only to a target which that user owns; otherwise users could make root read or change files for them.
+Other users follow links as usual.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MAX_LINKS = 40  # as the kernel has it
+MAX_LINKS = 40  # the kernel's limit
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -37,23 +37,23 @@ def opener(path: str, flags: int) -> int:
 
 
 def strict_opener(path: str, flags: int) -> int:
-    """As ``opener``, for what must not be a link."""
+    """Like ``opener``, but refuses a symlink as the last component."""
     return opener(path, flags | os.O_NOFOLLOW)
 
 
 def way_to(path: str) -> list[os.stat_result]:
-    """Every directory on the way, those that links lead through too, and what is there; as far as it is there."""
-    way: list[os.stat_result] = []
+    """The ``stat`` of each existing component of a path, including the directories that symlinks pass through."""
+    visited: list[os.stat_result] = []
     with contextlib.suppress(OSError):
-        os.close(_walk(path, way))
-    return way
+        os.close(_walk(path, visited))
+    return visited
 
 
 def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | None = None) -> None:
-    """Makes a directory, and those above it that are missing. One that is there keeps its content.
+    """Creates a directory with its parents. An existing one keeps its content.
 
     Args:
-        path: Where.
+        path: The directory.
         owner: The user and the group that root gives it to; ``None``: root.
         mode: Its mode; ``None``: as it is.
 
@@ -72,10 +72,9 @@ def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | 
 
 
 def hand_over(path: str, owner: tuple[int, int]) -> None:
-    """Gives a directory that root has made in a user's own to that user, if it is there.
+    """Chowns a root-owned directory inside a user's directory to that user, if it exists.
 
-    Only one that everybody may look into: the user can give its name to another one there, and nothing that is closed
-    may be opened by that.
+    Only if it is world-readable: the user could rename a private directory to this name to gain access to it.
     """
     with contextlib.suppress(OSError), open_directory(path) as directory:
         status = os.fstat(directory)
@@ -97,12 +96,12 @@ def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
         os.close(directory)
 
 
-def _walk(path: str, way: list[os.stat_result], *, follow: bool = True, make: bool = False) -> int:
-    """An ``O_PATH`` descriptor of what is there; ``way`` gets what was passed."""
+def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False) -> int:
+    """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
     with contextlib.suppress(OSError):
-        os.stat(path)  # what is mounted at its first use is mounted now
+        os.stat(path)  # triggers automounts
     procfs, links = os.stat("/proc").st_dev, 0
-    leaders: set[int] = set()  # users whose links were followed
+    link_owners: set[int] = set()  # users whose links were followed
     pending = path.split("/")[::-1]
     with contextlib.ExitStack() as opened:
 
@@ -116,31 +115,31 @@ def _walk(path: str, way: list[os.stat_result], *, follow: bool = True, make: bo
             part = pending.pop()
             if part in {"", "."}:
                 continue
-            way.append(status)
+            visited.append(status)
             try:
                 found, kind = enter(part, _PATH, here)
             except FileNotFoundError:
-                if not make or leaders:
+                if not make or link_owners:
                     raise
                 os.mkdir(part, 0o755, dir_fd=here)
                 found, kind = enter(part, _PATH, here)
             if stat.S_ISLNK(kind.st_mode) and (follow or any(pending)):
-                if status.st_dev == procfs:  # the kernel's own; their text says nothing
+                if status.st_dev == procfs:  # magic links cannot be resolved by their text
                     here, status = enter(part, _PATH & ~os.O_NOFOLLOW, here)
                     continue
                 links += 1
                 if links > MAX_LINKS:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
                 if os.geteuid() == 0:
-                    leaders |= {status.st_uid, kind.st_uid} - {0}
+                    link_owners |= {status.st_uid, kind.st_uid} - {0}
                 target = os.readlink("", dir_fd=found)
                 pending += target.split("/")[::-1]
                 if target.startswith("/"):
                     here, status = enter("/", _PATH, None)
                 continue
             here, status = found, kind
-        way.append(status)
-        if strangers := leaders - {status.st_uid}:
-            why = f"a link of user {min(strangers)} leads to what is somebody else's"
+        visited.append(status)
+        if other_owners := link_owners - {status.st_uid}:
+            why = f"a link of user {min(other_owners)} leads to what is somebody else's"
             raise OSError(errno.ELOOP, why, path)
         return os.dup(here)

@@ -29,16 +29,15 @@ DRIVER_MEMBERS = (
 # Members that came with a later plugin API: a driver written for an earlier one need not have them.
 MEMBERS_SINCE: dict[str, int] = {}
 LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
-_CALLS = (
-    ForeignCalls()
-)  # of this process, so that a plugin that hangs costs one thread however often it is loaded
+# Process-wide, so that a hung plugin costs one thread however often it is loaded.
+_CALLS = ForeignCalls()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PluginInfo:
-    """One installed plugin: where it comes from, which drivers it brings, what is wrong with it ("" = nothing).
+    """An installed plugin: its distribution, its drivers, and why it failed to load ("" if it loaded).
 
-    ``warnings`` are about what works now and will not for ever: the plugin API its drivers are written for.
+    ``warnings`` name drivers that use a deprecated plugin API.
     """
 
     name: str
@@ -96,18 +95,18 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
             entry.dist.version if entry.dist else "",
         )
         try:
-            found, brought = _CALLS.call(
+            found, plugin_checks = _CALLS.call(
                 f"loading the plugin {entry.name!r}",
-                functools.partial(_brought_by, entry),
+                functools.partial(_load_plugin, entry),
                 seconds=LOAD_SECONDS,
             )
-            doubled = [name for name in found if name in drivers]
-            if doubled:
-                raise PluginError(f"the driver {doubled[0]!r} is already brought by another plugin")
+            duplicates = [name for name in found if name in drivers]
+            if duplicates:
+                raise PluginError(f"the driver {duplicates[0]!r} is already brought by another plugin")
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
             plugins.append(dataclasses.replace(info, problem=told_of(error)))
             continue
-        checks += brought
+        checks += plugin_checks
         drivers.update({name: driver for name, (driver, _) in found.items()})
         bounded.update({name: guarded for name, (_, guarded) in found.items()})
         warnings = tuple(text for driver, _ in found.values() for text in warnings_about(driver))
@@ -115,19 +114,19 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
     return PluginSet(drivers, tuple(plugins), bounded, tuple(checks))
 
 
-def _brought_by(
+def _load_plugin(
     entry: importlib.metadata.EntryPoint,
 ) -> tuple[dict[str, tuple[EngineDriver, BoundedDriver]], list[Check]]:
-    """One plugin's drivers by name, plain and bounded; and its checks.
+    """Loads one plugin. Returns its drivers by name (plain, and wrapped with deadlines) and its checks.
 
-    It gets a manager of its own, so that its fault cannot spoil the others' hooks.
+    Each plugin gets its own manager, so that its faults cannot affect the hooks of others.
     """
     manager = pluggy.PluginManager(hookspecs.PROJECT)
     manager.add_hookspecs(hookspecs)
     manager.register(entry.load(), name=entry.name)
     manager.check_pending()
     found = [driver for drivers in manager.hook.kvtierd_engine_drivers() for driver in drivers]
-    checks = [check for brought in manager.hook.kvtierd_doctor_checks() for check in brought]
+    checks = [check for plugin_checks in manager.hook.kvtierd_doctor_checks() for check in plugin_checks]
     if not found and not checks:
         raise PluginError(
             "the plugin brings no engine driver (hook kvtierd_engine_drivers) and no check (kvtierd_doctor_checks)"
@@ -160,13 +159,13 @@ def _check_driver(driver: EngineDriver) -> None:
 
 
 def warnings_about(driver: EngineDriver) -> list[str]:
-    """What works now and will not for ever."""
+    """Deprecation warnings for a driver written for an older plugin API."""
     if driver.api_version == API_VERSION:
         return []
     lacking = [name for name, since in MEMBERS_SINCE.items() if since > driver.api_version]
     without = f", and does without {', '.join(lacking)}" if lacking else ""
-    told = (
+    warning = (
         f"the driver {driver.name!r} is written for plugin API {driver.api_version}{without};"
         f" kvtierd has {API_VERSION} now and a later one will refuse it"
     )
-    return [told]
+    return [warning]

@@ -1,4 +1,4 @@
-"""Sizes and durations as people write them, and back.
+"""Parses and formats sizes, durations and CPU lists.
 
 Sizes: ``"256GiB"``, ``"256GB"``, ``"1.5TiB"``, ``"4096"`` or a bare number of bytes. ``KiB MiB GiB TiB`` are
 powers of 1024, ``kB MB GB TB`` powers of 1000. MemCache's own files mean 1024 when they say ``GB``;
@@ -108,7 +108,7 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
     """The kernel's CPU list format, ``"0-3,8"``, as sorted numbers.
 
     Raises:
-        ValueError: it is none, is empty, or names a CPU beyond 8191 (the most that Linux can have).
+        ValueError: it is malformed or empty, or names a CPU beyond 8191 (the most that Linux can have).
     """
     found: set[int] = set()
     for part in text.split(","):

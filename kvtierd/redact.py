@@ -1,7 +1,7 @@
-"""Takes secrets out of text and of JSON values that are shown or leave the host. Pure.
+"""Masks secrets in text and JSON values that are displayed or leave the host. Pure.
 
-What a secret is stands in one table (``kvtierd.secret_rules``); beside that go those that this host is known to hold.
-Rather a word too many than one too few.
+``kvtierd.secret_rules`` defines what looks like a secret; the host's known secrets are masked too. In doubt it masks
+too much.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar, cast
 
 from kvtierd.secret_files import MASK
 from kvtierd.secret_rules import SECRET_FORMS, is_harmless, means_secret
-from kvtierd.secret_text import OPTION, without_named
+from kvtierd.secret_text import OPTION, mask_named_values
 
-SHORTEST_KNOWN: Final = 6
+MIN_KNOWN_CHARS: Final = 6
 T = TypeVar("T")
 
 _OPTION: Final = re.compile(OPTION)
@@ -22,15 +22,15 @@ _FORMS: Final = [re.compile(form, re.VERBOSE) for form in SECRET_FORMS]
 
 
 class Redactor:
-    """Gives back what it is called with, without secrets: a text, or JSON values.
+    """A callable that returns its argument, text or JSON values, with the secrets masked.
 
     Args:
-        known: Secrets that this host holds; they go wherever they stand. Those shorter than six characters are left
-            out: they would take ordinary words with them.
+        known: Secrets that this host holds; masked wherever they occur. Those shorter than six characters are left
+            out: they would match ordinary words.
     """
 
     def __init__(self, known: Iterable[str] = ()) -> None:
-        words = sorted({word for word in known if len(word) >= SHORTEST_KNOWN}, key=len, reverse=True)
+        words = sorted({word for word in known if len(word) >= MIN_KNOWN_CHARS}, key=len, reverse=True)
         self._known = re.compile("|".join(map(re.escape, words))) if words else None
 
     def __call__(self, value: T) -> T:
@@ -43,16 +43,16 @@ class Redactor:
         if self._known is not None:
             text = self._known.sub(MASK, text)
         for form in _FORMS:
-            text = form.sub(_without_group, text)
-        return without_named(text)
+            text = form.sub(_mask_group, text)
+        return mask_named_values(text)
 
 
 redact: Final = Redactor()
-"""For whoever knows of no secrets of this host."""
+"""A redactor that goes by patterns only."""
 
 
 def secrets_in(value: Any) -> set[str]:
-    """The secrets in JSON values, by the names that they stand behind."""
+    """The secrets in JSON values, recognised by their key or option names."""
     found = set()
 
     def note(secret: str) -> str:
@@ -64,7 +64,7 @@ def secrets_in(value: Any) -> set[str]:
 
 
 def _replaced(value: Any, name: str, secret: Callable[[str], str], text: Callable[[str], str]) -> Any:
-    """``value`` with each string in it replaced; ``name`` is the secret's name that it stands behind, or ""."""
+    """Maps the strings in ``value``; ``name`` is the enclosing key or option if it names a secret, else ""."""
     if isinstance(value, Mapping):
         return {
             key: _replaced(inner, name or _if_secret(str(key)), secret, text) for key, inner in value.items()
@@ -90,6 +90,6 @@ def _if_secret(name: str) -> str:
     return name if means_secret(name) else ""
 
 
-def _without_group(match: re.Match[str]) -> str:
+def _mask_group(match: re.Match[str]) -> str:
     start, end = match.span("secret")
     return match.string[match.start() : start] + MASK + match.string[end : match.end()]

@@ -1,4 +1,4 @@
-"""Files that hold one generated secret: drawing it, keeping it, reading it. The secret is the file's last word.
+"""Generates secrets and reads them from private files. The secret is the file's last word.
 
 Imports little on purpose: the shim of a unit reads them too.
 """
@@ -12,8 +12,8 @@ from kvtierd.openat import strict_opener
 
 MASK = "***"
 MAX_BYTES = 4096
-SHORTEST_SECRET_CHARS = 16
-# What may stand in "Authorization: Bearer".
+MIN_SECRET_CHARS = 16
+# The characters allowed in "Authorization: Bearer".
 _LETTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~+/=")
 
 
@@ -41,7 +41,7 @@ def read_secret(path: str) -> str:
 
 
 def kept_secret(path: str, before: str, after: str) -> str | None:
-    """The secret between these texts in a file that holds nothing else; ``None`` when that is not what is there."""
+    """The secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
     try:
         text = _read(path)
     except (OSError, ValueError):
@@ -51,7 +51,7 @@ def kept_secret(path: str, before: str, after: str) -> str | None:
 
 
 def _is_secret(word: str) -> bool:
-    return len(word) >= SHORTEST_SECRET_CHARS and set(word) <= _LETTERS
+    return len(word) >= MIN_SECRET_CHARS and set(word) <= _LETTERS
 
 
 def _read(path: str) -> str:

@@ -1,4 +1,4 @@
-"""What a secret is: the one table of names and forms, for everything that is shown or leaves the host.
+"""The patterns of names and values that count as secrets, for everything that is displayed or leaves the host.
 
 Names are compared as lower-case words with ``-`` between them, and only their end counts: ``DB_PASS`` is ``db-pass``,
 ``adminApiKey`` is ``admin-api-key``. So ``api_key_file``, ``token_count`` and ``first_pass_seconds`` name no secret.
@@ -24,7 +24,7 @@ SECRET_NAMES: Final = r"""
   | authorization | cookies? | signature | sig                             # in HTTP headers and signed addresses
 """
 SECRET_AS_WRITTEN: Final = r"[A-Z0-9_]+_KEY|--[\w-]+[_-]key"
-"""OPENAI_KEY, --openai-key: variables and options. Behind other names a key is mostly that of a cache."""
+"""OPENAI_KEY, --openai-key: variables and options. In other names, "key" usually means a cache key."""
 
 ORDINARY_NAMES: Final = r"""
     (?:by|com|encom|sur|tres|over|under|low|high|band|multi|single|one|two|sub)pass
@@ -34,7 +34,7 @@ ORDINARY_NAMES: Final = r"""
       |inter|input|output|prompt|draft|cached|full|total|running)-token
   | (?:public|cache|kv|block|hash|prefix|index|lookup|object|primary|foreign|partition|routing|sort|tls|ssl|server)-key
 """
-"""Those that end like the name of a secret and are none."""
+"""Exceptions: harmless names that end like the name of a secret."""
 
 SPACED_NAMES: Final = r"authorization | cookies?"
 """Their values are several words, without quotes."""
@@ -47,8 +47,8 @@ HARMLESS_VALUES: Final = r"""
 COUNTED_NAMES: Final = r"[a-z0-9_.-]*token"
 COUNTS: Final = r"\d{1,7}(?:[.,]\d{1,3}){0,3}(?:%|[mun]?s)?"
 """``token=5`` is a count; ``HF_TOKEN=5`` and ``password=12345`` are none."""
-PLACES: Final = frozenset({"pwd", "oldpwd"})
-"""``PWD=/root`` is where a shell stands. Every other path stays only behind a name that ends in ``file`` or the like."""
+DIRECTORY_NAMES: Final = frozenset({"pwd", "oldpwd"})
+"""``PWD=/root`` is a working directory. Any other path is shown only if its name ends in ``file`` or the like."""
 
 SECRET_FORMS: Final = (
     r"-----BEGIN[ ](?P<what>[A-Z ]*PRIVATE[ ]KEY(?:[ ]BLOCK)?)-----(?P<secret>(?s:.*?))(?:-----END[ ](?P=what)-----|\Z)",
@@ -61,7 +61,7 @@ SECRET_FORMS: Final = (
     r"""\b(?P<secret>
         hf_[A-Za-z0-9]{16,}                          # Hugging Face
       | ms-[0-9a-f]{8}-[0-9a-f-]{20,}                # ModelScope
-      | sk-[A-Za-z0-9_-]{16,}                        # OpenAI and those who do as it does
+      | sk-[A-Za-z0-9_-]{16,}                        # OpenAI and compatible services
       | gh[pousr]_[A-Za-z0-9]{20,} | github_pat_[A-Za-z0-9_]{20,} | glpat-[A-Za-z0-9_-]{16,}
       | (?:AKIA|ASIA)[A-Z0-9]{16} | LTAI[A-Za-z0-9]{12,} | AIza[A-Za-z0-9_-]{30,}  # AWS, Alibaba Cloud, Google
       | hv[sb]\.[A-Za-z0-9_-]{20,}                   # Vault
@@ -69,7 +69,7 @@ SECRET_FORMS: Final = (
       | eyJ[A-Za-z0-9_-]{8,}\.[A-Za-z0-9_-]{8,}\.[A-Za-z0-9_-]*  # JSON web tokens
     )""",
 )
-"""Secrets that show by themselves, whatever they are called; the group ``secret`` goes."""
+"""Secrets recognised by their format, whatever their name; the group ``secret`` is masked."""
 
 
 def _ending(pattern: str) -> re.Pattern[str]:
@@ -85,7 +85,7 @@ _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 
 
 def means_secret(name: str) -> bool:
-    """Whether what stands behind this name (of a key, a variable, an option or a header) is a secret."""
+    """Whether the value of this key, variable, option or header is a secret."""
     return _means_secret(name[-100:])
 
 
@@ -112,5 +112,5 @@ def is_harmless(name: str, value: str) -> bool:
         not value
         or _HARMLESS.fullmatch(value) is not None
         or (_COUNTED.fullmatch(name) is not None and _COUNT.fullmatch(value) is not None)
-        or (value.startswith("/") and _words(name) in PLACES)
+        or (value.startswith("/") and _words(name) in DIRECTORY_NAMES)
     )

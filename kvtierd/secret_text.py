@@ -1,8 +1,8 @@
-"""Takes the values out of a text that stand behind the name of a secret. Pure.
+"""Masks the values that follow the name of a secret in free text. Pure.
 
-A value is a string, a list, an indented block of YAML, or a word without quotes. Behind it go further ones: those behind
-a comma, up to the next name, and of an option (``--api-key KEY [KEY ...]``) or a name at the beginning of its line those
-behind a blank, up to the next option.
+A value is a string, a list, an indented YAML block or a bare word. Further comma-separated values are masked up to
+the next name. After an option (``--api-key KEY [KEY ...]``) or a name at the start of a line, space-separated values
+are masked too, up to the next option.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ _COMMA: Final = re.compile(
 _BLANKS: Final = re.compile(rf"(?:[ \t,;]|\\\r?\n)++(?=\S)(?!{OPTION}|(?:&&|\|\|?|\d?>>?|<|\\)(?:\s|\Z))")
 
 
-def without_named(text: str) -> str:
-    """``text`` with ``***`` in the place of each value behind the name of a secret."""
+def mask_named_values(text: str) -> str:
+    """``text`` with ``***`` in the place of each value after the name of a secret."""
     parts, done, at = [], 0, 0
     while named := _NAMED.search(text, at):
         at = named.end()
@@ -63,7 +63,7 @@ def without_named(text: str) -> str:
 
 
 def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
-    """Where the last value behind this name ends, and what is shown in their place."""
+    """Where the last value after this name ends, and what is shown in their place."""
     at, name, first = named.end(), named["name"], named["first"]
     if first is not None:
         block = re.compile(_BLOCK % (len(first), len(first))).match(text, at)
@@ -86,7 +86,7 @@ def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
 
 
 def _value(text: str, named: re.Match[str], at: int) -> tuple[int, int, int]:
-    """Of the value that begins here: its beginning and its end without quotes, and its end with them."""
+    """The start and end of the value at ``at`` without its quotes, and its end with them."""
     if named["outer"] and not (named["shut"] or named["item"]):
         end = _end(_up_to(named["outer"], rf"|[ \t]{OPTION}"), text, at)
         return at, end, end

@@ -1,4 +1,4 @@
-"""The daemon as a service: its log, and what it tells systemd."""
+"""Sets up the daemon's logging and sends its notifications to systemd."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def configure_logging(level: str, form: LogFormat) -> None:
 
 
 def _readable(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """For a terminal: units and peers have a say in what is logged."""
-    made = {"exception": readable_lines, "stack": readable_lines}
+    """Escapes log fields for a terminal: they can contain text from units and peers."""
+    escapers = {"exception": readable_lines, "stack": readable_lines}
     return {
-        key: made.get(key, readable)(value) if isinstance(value, str) else value
+        key: escapers.get(key, readable)(value) if isinstance(value, str) else value
         for key, value in event.items()
     }
 
@@ -55,7 +55,7 @@ def _readable(_: object, __: str, event: structlog.typing.EventDict) -> structlo
 class ServiceManager:
     """sd_notify: ready, status, watchdog, stopping. Without systemd every call does nothing.
 
-    The variables are taken out of the environment, so that no child can ever speak in our name.
+    The variables are taken out of the environment, so that no child process can notify on our behalf.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:

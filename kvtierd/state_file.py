@@ -1,15 +1,15 @@
-"""The files that kvtierd keeps: JSON objects with a format version, each replaced in one step.
+"""Reads and writes stored files: versioned JSON objects, replaced atomically.
 
 The same rules hold for all of them (``kvtierd.state_formats`` lists them):
 
 - A file without a version number is of version 1.
 - An older version is migrated when it is read. A newer one is read as far as it is understood: its readers leave out the
   fields that they do not know.
-- A damaged file counts as lost, which is said once. It stays where it is until it is written again, and is then set aside
-  under another name.
+- A damaged file counts as lost, which is reported once. It stays where it is until it is written again, and is then
+  renamed.
 - A *sealed* file guards the cluster's safety. It carries a checksum, and a damaged or newer one is refused, never guessed.
 
-Imports little: the keeper of a unit reads and writes its record with this.
+Keep the imports light: the shim of a unit reads and writes its record with this.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ class StateFormat:
     Args:
         name: The file's name; ``*`` stands for a unit's id.
         holds: What is in it.
-        when_lost: What follows when it is damaged or gone, as the end of a sentence.
+        when_lost: The consequence of a damaged or missing file, as the end of a sentence.
         numbered: Version 1 has its number in the file. Later versions always have.
         sealed: It carries a checksum.
-        migrations: The n-th one makes version n + 1 of the content of version n.
+        migrations: The n-th one converts version n to version n + 1.
     """
 
     def __init__(
@@ -103,12 +103,12 @@ class StateFormat:
 
 
 class StateFile:
-    """One stored file.
+    """A stored file of a known format.
 
     Args:
         path: Where it is.
         kind: Its format.
-        say: Hears what is wrong with it, once.
+        say: Called once with each problem of the file.
 
     Attributes:
         problem: What is wrong with it, and what follows; "" when nothing is.
@@ -124,7 +124,7 @@ class StateFile:
         self._is_damaged = False
 
     def read(self, parse: Callable[[Content], T]) -> T | None:
-        """What ``parse`` makes of the content; ``None`` when there is no file.
+        """The content as converted by ``parse``; ``None`` if there is no file.
 
         Raises:
             StateError: ``state.not-readable``; or ``state.damaged``, also when ``parse`` cannot use the content.
@@ -152,7 +152,7 @@ class StateFile:
             raise StateError(f"{self.path} cannot be used", why=why, code="state.damaged") from error
 
     def load(self, parse: Callable[[Content], T], default: T, *, if_damaged: T | None = None) -> T:
-        """As ``read``, but never raises: what is wrong is said, and in ``problem``.
+        """Like ``read``, but reports errors through ``say`` and ``problem`` instead of raising.
 
         ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
         """
@@ -166,13 +166,13 @@ class StateFile:
         return default if found is None else found
 
     def write(self, content: Content) -> None:
-        """Replaces the file, synced. Raises ``StateError``: it cannot be written, and the old one is there."""
+        """Replaces the file durably. On ``StateError`` the old content remains."""
         self._set_damaged_aside()
         write_atomic(self.path, self.kind.encode(content), mode=0o600)
         self.problem = ""
 
     def remove(self) -> None:
-        """There is nothing to keep. Raises ``StateError``."""
+        """Deletes the file if it exists. Raises ``StateError``."""
         self._set_damaged_aside()
         try:
             os.unlink(self.path)
@@ -184,7 +184,7 @@ class StateFile:
 
     def _set_damaged_aside(self) -> None:
         if self._is_damaged:
-            from pathlib import Path  # not for the keepers of units
+            from pathlib import Path  # lazy, to keep the shims small
 
             with contextlib.suppress(OSError):
                 os.rename(self.path, aside_name(Path(self.path), "damaged", time.time()))
@@ -203,7 +203,7 @@ def from_stored(kind: type[T], values: Mapping[str, Any]) -> T:
 
 
 def _sealed(text: str) -> str:
-    import hashlib  # not for the keepers of units
+    import hashlib  # lazy, to keep the shims small
 
     return f"{text}\n{hashlib.sha256(text.encode()).hexdigest()}\n"
 

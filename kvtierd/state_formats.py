@@ -1,4 +1,4 @@
-"""Every JSON file that kvtierd keeps: what it holds, and what follows when it is lost. ``docs/stored-files.md`` shows them.
+"""The format of every stored JSON file, and the consequence of losing it. ``docs/stored-files.md`` lists them.
 
 A format is changed by a migration (``StateFormat``) and a sample of the new version in ``tests/compat/stored``. A field that
 readers can do without needs neither.
@@ -33,13 +33,13 @@ DECIDER = StateFormat(
 )
 TIER = StateFormat(
     "tier.json",
-    holds="whether the MetaService ended in order",
-    when_lost="its last end counts as not in order, and the pool is emptied",
+    holds="whether the MetaService shut down cleanly",
+    when_lost="its last shutdown counts as unclean, and the pool is emptied",
     numbered=False,
 )
 L3_DETACHED = StateFormat(
     "l3-detached.json",
-    holds="engines whose L3 was taken off",
+    holds="engines whose L3 was detached",
     when_lost="all engines count as having their L3",
     numbered=False,
 )
@@ -52,25 +52,25 @@ LOG_POSITIONS = StateFormat(
 RETURNED = StateFormat(
     "returned.json",
     holds="up to which master all clients have reconnected",
-    when_lost="it is looked at anew",
+    when_lost="the clients are checked again",
     numbered=False,
 )
 DIRECT = StateFormat(
     "direct.json",
-    holds="to which master clients without an endpoint were led",
-    when_lost="they are led there again",
+    holds="the master that clients without an endpoint were directed to",
+    when_lost="they are directed to it again",
     numbered=False,
 )
 VOTER_EPOCH = StateFormat(
     "cluster/epoch.json",
     holds="the last epoch that this voter has granted",
-    when_lost="damaged: refused; gone: it votes again when the other voters have told it the epoch",
+    when_lost="damaged: refused; gone: it votes again when the other voters have reported the epoch",
     sealed=True,
 )
 SEEN_EPOCH = StateFormat(
     "cluster/seen-epoch.json",
     holds="the last master that this node has followed",
-    when_lost="damaged: refused; gone: the voters' word counts",
+    when_lost="damaged: refused; gone: the voters are trusted",
     sealed=True,
 )
 MASTER = StateFormat(
@@ -82,7 +82,7 @@ MASTER = StateFormat(
 ENDPOINT = StateFormat(
     "endpoint-state.json",
     holds="the endpoint's clients and the epoch of its master; outside a cluster in [paths] runtime",
-    when_lost="new clients do not wait for earlier ones, and in a cluster the daemon names the master anew",
+    when_lost="new clients do not wait for earlier ones, and in a cluster the daemon sets the master again",
 )
 
 # In [paths] runtime, gone after a reboot
@@ -111,6 +111,6 @@ SYSTEMD_RECORD = StateFormat(
 # In the cache directory
 ENGINE_PROFILES = StateFormat(
     "engine-profiles.json",
-    holds="what installed engines have said of their options",
+    holds="the options that installed engines reported",
     when_lost="they are asked again",
 )

@@ -1,1 +1,1 @@
-"""Carries decisions out; the journal says what was done, why, and what came of it."""
+"""Executes the policy's proposals and records each action, its reason and its outcome in a journal."""

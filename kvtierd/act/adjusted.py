@@ -1,4 +1,4 @@
-"""What actions have changed beside the settings, on disk: read when a plan is made, written before one is taken over."""
+"""Stores what actions changed on top of the settings: read for planning, written before a plan is applied."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from kvtierd.state_file import StateFile
 from kvtierd.state_formats import ADJUSTMENTS
 
 
-def adjustments_file(state: Path, say: Callable[[str], object] = lambda _: None) -> StateFile:
-    """The file; ``say`` hears, once, what is wrong with it."""
-    return StateFile(state / ADJUSTMENTS.name, ADJUSTMENTS, say)
+def adjustments_file(state: Path, warn: Callable[[str], object] = lambda _: None) -> StateFile:
+    """``warn`` is called once if the file cannot be used."""
+    return StateFile(state / ADJUSTMENTS.name, ADJUSTMENTS, warn)
 
 
 def read_adjustments(file: StateFile) -> Adjustments:
-    """What is in force. A file that cannot be used counts as nothing changed: then the settings hold."""
+    """The stored adjustments. An unusable file counts as empty, so the settings apply."""
     return file.load(Adjustments.from_stored, NOTHING)
 
 
 def write_adjustments(file: StateFile, adjustments: Adjustments) -> None:
-    """Keeps them, synced. Raises ``StateError``: they cannot be written."""
+    """Stores them durably. Raises ``StateError``."""
     if adjustments == NOTHING:
         file.remove()
     else:

@@ -1,7 +1,7 @@
-"""Carries proposals out: a precondition, a bounded time, a look whether it worked, and the way back when it did not.
+"""Executes proposals within a deadline, verifies their effect, and rolls back where that is possible.
 
-Every action is written down before it begins and when it has ended. What verifies it is the next snapshots, not the answer
-of the call: a pool that did not grow has not grown, whatever was answered.
+Every action is journaled before it starts and after it ends. It is verified by later snapshots, because a call can
+succeed without having any effect on the pool.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Literal, Protocol
 import structlog
 
 from kvtierd.act.holders import Holders
-from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, UndoneError, told
+from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
 from kvtierd.decide.proposals import (
     AddHolder,
     AttachL3,
@@ -38,46 +38,43 @@ log = structlog.get_logger(__name__)
 
 State = Literal["done", "failed", "undone", "half done"]
 
-LIVE_SECONDS = 20.0  # MemCache reads its thresholds every 5 s, and a look at it is some seconds old
-CAPACITY_SECONDS = 60.0  # until the MetaService tells of a segment that has come or gone
+LIVE_SECONDS = 20.0  # MemCache reads its thresholds every 5 s, and a sample is a few seconds old
+CAPACITY_SECONDS = 60.0  # until the MetaService reports that a segment was added or removed
 POLL_SECONDS = 0.25
-NEARLY = 0.9  # of a holder's memory, by which the capacity must have changed
+MIN_CAPACITY_SHARE = 0.9  # of a holder's memory, by which the capacity must have changed
 ANSWER_LOST = frozenset({"cluster.unreachable", "cluster.malformed"})
-EMPTY_KEYS = 0.1  # of the keys before, which may be there again after a purge
+MAX_KEYS_SHARE = 0.1  # of the keys before, which may be there again after a purge
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ActionOutcome:
-    """How an action ended. ``done``: and seen to work; ``undone``: all is as before; ``half done``: see the text."""
+    """How an action ended. ``done``: verified; ``undone``: rolled back; ``half done``: partially applied."""
 
     state: State
     text: str
 
     @property
     def ok(self) -> bool:
-        """Whether it was done and seen to work."""
         return self.state == "done"
 
 
 class ActionLog(Protocol):
-    """What is written down of an action; the journal does."""
+    """The part of the journal that the executor writes to."""
 
     def begin(self, proposal: Proposal, *, precondition: str = "") -> int:
-        """It is about to begin; its number."""
+        """Records the start of an action and returns the entry's id."""
         ...
 
-    def end(self, entry_id: int, state: State, outcome: str) -> None:
-        """It has ended."""
-        ...
+    def end(self, entry_id: int, state: State, outcome: str) -> None: ...
 
 
 class Executor:
-    """One node's. ``carry_out`` never raises for an action that did not work.
+    """Executes one node's actions. A failed action is an outcome, never an exception.
 
     Args:
         actions: The node.
         holders: Its added pool holders.
-        record: Where it is written down.
+        record: The journal.
         deadline_seconds: Of one action; the restart of a unit has at least ``RESTART_SECONDS``.
     """
 
@@ -95,7 +92,7 @@ class Executor:
         self.deadline_seconds = deadline_seconds
 
     async def carry_out(self, proposal: Proposal) -> ActionOutcome:
-        """Does it and looks whether it worked."""
+        """Executes, verifies and journals one proposal."""
         precondition = _precondition(self._actions.snapshot(), self._actions.adjustments())
         # In a thread: a disk that hangs must not hang the daemon's loop.
         entry = await asyncio.to_thread(self._record.begin, proposal, precondition=precondition)
@@ -104,26 +101,26 @@ class Executor:
             seconds = max(seconds, RESTART_SECONDS)
         try:
             async with asyncio.timeout(seconds):
-                text = await self._do(proposal)
+                text = await self._execute(proposal)
             outcome = ActionOutcome("done", text)
         except UndoneError as error:
-            outcome = ActionOutcome("undone", told(error))
+            outcome = ActionOutcome("undone", describe_error(error))
         except PartiallyAppliedError as error:
-            outcome = ActionOutcome("half done", told(error))
+            outcome = ActionOutcome("half done", describe_error(error))
         except TimeoutError:  # before OSError, of which it is one
             outcome = ActionOutcome("half done", f"it did not end within {seconds:.0f} s")
         except (KvtierError, OSError) as error:
-            outcome = ActionOutcome("failed", told(error))
+            outcome = ActionOutcome("failed", describe_error(error))
         except asyncio.CancelledError:
             self._record.end(entry, "half done", "kvtierd was stopped meanwhile")
             raise
-        except Exception as error:  # a fault of ours: how far it came is not known
+        except Exception as error:  # a bug: the action's progress is unknown
             log.exception("act.failed", action=proposal.action.text)
             outcome = ActionOutcome("half done", f"internal error: {type(error).__name__}: {error}")
         await asyncio.to_thread(self._record.end, entry, outcome.state, outcome.text)
         return outcome
 
-    async def _do(self, proposal: Proposal) -> str:
+    async def _execute(self, proposal: Proposal) -> str:
         action = proposal.action
         match action:
             case SetThresholds():
@@ -151,43 +148,44 @@ class Executor:
         before = self._actions.adjustments()
         high, low = wanted.high_percent, wanted.low_percent
         if not 0 < low < high < 100:
-            raise ActionError(f"{high}/{low} are no thresholds", code="act.thresholds")
+            raise ActionError(f"{high}/{low} are not valid thresholds", code="act.thresholds")
         seen = self._pool()
         await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": high, "evict_low": low}))
-        # What it said before may be of a run before this one, and proves nothing.
-        told_before = seen is not None and seen.told_thresholds == (high, low)
-        # It says in its log what it took, and what it did not take, which would also kill its next start.
-        answer = await self._until(
+        # An earlier log line may come from a previous instance and proves nothing.
+        logged_before = seen is not None and seen.told_thresholds == (high, low)
+        # The MetaService logs accepted and rejected values. A rejected one would also fail its next start.
+        answer = await self._wait_for(
             lambda pool: (
-                (pool.told_thresholds == (high, low) and not told_before) or _refusals(pool) > _refusals(seen)
+                (pool.told_thresholds == (high, low) and not logged_before)
+                or _refusals(pool) > _refusals(seen)
             ),
             LIVE_SECONDS,
             after=seen,
         )
-        if answer is not None and not told_before and answer.told_thresholds == (high, low):
-            return f"in force: the MetaService took {high}/{low} over, as its log says"
+        if answer is not None and not logged_before and answer.told_thresholds == (high, low):
+            return f"in force: the MetaService applied {high}/{low}, according to its log"
         back = {"evict_high": before.evict_high, "evict_low": before.evict_low}
         if answer is not None:
-            await self._take_back(back, f"the MetaService refused the thresholds {high}/{low}")
+            await self._roll_back(back, f"the MetaService refused the thresholds {high}/{low}")
             raise UndoneError(f"the MetaService refused the thresholds {high}/{low}")
         was, use = _use_percent(seen), _use_percent(self._pool())
         if use is None or was is None:
             return f"written; that {high}/{low} are in force cannot be seen: the use of the pool is not known"
         if use > high + 1:
-            # It should evict now. Undone: what does not work must not stand in the file as if it did.
+            # It should evict now. Roll back, so that the file holds no thresholds that are not in effect.
             problem = f"the pool is still {use:.0f} % full {LIVE_SECONDS:.0f} s after {high}/{low}"
-            await self._take_back(back, problem)
+            await self._roll_back(back, problem)
             raise UndoneError(problem)
         if was > high:
             return f"in force: the pool has gone from {was:.0f} to {use:.0f} % of use"
         return f"written; at {use:.0f} % of use nothing shows yet that {high}/{low} are in force"
 
-    async def _take_back(self, before: dict[str, int | None], problem: str) -> None:
+    async def _roll_back(self, before: dict[str, int | None], problem: str) -> None:
         try:
             await self._actions.adjust(lambda a: a.model_copy(update=before))
         except (KvtierError, OSError) as error:
             raise PartiallyAppliedError(
-                f"{problem}, and they could not be taken back: {told(error)}"
+                f"{problem}, and they could not be rolled back: {describe_error(error)}"
             ) from error
 
     # -- pool holders
@@ -197,8 +195,8 @@ class Executor:
         unit, memory_bytes = await self._add_on(action, proposal)
         if before is None or before.capacity_bytes is None:
             return f"{unit} holds {format_size(memory_bytes)}; the pool's capacity cannot be seen from here"
-        wanted = before.capacity_bytes + int(memory_bytes * NEARLY)
-        grown = await self._until(
+        wanted = before.capacity_bytes + int(memory_bytes * MIN_CAPACITY_SHARE)
+        grown = await self._wait_for(
             lambda pool: (pool.capacity_bytes or 0) >= wanted, CAPACITY_SECONDS, after=before
         )
         if grown is None:
@@ -207,7 +205,7 @@ class Executor:
                 await self._remove_on(RemoveHolder(action.node, unit, memory_bytes), proposal)
             except (KvtierError, OSError) as error:
                 raise PartiallyAppliedError(
-                    f"{problem}, and it could not be removed: {told(error)}"
+                    f"{problem}, and it could not be removed: {describe_error(error)}"
                 ) from error
             raise UndoneError(f"{problem}; it was removed")
         return f"{unit} on {action.node} holds {format_size(memory_bytes)}; the pool has {_size(grown)}"
@@ -217,8 +215,8 @@ class Executor:
         unit, memory_bytes = await self._remove_on(action, proposal)
         if before is None or before.capacity_bytes is None:
             return f"{unit} is gone; the pool's capacity cannot be seen from here"
-        wanted = before.capacity_bytes - int(memory_bytes * NEARLY)
-        smaller = await self._until(
+        wanted = before.capacity_bytes - int(memory_bytes * MIN_CAPACITY_SHARE)
+        smaller = await self._wait_for(
             lambda pool: pool.capacity_bytes is not None and pool.capacity_bytes <= wanted,
             CAPACITY_SECONDS,
             after=before,
@@ -233,7 +231,7 @@ class Executor:
             removed = await self._remove(action.remove, proposal)
         except (KvtierError, OSError) as error:
             raise PartiallyAppliedError(
-                f"{added}; but {action.remove.unit} is not gone: {told(error)}"
+                f"{added}; but {action.remove.unit} is not gone: {describe_error(error)}"
             ) from error
         return f"{added}; {removed}"
 
@@ -244,8 +242,8 @@ class Executor:
             except PartiallyAppliedError:
                 raise
             except KvtierError as error:
-                raise UndoneError(told(error)) from error
-        with _asked_of(action.node):
+                raise UndoneError(describe_error(error)) from error
+        with _remote_errors(action.node):
             return await self._actions.holder_elsewhere(
                 action.node, f"add-{proposal.id}", proposal.reason, add_bytes=action.bytes
             )
@@ -253,7 +251,7 @@ class Executor:
     async def _remove_on(self, action: RemoveHolder, proposal: Proposal) -> tuple[str, int]:
         if action.node == self._actions.node:
             return await self._holders.remove(action.unit)
-        with _asked_of(action.node):
+        with _remote_errors(action.node):
             return await self._actions.holder_elsewhere(
                 action.node, f"remove-{proposal.id}-{action.unit}", proposal.reason, remove_unit=action.unit
             )
@@ -263,9 +261,9 @@ class Executor:
         seconds = await self._actions.purge()
         if before is None or before.stored_keys is None:
             return f"the pool was emptied ({seconds:.1f} s)"
-        most = int(before.stored_keys * EMPTY_KEYS)
-        empty = await self._until(
-            lambda pool: pool.stored_keys is not None and pool.stored_keys <= most,
+        max_keys = int(before.stored_keys * MAX_KEYS_SHARE)
+        empty = await self._wait_for(
+            lambda pool: pool.stored_keys is not None and pool.stored_keys <= max_keys,
             CAPACITY_SECONDS,
             after=before,
         )
@@ -273,16 +271,16 @@ class Executor:
             raise PartiallyAppliedError("the purge ended, but most keys are there again")
         return f"the pool was emptied ({seconds:.1f} s); {before.stored_keys} keys before"
 
-    # -- looking
+    # -- verification
 
     def _pool(self) -> PoolSnapshot | None:
         snapshot = self._actions.snapshot()
         return snapshot.pool if snapshot is not None else None
 
-    async def _until(
+    async def _wait_for(
         self, condition: Callable[[PoolSnapshot], bool], seconds: float, *, after: PoolSnapshot | None
     ) -> PoolSnapshot | None:
-        """A look at the pool, later than ``after``, at which this holds; ``None``: none within the time."""
+        """Waits for a pool snapshot newer than ``after`` that meets the condition; ``None`` on timeout."""
         deadline = time.monotonic() + seconds
         since = after.at_seconds if after is not None else float("-inf")
         while True:
@@ -295,7 +293,7 @@ class Executor:
 
 
 def _precondition(snapshot: Snapshot | None, adjustments: Adjustments) -> str:
-    """What was the case before, for whoever reads the journal and wants to take something back."""
+    """Describes the state before an action, for an operator who wants to revert it."""
     pool = snapshot.pool if snapshot is not None else None
     parts = []
     if pool is not None:
@@ -310,18 +308,20 @@ def _precondition(snapshot: Snapshot | None, adjustments: Adjustments) -> str:
 
 
 @contextlib.contextmanager
-def _asked_of(node: str) -> Iterator[None]:
-    """What a failed request to another node means: it refused, it got half of it done, or nobody knows.
+def _remote_errors(node: str) -> Iterator[None]:
+    """Reports a failed request to another node as partially applied if it was, or if the reply was lost.
 
-    An answer that was lost is not asked for again: a kvtierd that was restarted there would do it a second time.
+    The request is not retried: a daemon that restarted in between would execute it twice.
     """
     try:
         yield
     except KvtierError as error:
         if error.stable_code == PartiallyAppliedError.code:
-            raise PartiallyAppliedError(f"on {node}: {told(error)}") from error
+            raise PartiallyAppliedError(f"on {node}: {describe_error(error)}") from error
         if error.stable_code in ANSWER_LOST:
-            raise PartiallyAppliedError(f"what became of it on {node} is not known: {told(error)}") from error
+            raise PartiallyAppliedError(
+                f"what became of it on {node} is not known: {describe_error(error)}"
+            ) from error
         raise
 
 

@@ -1,4 +1,4 @@
-"""Adding a pool holder to this node, and taking an added one away: reserved, started and seen, or undone."""
+"""Adds and removes pool holders on this node. A holder that does not become ready is rolled back."""
 
 from __future__ import annotations
 
@@ -6,18 +6,16 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, told
+from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, describe_error
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import ADDED, AddedHolder, Adjustments
 from kvtierd.plan.units import pool_id
 from kvtierd.quantities import format_size
 
-JOIN_SECONDS = (
-    360.0  # registering hundreds of GiB takes its time on hardware; the unit's own deadline is 300 s
-)
-ADJUST_SECONDS = (
-    300.0  # for a plan that is being taken over when it is not wanted any more: hugepages take minutes
-)
+# Registering hundreds of GiB is slow on hardware; the unit's own deadline is 300 s.
+JOIN_SECONDS = 360.0
+# How long a rollback waits for a plan that is still being applied: reserving hugepages can take minutes.
+ADJUST_SECONDS = 300.0
 POLL_SECONDS = 0.1
 
 
@@ -28,24 +26,25 @@ class Holders:
         self._actions = actions
         self._join_seconds = join_seconds
         self._lock = asyncio.Lock()
-        self.closing = False  # the daemon ends: no unit would stop any more, so what is half there is left to the next one
+        # Set at shutdown. Units can no longer be stopped then, so an unfinished holder is left to the next daemon.
+        self.closing = False
 
     async def add(self, dram_bytes: int) -> tuple[str, int]:
-        """One more holder, ready; its unit and its memory.
+        """Adds a holder and waits until it is ready. Returns its unit id and its size in bytes.
 
         Raises:
-            PartiallyAppliedError: it did not work, and could not be undone.
-            KvtierError: it did not work; all is as before.
+            PartiallyAppliedError: it failed, and so did the rollback.
+            KvtierError: it failed and was rolled back.
         """
         async with self._lock:
             added: list[AddedHolder] = []
 
-            def more(before: Adjustments) -> Adjustments:
+            def with_holder(before: Adjustments) -> Adjustments:
                 after, holder = before.with_holder(dram_bytes)
                 added[:] = [holder]
                 return after
 
-            adjusting = asyncio.ensure_future(self._actions.adjust(more))
+            adjusting = asyncio.ensure_future(self._actions.adjust(with_holder))
             try:
                 await asyncio.shield(adjusting)
                 unit = pool_id(added[0].name)
@@ -59,7 +58,7 @@ class Holders:
                     raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
                 await self._until_ready(unit)
             except BaseException as error:
-                # Whatever it was, the caller going away too: nothing of it stays.
+                # Roll back after any failure, cancellation included.
                 if not self.closing:
                     await asyncio.shield(asyncio.ensure_future(self._undo(adjusting, added, error)))
                 raise
@@ -71,23 +70,25 @@ class Holders:
         done, _ = await asyncio.wait([adjusting], timeout=ADJUST_SECONDS)
         if not done:
             raise PartiallyAppliedError(
-                "the plan with one more pool holder is still being taken over", why=told(error)
+                "the plan with one more pool holder is still being applied", why=describe_error(error)
             )
         if not added or added[0] not in self._actions.adjustments().holders:
             return  # it never became part of the plan
         try:
-            await self._take_away(added[0].name)
-        except (KvtierError, OSError) as stays:
+            await self._stop_and_remove(added[0].name)
+        except (KvtierError, OSError) as rollback_error:
             raise PartiallyAppliedError(
-                f"{pool_id(added[0].name)} could not be undone: {told(stays)}",
-                why=f"it was to go because {told(error)}" if isinstance(error, KvtierError) else "",
-            ) from stays
+                f"{pool_id(added[0].name)} could not be undone: {describe_error(rollback_error)}",
+                why=f"it was being removed because {describe_error(error)}"
+                if isinstance(error, KvtierError)
+                else "",
+            ) from rollback_error
 
     async def remove(self, unit: str) -> tuple[str, int]:
-        """Takes an added holder away; what it had in memory is lost to the pool. Its unit and its memory.
+        """Removes an added holder, whose keys are lost. Returns its unit id and its size in bytes.
 
         Raises:
-            ActionError: ``act.not-added``: it is none of those that were added.
+            ActionError: ``act.not-added``: the unit is not an added holder.
             PartiallyAppliedError: it was told to stop, and has not ended or is still part of the plan.
         """
         async with self._lock:
@@ -100,14 +101,14 @@ class Holders:
                 )
             memory_bytes = self._actions.planned_bytes(unit) or holder.dram_bytes
             try:
-                await self._take_away(holder.name)
+                await self._stop_and_remove(holder.name)
             except (KvtierError, OSError) as error:
                 raise PartiallyAppliedError(
-                    f"{unit} was told to stop, but it is not gone: {told(error)}"
+                    f"{unit} was told to stop, but it is not gone: {describe_error(error)}"
                 ) from error
             return unit, memory_bytes
 
-    async def _take_away(self, name: str) -> None:
+    async def _stop_and_remove(self, name: str) -> None:
         unit = pool_id(name)
         if self._actions.unit(unit) is not None:
             await self._actions.stop_unit(unit)  # first: hugepages that are in use cannot be given back
@@ -127,7 +128,7 @@ class Holders:
 
 
 class Requests:
-    """Changes that a master asks for, each once: one that is repeated gets the answer of the first."""
+    """Executes the master's holder requests idempotently: a repeated token gets the first result."""
 
     MAX_KEPT = 32
 
@@ -138,7 +139,7 @@ class Requests:
     async def take(
         self, token: str, *, add_bytes: int, remove_unit: str, say: Callable[[str], None]
     ) -> tuple[str, int]:
-        """Does it, or waits for the one under way. Raises ``KvtierError``."""
+        """Starts the request, or joins the one with the same token. Raises ``KvtierError``."""
         task = self._answers.get(token)
         if task is None:
             while len(self._answers) >= self.MAX_KEPT:
@@ -146,11 +147,11 @@ class Requests:
                 if done is None:
                     raise ActionError("too many changes are under way", code="act.busy")
                 del self._answers[done]
-            task = asyncio.ensure_future(self._do(add_bytes, remove_unit, say))
+            task = asyncio.ensure_future(self._execute(add_bytes, remove_unit, say))
             self._answers[token] = task
         return await asyncio.shield(task)
 
-    async def _do(self, add_bytes: int, remove_unit: str, say: Callable[[str], None]) -> tuple[str, int]:
+    async def _execute(self, add_bytes: int, remove_unit: str, say: Callable[[str], None]) -> tuple[str, int]:
         try:
             if remove_unit:
                 unit, memory_bytes = await self._holders.remove(remove_unit)
@@ -159,7 +160,8 @@ class Requests:
                 unit, memory_bytes = await self._holders.add(add_bytes)
                 say(f"{unit} was added ({format_size(memory_bytes)})")
         except KvtierError as error:
-            half = isinstance(error, PartiallyAppliedError)
-            say(f"that did not work and {'is half done' if half else 'has changed nothing'}: {told(error)}")
+            partial = isinstance(error, PartiallyAppliedError)
+            effect = "is partially applied" if partial else "has changed nothing"
+            say(f"that did not work and {effect}: {describe_error(error)}")
             raise
         return unit, memory_bytes

@@ -1,4 +1,4 @@
-"""What actions need of the node that they change. The daemon gives it; tests give something that remembers."""
+"""The interface through which actions change a node, and their errors. The daemon implements it."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from kvtierd.plan.adjustments import Adjustments
 
 
 class PartiallyAppliedError(ActionError):
-    """Part of it is done and stays so."""
+    """The action failed, and part of its effect remains."""
 
     code = "act.half-done"
 
 
 class UndoneError(ActionError):
-    """It did not work, and all is as before."""
+    """The action failed and was rolled back."""
 
     code = "act.undone"
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """An error in one line: what happened, and why."""
     if isinstance(error, KvtierError):
         return f"{error.message}{f' ({error.why})' if error.why else ''}"
@@ -33,7 +33,7 @@ def told(error: BaseException) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UnitCondition:
-    """A unit as the supervisor sees it. ``instance``: its run; ``None`` when it does not run."""
+    """A unit's state in the supervisor. ``instance`` is its instance id, ``None`` when it is not running."""
 
     state: str
     instance: str | None = None
@@ -41,35 +41,31 @@ class UnitCondition:
 
 
 class ActionInterface(Protocol):
-    """One node. Every call has a deadline of its own and raises ``KvtierError`` when it did not work."""
+    """Operations on one node. Each has its own deadline and raises ``KvtierError`` on failure."""
 
     @property
-    def node(self) -> str:
-        """Its name."""
-        ...
+    def node(self) -> str: ...
 
-    def snapshot(self) -> Snapshot | None:
-        """The newest."""
-        ...
+    def snapshot(self) -> Snapshot | None: ...
 
     def adjustments(self) -> Adjustments:
-        """What is changed beside the settings, and kept."""
+        """The stored changes on top of the settings."""
         ...
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
-        """Makes another change part of the plan in force: hugepages are reserved, files written, units known."""
+        """Replans with the change and applies the plan: reserves hugepages, writes files, updates units."""
         ...
 
     def shortage(self) -> str:
-        """What of the hugepages that the plan wants could not be had; "" for nothing."""
+        """Describes the planned hugepages that could not be reserved; "" if all were."""
         ...
 
     def planned_bytes(self, unit: str) -> int | None:
-        """The memory that an added holder brings by the plan; ``None``: the plan has no such unit."""
+        """The planned size of an added holder; ``None`` if the plan has no such unit."""
         ...
 
     def unit(self, unit: str) -> UnitCondition | None:
-        """A unit now; ``None``: there is none."""
+        """The unit's current state; ``None`` if there is no such unit."""
         ...
 
     async def stop_unit(self, unit: str) -> None:
@@ -77,11 +73,11 @@ class ActionInterface(Protocol):
         ...
 
     async def restart_unit(self, proposal: Proposal) -> str:
-        """Queues the restart that a rule proposes and waits until the unit serves again; how it went."""
+        """Queues the proposed restart, waits until the unit serves again, and describes the result."""
         ...
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
-        """Attaches or detaches an engine's L3; what there is to say of it."""
+        """Attaches or detaches an engine's L3 and describes the result."""
         ...
 
     async def purge(self) -> float:
@@ -91,5 +87,5 @@ class ActionInterface(Protocol):
     async def holder_elsewhere(
         self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
     ) -> tuple[str, int]:
-        """Has another node add or remove a pool holder; its unit and memory. Only the master is listened to."""
+        """Asks another node to add or remove a holder (master only). Returns its unit id and size."""
         ...

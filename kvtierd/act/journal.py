@@ -1,11 +1,11 @@
-"""The journal of actions: what was done, why, and what came of it; in one sqlite file that outlives kill -9.
+"""The journal of actions, their reasons and outcomes: one SQLite file that survives kill -9.
 
-An action is written down before it begins and again when it has ended. One that has a beginning and no end when the
-journal is opened was cut off with the process that carried it out: it is *half done*, and whoever opens the journal
-is told so. Bounded: the oldest rows go first, half-done ones later, those under way never.
+An action is recorded before it starts and after it ends. One that has no end when the journal is opened was
+interrupted and is marked as partially applied (state ``half done``). The size is bounded: the oldest rows are deleted
+first, partially applied ones later, running ones never.
 
-A journal that cannot be written (full disk) costs its entries and not the daemon: ``problem`` says so, calls go on
-without it, and it is tried again. A file that is damaged is set aside under another name, never deleted.
+Write errors (a full disk) lose entries but never stop the daemon: ``problem`` reports them and later writes retry. A
+damaged file is renamed, never deleted.
 """
 
 from __future__ import annotations
@@ -63,23 +63,23 @@ CREATE INDEX IF NOT EXISTS actions_target ON actions (target, id);
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JournaledAction:
-    """One action.
+    """One row of the journal.
 
     Attributes:
-        id: Grows by one with each; 0: it could not be written down.
+        id: Sequence number.
         at_unix_seconds: When it began.
         ended_unix_seconds: When it ended; ``None`` while it has not.
-        node: Where.
+        node: The node that executed it.
         rule: Which rule wanted it; "operator" when a person did.
         target: What it changes.
-        what: In words.
-        why: In words, with the numbers.
+        what: The action as text.
+        why: The reason, with the measurements.
         proposal: All of the proposal, as JSON values.
-        precondition: What was made sure of before.
-        state: How it stands.
-        step: How far it has come; what a half-done one was doing.
-        outcome: What came of it.
-        undo: How it is taken back, or was.
+        precondition: The pool's state before the action.
+        state: Running, or how it ended; ``said`` is advice.
+        step: A column of the stored format that kvtierd leaves empty.
+        outcome: The result as text.
+        undo: Left empty, like ``step``.
     """
 
     id: int
@@ -107,9 +107,9 @@ class ActionJournal:
     Args:
         directory: Where the file lives; made when needed.
         node: This node's name.
-        kept_rows: So many are kept.
+        kept_rows: How many rows to retain.
         now: Wall clock, unix seconds.
-        told: Called with a sentence when something about the journal itself has to be said.
+        told: Receives messages about problems of the journal itself.
     """
 
     def __init__(
@@ -127,43 +127,37 @@ class ActionJournal:
         self.unwritten = 0
         """Entries and changes of entries that were lost."""
         self.set_aside: Path | None = None
-        """Where a damaged file went at the opening."""
+        """The new name of a damaged file."""
         self.cut_off: tuple[JournaledAction, ...] = ()
-        """What was under way when the process before this one ended, as found at the opening."""
+        """Actions that were still running when the previous process ended."""
         self._node = node
         self._kept_rows = kept_rows
         self._now = now
-        self._told = told or (lambda text: log.error(text, kind="act.journal"))
+        self._report = told or (lambda text: log.error(text, kind="act.journal"))
         self._lock = threading.Lock()
         self._db: sqlite3.Connection | None = None
         self._since_prune = 0
         self._next_try = 0.0
         with self._lock:
             self._open()
-            self._mark_half_done()
+            self._mark_interrupted()
 
     # -- writing; none of these raises
 
-    def begin(self, proposal: Proposal, *, precondition: str = "", undo: str = "") -> int:
-        """An action begins; its number, for what follows, or 0 when it could not be written down."""
-        return self._insert(proposal, "under way", precondition=precondition, undo=undo)
+    def begin(self, proposal: Proposal, *, precondition: str = "") -> int:
+        """Records the start of an action. Returns the entry's id, or 0 if it could not be written."""
+        return self._insert(proposal, "under way", precondition=precondition)
 
     def note(self, proposal: Proposal, state: State, outcome: str = "") -> int:
-        """Something that begins and ends at once: a dry run, advice, an action that was refused."""
+        """Records an entry without a duration: a dry run, advice or a refused action."""
         return self._insert(proposal, state, outcome=outcome, ended=True)
 
-    def step(self, entry_id: int, text: str, *, undo: str | None = None) -> None:
-        """How far it has come: written before the step is taken, so that a half-done one says what it was doing."""
-        self._update(entry_id, step=text, **({} if undo is None else {"undo": undo}))
-
     def end(self, entry_id: int, state: State, outcome: str) -> None:
-        """How it ended."""
         self._update(entry_id, state=state, outcome=outcome, ended_unix_seconds=self._now())
 
     def close(self) -> None:
-        """Gives the file up; what was written is on disk already."""
         with self._lock:
-            self._drop()
+            self._disconnect()
 
     # -- reading
 
@@ -173,14 +167,13 @@ class ActionJournal:
         return self._read(f"{where} ORDER BY id DESC LIMIT ?", (*values, count))[::-1]
 
     def open_entries(self) -> list[JournaledAction]:
-        """What is under way or half done, oldest first."""
+        """Running and partially applied actions, oldest first."""
         return self._read("WHERE state IN (?, ?) ORDER BY id", OPEN)
 
     def get(self, entry_id: int) -> JournaledAction | None:
-        """One entry."""
         return next(iter(self._read("WHERE id = ?", (entry_id,))), None)
 
-    # -- inside
+    # -- internals
 
     def _insert(
         self,
@@ -188,7 +181,6 @@ class ActionJournal:
         state: State,
         *,
         precondition: str = "",
-        undo: str = "",
         outcome: str = "",
         ended: bool = False,
     ) -> int:
@@ -205,12 +197,11 @@ class ActionJournal:
             "precondition": precondition,
             "state": state,
             "outcome": outcome,
-            "undo": undo,
         }
         marks = ", ".join("?" * len(values))
         cursor = self._write(
             f"INSERT INTO actions ({', '.join(values)}) VALUES ({marks})",  # noqa: S608 - our own column names
-            tuple(_cut(name, v) for name, v in values.items()),
+            tuple(_truncated(name, v) for name, v in values.items()),
         )
         return 0 if cursor is None or cursor.lastrowid is None else cursor.lastrowid
 
@@ -219,7 +210,7 @@ class ActionJournal:
             named = ", ".join(f"{name} = ?" for name in values)
             self._write(
                 f"UPDATE actions SET {named} WHERE id = ?",  # noqa: S608 - our own column names
-                (*(_cut(name, v) for name, v in values.items()), entry_id),
+                (*(_truncated(name, v) for name, v in values.items()), entry_id),
             )
 
     def _write(self, statement: str, values: tuple[Any, ...]) -> sqlite3.Cursor | None:
@@ -240,19 +231,19 @@ class ActionJournal:
                 self._failed(error)
                 return None
             if self.problem:
-                self._say(
+                self._report(
                     f"the journal of actions can be written again; {self.unwritten} changes are missing in it"
                 )
                 self.problem = ""
             return cursor
 
-    def _read(self, rest: str, values: tuple[Any, ...]) -> list[JournaledAction]:
+    def _read(self, clauses: str, values: tuple[Any, ...]) -> list[JournaledAction]:
         with self._lock:
             if self._db is None:
                 return []
             try:
                 rows = self._db.execute(
-                    f"SELECT {_COLUMNS} FROM actions {rest}",  # noqa: S608 - our own column names
+                    f"SELECT {_COLUMNS} FROM actions {clauses}",  # noqa: S608 - our own column names
                     values,
                 ).fetchall()
             except (sqlite3.Error, OSError) as error:
@@ -280,7 +271,7 @@ class ActionJournal:
         db = sqlite3.connect(self.path, timeout=_BUSY_SECONDS, check_same_thread=False)
         try:
             # With WAL a commit is one append; "NORMAL" loses nothing when the process is killed, and at a power cut at
-            # most the last commits, never the file's order.
+            # most the last commits, never the file's integrity.
             db.execute("PRAGMA journal_mode = WAL")
             db.execute("PRAGMA synchronous = NORMAL")
             db.execute("PRAGMA journal_size_limit = 4194304")
@@ -311,14 +302,16 @@ class ActionJournal:
         try:
             self.path.replace(target)
         except OSError as moving:
-            self._say(f"{self.path} cannot be used ({error}) and cannot be set aside: {moving}")
+            self._report(f"{self.path} cannot be used ({error}) and cannot be set aside: {moving}")
             return
         # The log belongs to the file: beside a new one it would be mistaken for that one's.
         for suffix in ("-wal", "-shm"):
             with contextlib.suppress(OSError):
                 Path(f"{self.path}{suffix}").replace(f"{target}{suffix}")
         self.set_aside = target
-        self._say(f"{self.path} cannot be used ({error}); it was set aside as {target}, and a new one begun")
+        self._report(
+            f"{self.path} cannot be used ({error}); it was set aside as {target}, and a new one begun"
+        )
 
     def _reopen(self) -> None:
         now = time.monotonic()
@@ -327,25 +320,22 @@ class ActionJournal:
             self._open()
 
     def _failed(self, error: Exception) -> None:
-        """Says it once; a file that turned out damaged is opened anew at the next write."""
+        """Reports each error once. A damaged file is reopened at the next write."""
         text = f"{self.path} cannot be used: {error}"
         if text != self.problem:
             self.problem = text
-            self._say(f"{text}; actions go on without being written down")
+            self._report(f"{text}; actions go on without being written down")
         if _damaged(error):
-            self._drop()
+            self._disconnect()
             self._next_try = 0.0
 
-    def _say(self, text: str) -> None:
-        self._told(text)
-
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._db is not None:
             with contextlib.suppress(sqlite3.Error):
                 self._db.close()
             self._db = None
 
-    def _mark_half_done(self) -> None:
+    def _mark_interrupted(self) -> None:
         if self._db is None:
             return
         try:
@@ -371,7 +361,7 @@ class ActionJournal:
                 " AND id <= (SELECT max(id) FROM actions) - ?",
                 (self._kept_rows,),
             )
-            # Half-done ones stay longer, but not for ever either.
+            # Partially applied actions are retained twice as long.
             self._db.execute(
                 "DELETE FROM actions WHERE state = 'half done' AND id <= (SELECT max(id) FROM actions) - ?",
                 (2 * self._kept_rows,),
@@ -384,7 +374,7 @@ def _damaged(error: Exception) -> bool:
     return code is not None and (code & 0xFF) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
 
 
-def _cut(name: str, value: Any) -> Any:
+def _truncated(name: str, value: Any) -> Any:
     long = isinstance(value, str) and name != "proposal" and len(value) > _MAX_TEXT
     return f"{value[:_MAX_TEXT]}..." if long else value
 

@@ -1,1 +1,1 @@
-"""PURE: from snapshots to proposed actions with reasons, within budgets. No I/O, no clock."""
+"""The policy: turns snapshots into proposed actions, within budgets. The whole package is pure: no I/O, no clock."""

@@ -1,9 +1,8 @@
-"""PURE: the decider: snapshots in, proposals out. No I/O, no clock: the snapshot's time is the time.
+"""Evaluates the rules on each snapshot and returns the proposals that may be executed.
 
-In every step each rule says what it finds. A finding leads to its proposal when it has held long enough (it ends at
-another level than it began at), and when the limits allow it: cool-downs, budgets, one thing at a time on a target, one
-disturbance at a time in a group. What was proposed counts as under way until ``outcome`` tells how it ended or the
-deadline has passed. For everything that does not fire there is a sentence that says why: ``explain``.
+Time comes from the snapshot. A finding fires when its condition has lasted for the rule's hold time and the limits
+allow it. A proposal is pending until ``outcome`` reports its end or its deadline passes. ``explain`` gives the reason
+for every finding that did not fire.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvtierd.decide.finding import Finding, Rule, State
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.limits import Advised, Circumstances, Limits
 from kvtierd.decide.proposals import (
     Proposal,
@@ -34,12 +33,12 @@ class Explanation:
     """Why a rule acts or does not, now.
 
     Attributes:
-        rule: Which.
-        key: About what.
+        rule: The rule's name.
+        key: The target or host that the finding is about.
         state: Of its condition; "off" when the policy says so.
         text: What it sees.
         verdict: What follows from it: "fires", or why not.
-        next_seconds: The earliest that it could fire if all stays as it is; ``None``: no clock says.
+        next_seconds: The earliest that it could fire if all stays as it is; ``None`` if unknown.
         proposal: What it would do.
     """
 
@@ -54,7 +53,7 @@ class Explanation:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Decision:
-    """A decision and what came of it: ``under way``, ``done``, ``failed``, ``said``, ``dry run``."""
+    """A fired proposal and its outcome: ``under way``, ``done``, ``failed``, ``said`` (advice) or ``dry run``."""
 
     at_seconds: float
     proposal: Proposal
@@ -63,7 +62,7 @@ class Decision:
 
 
 class Decider:
-    """Feed it with ``step``; carry out what it returns; tell it with ``outcome`` how that ended."""
+    """Call ``step`` with each snapshot, execute the proposals, and report their results to ``outcome``."""
 
     def __init__(self, policy: PolicySettings) -> None:
         self.policy = policy
@@ -71,48 +70,46 @@ class Decider:
         self.last: Decision | None = None
         self._now = -math.inf
         self._since: dict[tuple[str, str], float] = {}  # a finding's name -> since when it has held
-        self._history = History()
+        self._history = ActionHistory()
         self._explained: tuple[Explanation, ...] = ()
 
-    # -- in
-
-    def step(self, snapshot: Snapshot, around: Circumstances | None = None) -> tuple[Proposal, ...]:
-        """What is to be done now, advice included; the most urgent first."""
-        around = around or Circumstances()
+    def step(self, snapshot: Snapshot, context: Circumstances | None = None) -> tuple[Proposal, ...]:
+        """The proposals that fire now, advice included, the most urgent first."""
+        context = context or Circumstances()
         now = snapshot.now_seconds
         if not math.isfinite(now):
             self._since.clear()
             return ()
-        self._take_time(now)
+        self._advance_time(now)
         for late in self.limits.overdue(now):
-            if late.id in around.under_way:
-                continue  # to begin something else beside it would be worse than to wait
+            if late.id in context.under_way:
+                continue  # still running: waiting is safer than starting a second action
             waited = format_duration(self.policy.deadline)
-            self.outcome(late.id, ok=False, text=f"no word of it within {waited}", now_seconds=now)
+            self.outcome(late.id, ok=False, text=f"no result within {waited}", now_seconds=now)
         pool = pool_of(snapshot, self.policy)
         rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window_seconds))
         self._history.evaluate_trial(rate, self.policy, now)
         self._history.prune(self.policy, now)
         self.limits.prune(now)
         fired: list[Proposal] = []
-        told: list[Explanation] = []
+        explanations: list[Explanation] = []
         seen: set[tuple[str, str]] = set()
         for name, rule in RULES.items():
             if name in self.policy.off:
-                told.append(Explanation(name, "", "off", "switched off by [policy] off", "off"))
+                explanations.append(Explanation(name, "", "off", "switched off by [policy] off", "off"))
                 continue
             for finding in rule.evaluate(snapshot, self.policy, self._history):
                 seen.add(finding.name)
-                explanation = self._weigh(rule, finding, snapshot, around)
-                told.append(explanation)
+                explanation = self._evaluate(rule, finding, snapshot, context)
+                explanations.append(explanation)
                 if explanation.verdict == "fires" and explanation.proposal is not None:
                     fired.append(self._fire(finding, explanation.proposal, now))
         self._since = {name: at for name, at in self._since.items() if name in seen}
-        self._explained = tuple(told)
+        self._explained = tuple(explanations)
         return tuple(fired)
 
     def outcome(self, proposal_id: int, *, ok: bool, text: str, now_seconds: float) -> None:
-        """How an action ended, ``ok`` meaning: done and verified. One that is not known any more changes nothing."""
+        """Records the end of an action; ``ok`` means verified. An unknown id is ignored."""
         proposal = self.limits.ended(proposal_id, ok=ok)
         if proposal is None:
             return
@@ -121,14 +118,12 @@ class Decider:
         if ok:
             self._history.record_success(proposal, self.policy, now_seconds)
 
-    # -- out
-
     def explain(self) -> tuple[Explanation, ...]:
-        """As of the last step, the most urgent rule first."""
+        """The verdicts of the last step, the most urgent rule first."""
         return self._explained
 
     def next_possible(self) -> Explanation | None:
-        """What could be done next, and when, if all stays as it is; what has just been decided is the last, not the next."""
+        """The waiting finding that would fire first if nothing changed."""
         waiting = [
             e
             for e in self._explained
@@ -136,19 +131,19 @@ class Decider:
         ]
         return min(waiting, key=lambda e: e.next_seconds or 0.0, default=None)
 
-    # -- inside
-
-    def _take_time(self, now: float) -> None:
+    def _advance_time(self, now: float) -> None:
         if now < self._now:
-            # Another clock: nothing that was counted by the old one counts.
+            # The clock went backwards, so the hold times are invalid.
             self._since.clear()
             self.limits.clamp_times(now)
             self._history.clamp_times(self.policy, now)
         elif now - self._now > self.policy.stale:
-            self._since.clear()  # nobody looked: what held before may have been over in between
+            self._since.clear()  # a condition may have cleared during the gap between snapshots
         self._now = now
 
-    def _weigh(self, rule: Rule, finding: Finding, snapshot: Snapshot, around: Circumstances) -> Explanation:
+    def _evaluate(
+        self, rule: Rule, finding: Finding, snapshot: Snapshot, context: Circumstances
+    ) -> Explanation:
         now, name = snapshot.now_seconds, finding.name
         if finding.state in {"unknown", "clear"}:
             self._since.pop(name, None)
@@ -156,30 +151,34 @@ class Decider:
                 given = self.limits.advice[name]
                 self.limits.advice[name] = Advised(given.at_seconds, over=True)
             verdict = "not known" if finding.state == "unknown" else "no reason to act"
-            return self._told(finding, verdict)
+            return self._explanation(finding, verdict)
         if finding.state == "between":
             since = self._since.get(name)
-            told = f"was so for {format_duration(now - since)} and may come back" if since is not None else ""
-            return self._told(finding, told or "not bad enough to act")
+            verdict = (
+                f"below the firing level; its hold time keeps running ({format_duration(now - since)})"
+                if since is not None
+                else ""
+            )
+            return self._explanation(finding, verdict or "below the firing level")
         since = self._since.setdefault(name, now)
         if finding.proposal is None:
-            return self._told(finding, finding.waiting or "nothing can be done", finding.until_seconds)
+            return self._explanation(finding, finding.waiting or "nothing can be done", finding.until_seconds)
         hold = rule.hold_seconds(self.policy)
         if finding.proposal.is_advice:
             blocked = self.limits.why_no_advice(name, now)
         else:
-            blocked = self.limits.why_not(finding.proposal, rule, now, around, snapshot.master)
+            blocked = self.limits.why_not(finding.proposal, rule, now, context, snapshot.master)
         due = since + hold
         if now < due:
-            told = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
+            verdict = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
             later = due if blocked is None else _later(due, blocked.until_seconds)
-            return self._told(finding, told, later)
+            return self._explanation(finding, verdict, later)
         if blocked is not None:
-            return self._told(finding, blocked.why, blocked.until_seconds)
-        return self._told(finding, "fires", now)
+            return self._explanation(finding, blocked.why, blocked.until_seconds)
+        return self._explanation(finding, "fires", now)
 
     @staticmethod
-    def _told(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
+    def _explanation(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
         return Explanation(
             finding.rule, finding.key or finding.target, finding.state, finding.text, verdict, next_seconds,
             finding.proposal,
@@ -198,10 +197,8 @@ class Decider:
             self.last = Decision(now, proposal, "dry run" if dry else "under way")
         return proposal
 
-    # -- over a restart of the daemon
-
     def save(self, boot: str) -> dict[str, Any]:
-        """The state as JSON values. ``boot``: which boot of the host its times are of."""
+        """The state as JSON values. ``boot`` is the boot id that its timestamps belong to."""
         last = self.last
         return {
             "boot": boot,
@@ -212,20 +209,19 @@ class Decider:
             else [last.at_seconds, proposal_to_json(last.proposal), last.outcome, last.text],
         }
 
-    def restore(self, kept: Mapping[str, Any], boot: str, now_seconds: float) -> str:
-        """Takes up what ``save`` gave; how long conditions have held is counted anew.
+    def restore(self, stored: Mapping[str, Any], boot: str, now_seconds: float) -> str:
+        """Loads the result of ``save``, completely or not at all. Hold times are not saved.
 
-        Returns:
-            "" or why it cannot be read; then nothing is done for the length of a cool-down.
+        Returns "" or why the state is unreadable; actions are then suspended for one cool-down.
         """
         limits, last = Limits(self.policy), None
         try:
-            limits.restore(kept["limits"])
-            history = History.restore(kept)
-            if kept["last"] is not None:
-                at, proposal, outcome, text = kept["last"]
+            limits.restore(stored["limits"])
+            history = ActionHistory.restore(stored)
+            if stored["last"] is not None:
+                at, proposal, outcome, text = stored["last"]
                 last = Decision(float(at), proposal_from_json(proposal), outcome, text)
-            rebooted = kept["boot"] != boot
+            rebooted = stored["boot"] != boot
             limits.clamp_times(now_seconds, rebooted=rebooted)
             history.clamp_times(self.policy, now_seconds, rebooted=rebooted)
         except (KeyError, TypeError, ValueError, AttributeError, StateError) as error:

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Literal
 
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import Proposal
 from kvtierd.observe.snapshot import (
     Snapshot,
@@ -19,15 +19,15 @@ State = Literal["holds", "between", "clear", "unknown"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """One rule's word about one thing.
+    """The result of one rule for one target.
 
     Attributes:
-        rule: Which.
+        rule: The rule's name.
         target: What it would change.
         state: Whether its condition holds.
         text: Why, with the numbers.
         proposal: What should be done, when it holds; ``None`` when there is nothing to do.
-        key: What its time is counted for: the target, or more finely (a host, a direction).
+        key: Separates the hold times of findings with the same target (a host, a direction).
         waiting: Why there is nothing to do yet.
         until_seconds: Until when, where that is known.
     """
@@ -43,7 +43,7 @@ class Finding:
 
     @property
     def name(self) -> tuple[str, str]:
-        """By which the decider knows it again."""
+        """Identifies the finding across steps."""
         return (self.rule, self.key or self.target)
 
 
@@ -59,7 +59,7 @@ class Rule:
         target_is_down: The target serves nobody anyway, so the action need not wait for other disruptive ones.
     """
 
-    evaluate: Callable[[Snapshot, PolicySettings, History], Iterator[Finding]]
+    evaluate: Callable[[Snapshot, PolicySettings, ActionHistory], Iterator[Finding]]
     hold_seconds: Callable[[PolicySettings], float] = lambda _: 0.0
     cooldown_factor: float = 1.0
     needs_master: bool = True

@@ -44,8 +44,8 @@ class GrowthTrial:
 
 
 @dataclasses.dataclass(slots=True)
-class History:
-    """The decider updates it; rules only read it.
+class ActionHistory:
+    """Results of earlier actions. The decider updates it; rules only read it.
 
     Attributes:
         detached: Engines whose L3 was detached, by unit.
@@ -135,7 +135,7 @@ class History:
         }
 
     @classmethod
-    def restore(cls, stored: Mapping[str, Any]) -> History:
+    def restore(cls, stored: Mapping[str, Any]) -> ActionHistory:
         """The inverse of ``save``. The caller handles the built-in errors that malformed values raise."""
         in_a_row, until = stored["futile"]
         history = cls(

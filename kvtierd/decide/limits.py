@@ -1,7 +1,7 @@
-"""PURE: what was done lately and what may be done now: cool-downs, budgets, one thing at a time.
+"""Rate limits on actions: cool-downs, hourly budgets, and mutual exclusion per target and per group.
 
-Kept over a restart of the daemon. Times are of the snapshots' clock; after a boot that clock begins anew, and everything
-that was remembered then counts as done just now: rather too late than too often.
+The state is saved across restarts of the daemon. Timestamps use the snapshots' clock, which restarts at boot; all
+saved actions then count as just done, because acting late is safer than acting too often.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ MAX_DOUBLINGS = 3
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Circumstances:
-    """What the snapshot does not say.
+    """Inputs to a decision that are not part of the snapshot.
 
     Attributes:
-        paused: An operator said so: nothing is done, only advice is given.
-        no_master: The cluster has none, whatever the snapshot believes.
+        paused: The operator paused the policy: it only gives advice.
+        no_master: The cluster has no master, even if the snapshot still names one.
         busy_groups: Groups in which another node does something disruptive.
-        under_way: Numbers of the proposals that are being carried out for certain, however long they take.
+        under_way: Ids of proposals known to be executing; they do not time out.
         restart_waits: Why the queue of restarts would not begin this one now; "" when it would.
     """
 
@@ -51,7 +51,7 @@ class Circumstances:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Done:
-    """An action that was begun."""
+    """A started action, as counted for budgets and cool-downs."""
 
     at_seconds: float
     rule: str
@@ -70,7 +70,7 @@ class PendingAction:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Advised:
-    """Advice that was given. ``over``: what it was about has passed since."""
+    """When advice was given. ``over``: its condition has cleared since."""
 
     at_seconds: float
     over: bool = False
@@ -78,14 +78,14 @@ class Advised:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Blocked:
-    """Why not now; ``until_seconds``: when it may be asked again, ``None`` when no clock says."""
+    """Why a proposal must wait, and until when (``None`` if unknown)."""
 
     why: str
     until_seconds: float | None = None
 
 
 class Limits:
-    """Ask with ``why_not``; tell with ``begun``, ``ended``, ``advised``."""
+    """``why_not`` checks a proposal against the actions recorded with ``begun`` and ``ended``."""
 
     def __init__(self, policy: PolicySettings) -> None:
         self._policy = policy
@@ -94,39 +94,39 @@ class Limits:
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
         self.advice: dict[tuple[str, str], Advised] = {}  # a finding's name -> when
         self.next_id = 1
-        self.quiet_until_seconds = 0.0  # nothing before: what was done before is not known
+        self.quiet_until_seconds = 0.0  # no actions until then: the saved state was lost
 
-    # -- what happened
+    # -- recording
 
     def charge(self, proposal: Proposal, now: float) -> None:
         """Counts it for budgets and cool-downs."""
         self.done.append(Done(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction))
 
     def begun(self, proposal: Proposal, now: float) -> None:
-        """It is on its way now; in a dry run it has ended too."""
+        """Charges the action and, unless it is a dry run, marks it as pending."""
         self.charge(proposal, now)
         if not proposal.dry_run:
             self.pending[proposal.id] = PendingAction(now, proposal)
 
     def ended(self, proposal_id: int, *, ok: bool) -> Proposal | None:
-        """What ended, or ``None`` when it is not known to have been on its way."""
-        flight = self.pending.pop(proposal_id, None)
-        if flight is None:
+        """Records the end of a pending action and returns it; ``None`` if it was not pending."""
+        pending = self.pending.pop(proposal_id, None)
+        if pending is None:
             return None
-        name = (flight.proposal.rule, flight.proposal.target)
+        name = (pending.proposal.rule, pending.proposal.target)
         if ok:
             self.failures.pop(name, None)
         else:
             self.failures[name] = self.failures.get(name, 0) + 1
-        return flight.proposal
+        return pending.proposal
 
     def overdue(self, now: float) -> list[Proposal]:
-        """Actions of which nothing was heard within the deadline."""
+        """Pending actions that are past their deadline."""
         late = self._policy.deadline
         return [f.proposal for f in self.pending.values() if now - f.at_seconds >= late]
 
     def prune(self, now: float) -> None:
-        """Forgets what limits nothing any more."""
+        """Drops records that are too old to affect any limit."""
         policy = self._policy
         longest = max(
             HOUR_SECONDS,
@@ -140,10 +140,10 @@ class Limits:
         keep = max(policy.advise_every, policy.cooldown)
         self.advice = {name: a for name, a in self.advice.items() if now - a.at_seconds < keep}
 
-    # -- what may be done
+    # -- checks
 
     def why_no_advice(self, name: tuple[str, str], now: float) -> Blocked | None:
-        """Advice is repeated seldom while it holds, and sooner when it was over in between."""
+        """Advice repeats after ``advise_every``, or after ``cooldown`` if its condition cleared in between."""
         given = self.advice.get(name)
         if given is None:
             return None
@@ -154,37 +154,37 @@ class Limits:
         return Blocked(f"said {format_duration(now - given.at_seconds)} ago", until)
 
     def why_not(
-        self, proposal: Proposal, rule: Rule, now: float, around: Circumstances, master: str
+        self, proposal: Proposal, rule: Rule, now: float, context: Circumstances, master: str
     ) -> Blocked | None:
-        """Why this is not done now; ``None`` when it may be."""
-        if around.paused:
+        """The limit that blocks the proposal now, if any."""
+        if context.paused:
             return Blocked("paused by the operator")
         if now < self.quiet_until_seconds:
             return Blocked("what was done before is not known", self.quiet_until_seconds)
         # Detaching L3 is local to the engine, whichever rule asks for it.
         needs_master = rule.needs_master and not isinstance(proposal.action, DetachL3)
-        if needs_master and (around.no_master or not master):
+        if needs_master and (context.no_master or not master):
             return Blocked("the cluster has no master")
-        if isinstance(proposal.action, RestartUnit) and (why := around.restart_waits(proposal)):
+        if isinstance(proposal.action, RestartUnit) and (why := context.restart_waits(proposal)):
             return Blocked(why)
         return (
-            self._beside(proposal, rule, around)
+            self._conflict(proposal, rule, context)
             or self._too_soon(proposal, rule, now)
             or self.over_budget(proposal, now)
         )
 
-    def _beside(self, proposal: Proposal, rule: Rule, around: Circumstances) -> Blocked | None:
+    def _conflict(self, proposal: Proposal, rule: Rule, context: Circumstances) -> Blocked | None:
         disturbs = proposal.disruptive and not rule.target_is_down
-        for flight in self.pending.values():
-            other = flight.proposal
-            until = flight.at_seconds + self._policy.deadline
+        for pending in self.pending.values():
+            other = pending.proposal
+            until = pending.at_seconds + self._policy.deadline
             if other.target == proposal.target:
                 return Blocked(f"{other.action.text} is not done yet", until)
-            if other.disruptive and disturbs and _meet(other.group, proposal.group):
-                return Blocked(f"{other.action.text} is not done yet, and both disturb", until)
+            if other.disruptive and disturbs and _groups_overlap(other.group, proposal.group):
+                return Blocked(f"{other.action.text} is not done yet, and both are disruptive", until)
         if disturbs:
-            for group in sorted(around.busy_groups):
-                if _meet(group, proposal.group):
+            for group in sorted(context.busy_groups):
+                if _groups_overlap(group, proposal.group):
                     return Blocked(f"another node does something disruptive in {group}")
         return None
 
@@ -192,7 +192,7 @@ class Limits:
         policy = self._policy
         failures = self.failures.get((proposal.rule, proposal.target), 0)
         if isinstance(proposal.action, RestartUnit):
-            # A restart that has to be repeated did not help; it is not the same thing as a second holder.
+            # A restart that has to be repeated did not help; unlike a second holder, it counts as a failure.
             before = [d for d in self.done if (d.rule, d.target) == (proposal.rule, proposal.target)]
             failures = max(failures, len(before))
         cooldown = policy.cooldown * rule.cooldown_factor * 2 ** min(failures, MAX_DOUBLINGS)
@@ -201,17 +201,17 @@ class Limits:
             if done.target != proposal.target:
                 continue
             if done.rule == proposal.rule:
-                told = f" after {failures} that did not help" if failures else ""
-                waits.append((done.at_seconds + cooldown, f"cool-down{told}"))
+                detail = f" after {failures} that did not help" if failures else ""
+                waits.append((done.at_seconds + cooldown, f"cool-down{detail}"))
             if not proposal.urgent:
                 waits.append((done.at_seconds + policy.settle, f"{done.rule} acted on it lately"))
                 if done.direction and done.direction == opposite_of(proposal.direction):
-                    waits.append((done.at_seconds + policy.reversal, f"it would take {done.rule} back"))
+                    waits.append((done.at_seconds + policy.reversal, f"it would reverse {done.rule}"))
         until, why = max(waits, default=(now, ""))
         return Blocked(f"{why}: {format_duration(until - now)} more", until) if until > now else None
 
     def over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
-        """Which budget of the hour has no room for it; ``None`` when all have."""
+        """The hourly budget that the proposal would exceed, if any."""
         policy = self._policy
         hour = [d for d in self.done if now - d.at_seconds < HOUR_SECONDS]
         budgets = [(hour, policy.actions_per_hour, "actions")]
@@ -224,19 +224,20 @@ class Limits:
             budgets.append((of_engine, policy.engine_actions_per_hour, f"actions on {proposal.target}"))
         # L3 comes back only when the budget allows to take it away again.
         spare = 1 if isinstance(proposal.action, AttachL3) else 0
-        for spent, of, what in budgets:
-            most = max(0, of - spare)
-            if len(spent) >= most:
+        for spent, budget, what in budgets:
+            allowed = max(0, budget - spare)
+            if len(spent) >= allowed:
                 until = (
-                    sorted(d.at_seconds for d in spent)[len(spent) - most] + HOUR_SECONDS if most else None
+                    sorted(d.at_seconds for d in spent)[len(spent) - allowed] + HOUR_SECONDS
+                    if allowed
+                    else None
                 )
-                return Blocked(f"budget: {len(spent)} of {of} {what} within the hour", until)
+                return Blocked(f"budget: {len(spent)} of {budget} {what} within the hour", until)
         return None
 
-    # -- over a restart
+    # -- persistence
 
     def save(self) -> dict[str, Any]:
-        """As JSON values."""
         return {
             "done": [dataclasses.asdict(d) for d in self.done],
             "flights": [[f.at_seconds, proposal_to_json(f.proposal)] for f in self.pending.values()],
@@ -246,24 +247,24 @@ class Limits:
             "quiet_until_seconds": self.quiet_until_seconds,
         }
 
-    def restore(self, kept: Mapping[str, Any]) -> None:
-        """What ``save`` gave.
+    def restore(self, stored: Mapping[str, Any]) -> None:
+        """Loads the result of ``save``.
 
         Raises:
             StateError: ``state.decisions-damaged``.
         """
         try:
-            self.done = [from_stored(Done, d) for d in kept["done"]]
+            self.done = [from_stored(Done, d) for d in stored["done"]]
             self.pending = {
                 proposal.id: PendingAction(float(at), proposal)
-                for at, proposal in ((at, proposal_from_json(p)) for at, p in kept["flights"])
+                for at, proposal in ((at, proposal_from_json(p)) for at, p in stored["flights"])
             }
-            self.failures = {(rule, target): int(n) for rule, target, n in kept["failures"]}
+            self.failures = {(rule, target): int(n) for rule, target, n in stored["failures"]}
             self.advice = {
-                (rule, key): Advised(float(at), bool(over)) for rule, key, at, over in kept["advice"]
+                (rule, key): Advised(float(at), bool(over)) for rule, key, at, over in stored["advice"]
             }
-            self.next_id = int(kept["next_id"])
-            self.quiet_until_seconds = float(kept["quiet_until_seconds"])
+            self.next_id = int(stored["next_id"])
+            self.quiet_until_seconds = float(stored["quiet_until_seconds"])
         except (KeyError, TypeError, ValueError, StateError) as error:
             raise StateError(
                 "what was decided before cannot be read",
@@ -273,21 +274,21 @@ class Limits:
             ) from error
 
     def clamp_times(self, now: float, *, rebooted: bool = False) -> None:
-        """What is remembered from another boot, or from a clock that went back, happened now."""
+        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted."""
 
-        def moved(at: float) -> float:
+        def clamped(at: float) -> float:
             return now if rebooted or at > now else at
 
         if rebooted or self.quiet_until_seconds > now + self._policy.cooldown:
             self.quiet_until_seconds = 0.0
-        self.done = [dataclasses.replace(d, at_seconds=moved(d.at_seconds)) for d in self.done]
+        self.done = [dataclasses.replace(d, at_seconds=clamped(d.at_seconds)) for d in self.done]
         self.pending = {
-            i: dataclasses.replace(f, at_seconds=moved(f.at_seconds)) for i, f in self.pending.items()
+            i: dataclasses.replace(f, at_seconds=clamped(f.at_seconds)) for i, f in self.pending.items()
         }
         self.advice = {
-            n: dataclasses.replace(a, at_seconds=moved(a.at_seconds)) for n, a in self.advice.items()
+            n: dataclasses.replace(a, at_seconds=clamped(a.at_seconds)) for n, a in self.advice.items()
         }
 
 
-def _meet(one: str, other: str) -> bool:
+def _groups_overlap(one: str, other: str) -> bool:
     return one == other or EVERYTHING in {one, other}

@@ -1,7 +1,7 @@
-"""PURE: what may be proposed, typed. Whoever carries a proposal out needs nothing but what stands in it.
+"""The actions that rules can propose, and their JSON form. A proposal holds all that is needed to execute it.
 
-Every action has an opposite or is harmless to repeat; what has neither is advice, for a person. An action is *disruptive*
-when it takes an engine or the MetaService away for a while or throws keys away.
+Every action is reversible or safe to repeat; anything else is advice to the operator. An action is *disruptive* when
+it interrupts an engine or the MetaService, or discards keys. ``text`` describes an action to the operator.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ POOL = "pool"
 """The target of everything that changes the pool or its MetaService: one thing at a time there."""
 
 EVERYTHING = "*"
-"""The group of an action that touches every engine's tier: nothing else disruptive goes on beside it."""
+"""The group of an action that touches every engine's tier: it excludes all other disruptive actions."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -32,7 +32,6 @@ class SetThresholds:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         return f"set the eviction thresholds to {self.high_percent}/{self.low_percent} %"
 
 
@@ -45,7 +44,6 @@ class AddHolder:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         return f"add a pool holder of {format_size(self.bytes)} on {self.node}"
 
 
@@ -59,21 +57,19 @@ class RemoveHolder:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         size = f" ({format_size(self.bytes)})" if self.bytes else ""
         return f"remove pool holder {self.unit}{size} on {self.node}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rebalance:
-    """First the new holder, and when it is there and verified the old one goes."""
+    """Add a holder and, once it is verified, remove another."""
 
     add: AddHolder
     remove: RemoveHolder
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         return f"{self.add.text}, then {self.remove.text}"
 
 
@@ -87,7 +83,6 @@ class RestartUnit:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         how = [word for word, on in (("drained", self.drained), ("rolling", self.rolling)) if on]
         return f"restart {self.unit}" + (f" ({', '.join(how)})" if how else " in place")
 
@@ -100,7 +95,6 @@ class DetachL3:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         return f"detach L3 from {self.engine}"
 
 
@@ -112,7 +106,6 @@ class AttachL3:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         return f"attach L3 to {self.engine}"
 
 
@@ -122,13 +115,12 @@ class Purge:
 
     @property
     def text(self) -> str:
-        """In words, for people."""
         return "purge the pool"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Advise:
-    """What only a person can do."""
+    """A recommendation to the operator; nothing is executed."""
 
     text: str
 
@@ -160,15 +152,15 @@ class Proposal:
         target: What it changes: ``pool``, or an engine's unit id. One thing at a time per target.
         action: What to do.
         reason: Why, in one or two sentences with the numbers.
-        severity: How bad it is as it stands.
+        severity: Of the condition that was found.
         group: Engines that take each other's load, or ``EVERYTHING``.
         urgent: It does not wait for earlier actions on the target to show their effect.
-        numbers: What the reason rests on, by name with unit.
+        numbers: The measurements behind the reason, by name.
         expected: What is better afterwards.
         verified_by: How to see, from observation, that it worked.
-        direction: What it undoes when its opposite comes: ``grow``, ``lower``, ...; "" for none.
+        direction: Used to detect reversals: ``grow``, ``lower``, ...; "" for none.
         id: Given by the decider; 0 before.
-        dry_run: Only to be said, not to be done.
+        dry_run: Report it without executing it.
     """
 
     rule: str
@@ -187,28 +179,26 @@ class Proposal:
 
     @property
     def disruptive(self) -> bool:
-        """Whether somebody notices it."""
         return isinstance(self.action, DISRUPTIVE)
 
     @property
     def is_advice(self) -> bool:
-        """Whether there is nothing to carry out."""
         return isinstance(self.action, Advise)
 
 
 def direction_of(action: Action, *, high_now_percent: int | None = None) -> str:
-    """Which way an action goes; "" where there is no way back to speak of."""
+    """The action's direction; "" if it has no opposite."""
     if isinstance(action, SetThresholds):
         return "lower" if high_now_percent is None or action.high_percent < high_now_percent else "raise"
     return _DIRECTIONS.get(type(action), "")
 
 
 def opposite_of(direction: str) -> str:
-    """The direction that takes this one back; "" for none."""
+    """The direction that reverses this one; "" if there is none."""
     return _OPPOSITES.get(direction, "")
 
 
-# -- as JSON, for the journal and for what the daemon remembers
+# -- as JSON, for the journal and for the decider's saved state
 
 _BY_NAME: dict[str, type[Any]] = {
     c.__name__: c
@@ -229,39 +219,38 @@ def action_to_json(action: Action) -> dict[str, Any]:
     return {"kind": type(action).__name__, **dataclasses.asdict(action)}
 
 
-def action_from_json(kept: Mapping[str, Any]) -> Action:
-    """The action again.
+def action_from_json(stored: Mapping[str, Any]) -> Action:
+    """The inverse of ``action_to_json``.
 
     Raises:
         StateError: ``state.action-unknown``: it was written by another version.
     """
     try:
-        if kept["kind"] == "Rebalance":
-            add, remove = action_from_json(kept["add"]), action_from_json(kept["remove"])
+        if stored["kind"] == "Rebalance":
+            add, remove = action_from_json(stored["add"]), action_from_json(stored["remove"])
             if isinstance(add, AddHolder) and isinstance(remove, RemoveHolder):
                 return Rebalance(add, remove)
             raise TypeError("not a holder to add and one to remove")
-        action: Action = from_stored(_BY_NAME[kept["kind"]], kept)
+        action: Action = from_stored(_BY_NAME[stored["kind"]], stored)
     except (KeyError, TypeError, AttributeError) as error:
         raise StateError(
-            f"an action cannot be read: {dict(kept)!r}", why=str(error), code="state.action-unknown"
+            f"an action cannot be read: {dict(stored)!r}", why=str(error), code="state.action-unknown"
         ) from error
     return action
 
 
 def proposal_to_json(proposal: Proposal) -> dict[str, Any]:
-    """All of it as JSON values."""
     fields = {f.name: getattr(proposal, f.name) for f in dataclasses.fields(proposal)}
     return {**fields, "numbers": dict(proposal.numbers), "action": action_to_json(proposal.action)}
 
 
-def proposal_from_json(kept: Mapping[str, Any]) -> Proposal:
-    """The proposal again.
+def proposal_from_json(stored: Mapping[str, Any]) -> Proposal:
+    """The inverse of ``proposal_to_json``.
 
     Raises:
         StateError: ``state.action-unknown``.
     """
     try:
-        return from_stored(Proposal, {**kept, "action": action_from_json(kept["action"])})
+        return from_stored(Proposal, {**stored, "action": action_from_json(stored["action"])})
     except (KeyError, TypeError) as error:
         raise StateError("a proposal cannot be read", why=repr(error), code="state.action-unknown") from error

@@ -1,7 +1,7 @@
-"""PURE: snapshots as JSON and back, one a line: to record what a node saw, and to try a policy on it.
+"""Converts snapshots to and from JSON Lines, to record a node and replay a policy on the recording.
 
-What is ``None`` or as by default is left out. Unknown keys are passed over, so that a recording of a later version can be
-read; a value of another kind than the snapshot has is an error.
+``None`` and default values are omitted. Unknown keys are ignored, so recordings of later versions can be read; a
+value of the wrong type is an error.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from kvtierd.observe.snapshot import Snapshot
 
 def snapshot_to_json(snapshot: Snapshot) -> dict[str, Any]:
     """The snapshot as JSON values."""
-    kept = _plain(snapshot)
-    assert isinstance(kept, dict)
-    return kept
+    stored = _plain(snapshot)
+    assert isinstance(stored, dict)
+    return stored
 
 
 def snapshot_line(snapshot: Snapshot) -> str:
-    """The snapshot as one line of JSON, without its end."""
+    """The snapshot as one line of JSON, without the newline."""
     return json.dumps(snapshot_to_json(snapshot), separators=(",", ":"))
 
 
-def snapshot_from_json(kept: Any) -> Snapshot:
-    """The snapshot again.
+def snapshot_from_json(stored: Any) -> Snapshot:
+    """The inverse of ``snapshot_to_json``.
 
     Raises:
         StateError: ``state.picture-unreadable``: which value is wrong.
     """
     try:
-        snapshot = _object(Snapshot, kept, "")
+        snapshot = _object(Snapshot, stored, "")
     except (KeyError, TypeError, ValueError) as error:
         raise StateError(
             f"a recorded snapshot cannot be read: {error}", code="state.picture-unreadable"
@@ -55,10 +55,10 @@ def read_line(line: str, number: int) -> Snapshot:
     try:
         return snapshot_from_json(json.loads(line))
     except (StateError, ValueError, RecursionError) as error:
-        told = error.message if isinstance(error, StateError) else str(error)
+        reason = error.message if isinstance(error, StateError) else str(error)
         raise StateError(
             f"line {number} is not a recorded snapshot",
-            why=told,
+            why=reason,
             hint="a recording has one snapshot as JSON on every line",
             code="state.picture-unreadable",
         ) from error
@@ -93,36 +93,38 @@ def _fields(kind: type) -> dict[str, Any]:
     return {field.name: hints[field.name] for field in dataclasses.fields(kind)}
 
 
-def _object(kind: type, kept: Any, where: str) -> Any:
-    if not isinstance(kept, dict):
+def _object(kind: type, stored: Any, where: str) -> Any:
+    if not isinstance(stored, dict):
         raise TypeError(f"{where or 'the snapshot'} is not an object")
     values = {
-        name: _value(hint, kept[name], f"{where}.{name}".lstrip("."))
+        name: _value(hint, stored[name], f"{where}.{name}".lstrip("."))
         for name, hint in _fields(kind).items()
-        if name in kept
+        if name in stored
     }
     return kind(**values)
 
 
-def _value(hint: Any, kept: Any, where: str) -> Any:
+def _value(hint: Any, stored: Any, where: str) -> Any:
     origin, inner = typing.get_origin(hint), typing.get_args(hint)
     if origin in {typing.Union, types.UnionType}:
-        return None if kept is None else _value(next(i for i in inner if i is not type(None)), kept, where)
+        return (
+            None if stored is None else _value(next(i for i in inner if i is not type(None)), stored, where)
+        )
     if dataclasses.is_dataclass(hint):
-        return _object(typing.cast("type", hint), kept, where)
+        return _object(typing.cast("type", hint), stored, where)
     if origin is tuple:
-        if not isinstance(kept, list):
+        if not isinstance(stored, list):
             raise TypeError(f"{where} is not a list")
-        return tuple(_value(inner[0], each, f"{where}[{i}]") for i, each in enumerate(kept))
+        return tuple(_value(inner[0], each, f"{where}[{i}]") for i, each in enumerate(stored))
     if origin is collections.abc.Mapping:
-        if not isinstance(kept, dict):
+        if not isinstance(stored, dict):
             raise TypeError(f"{where} is not an object")
         return {
             (int(key) if inner[0] is int else key): _value(inner[1], each, f"{where}.{key}")
-            for key, each in kept.items()
+            for key, each in stored.items()
         }
-    if hint is float and isinstance(kept, int) and not isinstance(kept, bool):
-        return float(kept)
-    if not isinstance(kept, hint) or (isinstance(kept, bool) and hint is not bool):
-        raise TypeError(f"{where} is {kept!r}, not {hint.__name__}")
-    return kept
+    if hint is float and isinstance(stored, int) and not isinstance(stored, bool):
+        return float(stored)
+    if not isinstance(stored, hint) or (isinstance(stored, bool) and hint is not bool):
+        raise TypeError(f"{where} is {stored!r}, not {hint.__name__}")
+    return stored

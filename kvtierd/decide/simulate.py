@@ -1,7 +1,7 @@
-"""PURE: what a policy would have decided on snapshots that were recorded.
+"""Replays recorded snapshots to show what a policy would have decided.
 
-The recording does not react: a holder that would have been added is not in the snapshots that follow. So this shows when a
-policy would have begun to act, and how often its limits would have let it; not what would have come of it.
+The recording does not react to actions. A replay shows when and how often the policy would have acted, not the
+effect.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ from kvtierd.settings.policy import PolicySettings
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Simulated:
-    """One thing that would have been done or said, ``at_seconds`` of the recording's clock."""
+    """A proposal that would have fired, at a time of the recording's clock."""
 
     at_seconds: float
     proposal: Proposal
 
     def as_dict(self) -> dict[str, Any]:
-        """As documented JSON."""
         proposal = self.proposal
         return {
             "at_seconds": self.at_seconds,
@@ -43,13 +42,13 @@ class Simulated:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Replay:
-    """The whole of it.
+    """The result of replaying a recording.
 
     Attributes:
         snapshots: How many were read.
         first_seconds: The first one's time; ``None`` without any.
         last_seconds: The last one's.
-        decided: What would have been done or said, in order.
+        decided: The actions and the advice, in order.
         kept_back: Rule -> why it did not act though its condition held, -> in how many snapshots.
     """
 
@@ -61,9 +60,9 @@ class Replay:
 
 
 def replay(
-    snapshots: Iterable[Snapshot], policy: PolicySettings, around: Circumstances | None = None
+    snapshots: Iterable[Snapshot], policy: PolicySettings, context: Circumstances | None = None
 ) -> Replay:
-    """Plays the snapshots to a new decider; every action is taken to succeed at once."""
+    """Feeds the snapshots to a new decider, assuming that every action succeeds at once."""
     decider = Decider(policy)
     decided: list[Simulated] = []
     kept_back: dict[str, dict[str, int]] = {}
@@ -72,19 +71,19 @@ def replay(
         count += 1
         first = snapshot.now_seconds if first is None else first
         last = snapshot.now_seconds
-        for proposal in decider.step(snapshot, around):
+        for proposal in decider.step(snapshot, context):
             decided.append(Simulated(snapshot.now_seconds, proposal))
             decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
-        for told in decider.explain():
-            if told.state == "holds" and told.verdict != "fires":
-                why = told.verdict.partition(":")[0].partition(" for ")[0]
-                counts = kept_back.setdefault(told.rule, {})
+        for explanation in decider.explain():
+            if explanation.state == "holds" and explanation.verdict != "fires":
+                why = explanation.verdict.partition(":")[0].partition(" for ")[0]
+                counts = kept_back.setdefault(explanation.rule, {})
                 counts[why] = counts.get(why, 0) + 1
     return Replay(count, first, last, tuple(decided), kept_back)
 
 
 def snapshots_of(lines: Iterable[str]) -> Iterator[Snapshot]:
-    """The snapshots of a recording; empty lines are passed over.
+    """The snapshots of a recording; empty lines are skipped.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.

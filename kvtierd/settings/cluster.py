@@ -1,4 +1,4 @@
-"""[cluster]: several hosts, one pool; its peers, certificates and etcd."""
+"""The [cluster] section: mode, peers, certificates and etcd."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvtierd.settings.section import AbsolutePath, Duration, Port, Section, Unit
 
 
 class PeerSettings(Section):
-    """One entry of [cluster] peers."""
+    """[[cluster.peers]]: one node of the cluster."""
 
     name: UnitName = Field(description="node name", examples=["host-a"])
     address: str = Field(description="address of the node", examples=["10.0.0.1"])
@@ -30,33 +30,39 @@ class TlsSettings(Section):
     """[cluster] tls: this node's certificate; kvtierctl certs makes them."""
 
     ca: AbsolutePath = Field(
-        "/etc/kvtierd/tls/ca.pem", description="certificate that all nodes' certificates are signed with"
+        "/etc/kvtierd/tls/ca.pem", description="CA certificate that signs the certificates of all nodes"
     )
     cert: AbsolutePath = Field("/etc/kvtierd/tls/node.pem", description="this node's certificate")
-    key: AbsolutePath = Field("/etc/kvtierd/tls/node.key", description="its key, readable by root only")
+    key: AbsolutePath = Field(
+        "/etc/kvtierd/tls/node.key", description="private key of the certificate, readable by root only"
+    )
 
 
 class EtcdTlsSettings(Section):
-    """[cluster.etcd] tls: certificates for talking to etcd; without this table there is no TLS, which is for loopback.
+    """[cluster.etcd] tls: certificates for etcd. Without this table TLS is off, which is meant for loopback.
 
-    An etcd with users (``auth enable``) takes the certificate's common name for the user's.
+    With authentication enabled, etcd uses the certificate's common name as the user name.
     """
 
     ca: AbsolutePath = Field(
-        "/etc/kvtierd/tls/etcd-ca.pem", description="signs the certificates of etcd's members"
+        "/etc/kvtierd/tls/etcd-ca.pem",
+        description="CA certificate that signs the certificates of the etcd members",
     )
     cert: AbsolutePath = Field("/etc/kvtierd/tls/etcd.pem", description="this node's certificate as a client")
-    key: AbsolutePath = Field("/etc/kvtierd/tls/etcd.key", description="its key, readable by root only")
+    key: AbsolutePath = Field(
+        "/etc/kvtierd/tls/etcd.key",
+        description="private key of the client certificate, readable by root only",
+    )
 
 
 class EtcdSettings(Section):
     """[cluster] etcd: an etcd that you run, for mode etcd."""
 
     endpoints: tuple[str, ...] = Field(
-        (), description="host:port of its members", examples=[["10.0.0.1:2379", "10.0.0.2:2379"]]
+        (), description="host:port of each etcd member", examples=[["10.0.0.1:2379", "10.0.0.2:2379"]]
     )
-    prefix: str = Field("/kvtierd", description="its keys are under PREFIX/NAME OF THE CLUSTER/")
-    tls: EtcdTlsSettings | None = None
+    prefix: str = Field("/kvtierd", description="key prefix; kvtierd writes under PREFIX/CLUSTER_NAME/")
+    tls: EtcdTlsSettings | None = Field(None, description="certificates for etcd; default: no TLS")
 
     @model_validator(mode="after")
     def _well_formed(self) -> Self:
@@ -64,7 +70,7 @@ class EtcdSettings(Section):
             host, _, port = endpoint.rpartition(":")
             if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65536:
                 raise ValueError(
-                    f"{endpoint!r} is not HOST:PORT (without http://; TLS is for the table tls to say)"
+                    f"{endpoint!r} is not HOST:PORT (without http://; the table tls enables TLS)"
                 )
         if len(set(self.endpoints)) != len(self.endpoints):
             raise ValueError("an endpoint is given twice")
@@ -74,15 +80,18 @@ class EtcdSettings(Section):
 
 
 class ClusterSettings(Section):
-    """[cluster]: several hosts, one pool."""
+    """[cluster]: several hosts that share one pool."""
 
     mode: Literal["standalone", "static", "lease", "etcd"] = Field(
         "standalone",
-        description="standalone: one host; static: the named master; lease: 3 or 5 voters elect it; etcd: by your etcd",
+        description="how the master is chosen; standalone: a single host; static: named by master; lease: elected by"
+        " 3 or 5 voters; etcd: elected through your etcd",
         examples=["standalone", "static", "lease", "etcd"],
     )
     name: UnitName = Field("kvtier", description="name of the cluster", examples=["prod-1"])
-    master: UnitName | None = Field(None, description="the master, mode static", examples=["host-a"])
+    master: UnitName | None = Field(
+        None, description="name of the master node (mode static)", examples=["host-a"]
+    )
     peers: tuple[PeerSettings, ...] = Field(
         (), description="all nodes of the cluster, this one included",
         examples=[[{"name": "host-a", "address": "10.0.0.1"}]],
@@ -91,19 +100,21 @@ class ClusterSettings(Section):
         6.0,
         ge=1.0,
         le=60.0,
-        description="how long a master may be out of touch (modes lease, etcd)",
+        description="how long the master's lease lasts without renewal (modes lease and etcd)",
         examples=["6s"],
     )
-    port: Port = Field(5500, description="port the nodes' daemons talk to each other at", examples=[5500])
+    port: Port = Field(5500, description="port for traffic between the daemons", examples=[5500])
     endpoint_port: Port = Field(
-        5501, description="port the nodes' endpoints reach the master's at", examples=[5501]
+        5501,
+        description="port on which the master's endpoint accepts the endpoints of other nodes",
+        examples=[5501],
     )
-    tls: TlsSettings = TlsSettings()
+    tls: TlsSettings = Field(TlsSettings(), description="certificates for mutual TLS between nodes")
     insecure: bool = Field(
         False,
-        description="talk between nodes without certificates: anybody in the network can read and write the KV",
+        description="disable TLS between nodes: anybody on the network can read and write the KV cache",
     )
-    etcd: EtcdSettings = EtcdSettings()
+    etcd: EtcdSettings = Field(EtcdSettings(), description="connection to etcd (mode etcd)")
 
     @property
     def nodes(self) -> tuple[PeerSettings, ...]:

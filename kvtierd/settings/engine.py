@@ -16,30 +16,38 @@ class EngineSettings(RunnerSettings):
 
     name: UnitName = Field(description="name of the engine", examples=["qwen3"])
     plugin: str = Field(
-        description="which engine driver runs it", examples=["vllm-ascend", "sglang", "refengine"]
+        description="name of the engine driver", examples=["vllm-ascend", "sglang", "refengine"]
     )
     model: str = Field(
         "", description="model path or name, as the engine takes it", examples=["/data/weights/Qwen3-32B"]
     )
     nodes: tuple[UnitName, ...] = Field(
-        (), description="nodes that run it; default: every node that reads this file", examples=[["host-a"]]
+        (),
+        description="nodes that run the engine; default: every node that reads this file",
+        examples=[["host-a"]],
     )
     devices: tuple[Annotated[int, Field(ge=0, le=63)], ...] = Field(
-        (), description="NPU devices (dies) it uses", examples=[[0, 1]]
+        (), description="NPU devices (dies) that the engine uses", examples=[[0, 1]]
     )
-    port: Port | None = Field(None, description="its HTTP port; default: the driver's", examples=[8113])
+    port: Port | None = Field(
+        None, description="HTTP port of the engine; default: set by the driver", examples=[8113]
+    )
     host: str = Field(
-        "127.0.0.1", description="address its HTTP server listens on", examples=["127.0.0.1", "0.0.0.0"]
+        "127.0.0.1",
+        description="address that the engine's HTTP server listens on",
+        examples=["127.0.0.1", "0.0.0.0"],
     )
     user: str | None = Field(
-        None, description="user that runs it; default: kvtierd's own", examples=["kvtier-engine"]
+        None,
+        description="user that runs the engine; default: the user of kvtierd",
+        examples=["kvtier-engine"],
     )
     group: UnitName | None = Field(
-        None, description="engines of one group replace each other: a rolling restart keeps one of them ready",
+        None, description="name of a group of interchangeable engines; a rolling restart keeps one of them ready",
         examples=["chat"],
     )  # fmt: skip
     role: Literal["both", "prefill", "decode"] = Field(
-        "both", description="its part in prefill/decode disaggregation", examples=["both", "prefill"]
+        "both", description="role in prefill/decode disaggregation", examples=["both", "prefill"]
     )
     version: str | None = Field(
         None, pattern=r"^\d+(\.\d+)*[\w.+-]*$", description="version of the engine; default: as installed",
@@ -47,54 +55,57 @@ class EngineSettings(RunnerSettings):
     )  # fmt: skip
     l2: Size | None = Field(
         None,
-        description="host memory for the engine's own second tier, for the whole engine",
+        description="total host memory for the engine's own L2 cache",
         examples=["64GiB"],
     )
     l3_switch: bool = Field(
         False,
-        description="its L3 can be taken off and on while it runs (kvtierctl l3); for SGLang this sets an admin key",
+        description="allow detaching and attaching L3 at run time (kvtierctl l3); for SGLang this sets an admin key",
         examples=[True],
     )
     shm_size: str = Field(
         "500g", description="size of the container's /dev/shm (runner = docker)", examples=["500g"]
     )
     python: AbsolutePath | None = Field(
-        None, description="its interpreter; default: [meta] python", examples=["/usr/bin/python3"]
+        None,
+        description="Python interpreter of the engine; default: [meta] python",
+        examples=["/usr/bin/python3"],
     )
     cpus: str = Field(
         "auto",
-        description="CPUs it may use: auto (those of its devices' NUMA nodes), all, or a list",
+        description="CPU affinity: auto (the NUMA nodes of its devices), all, or a CPU list",
         examples=["auto", "all", "0-23,96-119"],
     )
     nice: int = Field(
-        0, ge=-20, le=19, description="its priority: -20 is the highest, 19 the lowest", examples=[5]
+        0, ge=-20, le=19, description="scheduling priority: -20 is the highest, 19 the lowest", examples=[5]
     )
     memory_max: Size | None = Field(
         None,
-        description="most host memory it may take before the kernel ends it; not hugepages. Needs systemd or docker",
+        description="limit on host memory, excluding hugepages, above which the kernel kills the engine; needs"
+        " systemd or docker",
         examples=["256GiB"],
     )
     args: dict[str, Any] = Field(
         default_factory=dict,
-        description="the engine's own options, by their name",
+        description="command-line options of the engine, by name",
         examples=[{"max-model-len": 32768}],
     )
     ready_within: Duration | None = Field(
         None,
         gt=0,
-        description="how long its start may go without progress before it has failed, four times that in all;"
-        " default: the driver's",
+        description="a start fails after this time without progress, or after four times this time in total; default:"
+        " set by the driver",
         examples=["30min"],
     )
     idle_probe: Annotated[Duration, BeforeValidator(lambda value: "0s" if value == "off" else value)] = Field(
         20.0,
-        description="after this long without progress it is asked for one token, to see whether it hangs;"
-        " off: never, for engines that bill or log each request",
+        description="time without progress after which one token is requested to detect a hang; off: never, for"
+        " engines that bill or log each request",
         examples=["5min", "off"],
     )
     env: dict[str, str] = Field(
         default_factory=dict,
-        description="environment on top of what kvtierd sets",
+        description="environment variables in addition to those that kvtierd sets",
         examples=[{"HCCL_BUFFSIZE": "1024"}],
     )
 

@@ -1,7 +1,7 @@
-"""``KVTIERD_<SECTION>__<KEY>`` from the environment, read by pydantic-settings.
+"""Reads ``KVTIERD_<SECTION>__<KEY>`` from the environment with pydantic-settings.
 
-A module of its own because that library brings readers for several clouds and takes longer to import than the
-rest of a plan takes to make; most starts have no such variable.
+Imported lazily: that library includes several cloud sources and takes longer to import than a plan takes to make, and
+most starts have no such variable.
 """
 
 from __future__ import annotations

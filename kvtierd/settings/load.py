@@ -32,7 +32,7 @@ _SECTIONS = frozenset(Settings.model_fields)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SettingsProblem:
-    """One thing that is wrong: where, what, and what would be right. ``line`` counts from 1."""
+    """One error in the settings, with its location and a hint. ``line`` counts from 1."""
 
     file: str
     line: int | None
@@ -60,7 +60,7 @@ class InvalidSettingsError(SettingsError):
 
 
 def load_settings(file: Path, environment: Mapping[str, str] | None = None) -> Settings:
-    """The validated settings.
+    """Reads and validates the file, its drop-ins and the environment.
 
     Raises:
         InvalidSettingsError: with every problem found.
@@ -91,19 +91,21 @@ def check_settings(
 
 
 def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:
-    """The files' values with the environment laid over them."""
+    """Validates the files' values, overridden by the environment."""
     if any(name.upper().startswith("KVTIERD_") and name not in RESERVED_ENVIRONMENT for name in environment):
         from kvtierd.settings.environment import environment_values
 
-        values = _laid_over(values, environment_values(environment))
+        values = _deep_merge(values, environment_values(environment))
     return Settings.model_validate(values)
 
 
-def _laid_over(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
+def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
     merged = dict(below)
     for key, value in above.items():
         mine = merged.get(key)
-        merged[key] = _laid_over(mine, value) if isinstance(mine, dict) and isinstance(value, dict) else value
+        merged[key] = (
+            _deep_merge(mine, value) if isinstance(mine, dict) and isinstance(value, dict) else value
+        )
     return merged
 
 
@@ -245,7 +247,7 @@ def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem
 
 
 def _deduplicate(errors: list[ErrorDetails]) -> list[ErrorDetails]:
-    """A union reports one error per member; keep the first per key, with all expectations joined."""
+    """Keeps the first error of each key, since a union reports one per member."""
     seen: dict[tuple[str | int, ...], ErrorDetails] = {}
     for detail in errors:
         path = _key_path(detail["loc"])
@@ -338,13 +340,13 @@ def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
     near = _nearest(key, known)
     if near:
         return near
-    homes = [
+    sections = [
         f"[{section}]"
         for section, field in Settings.model_fields.items()
         if (model := _model_of(field)) is not None and key in model.model_fields
     ]
-    if homes:
-        return f"{key!r} belongs into {' or '.join(homes)}"
+    if sections:
+        return f"{key!r} belongs into {' or '.join(sections)}"
     return f"known keys here: {', '.join(sorted(known))}"
 
 

@@ -1,7 +1,6 @@
-"""Where in a TOML file a key stands. ``tomllib`` reads values but forgets lines.
+"""Finds the line numbers of keys in a TOML file, which ``tomllib`` does not report.
 
-Only as much of the syntax as is needed to find the line of a table header or key in a file that
-``tomllib`` has already accepted, or to show the right neighbourhood in one that it has not.
+It parses only enough syntax to locate headers and keys: exactly in a valid file, approximately in an invalid one.
 """
 
 from __future__ import annotations

@@ -37,13 +37,15 @@ class NodeSettings(Section):
 
 
 class PathsSettings(Section):
-    """[paths]: where kvtierd keeps things."""
+    """[paths]: the directories that kvtierd writes to."""
 
-    state: AbsolutePath = Field("/var/lib/kvtierd", description="state that survives a reboot")
+    state: AbsolutePath = Field("/var/lib/kvtierd", description="directory for state that survives a reboot")
     runtime: AbsolutePath = Field(
-        "/run/kvtierd", description="sockets and process records; gone after a reboot"
+        "/run/kvtierd", description="directory for sockets and process records, which do not survive a reboot"
     )
-    logs: AbsolutePath = Field("/var/log/kvtierd", description="output of the units and MemCache's own logs")
+    logs: AbsolutePath = Field(
+        "/var/log/kvtierd", description="directory for the output of the units and MemCache's own logs"
+    )
 
 
 class PoolSettings(Section):
@@ -54,11 +56,12 @@ class PoolSettings(Section):
     )
     placement: Literal["auto", "standalone", "engine"] = Field(
         "auto",
-        description="who holds the memory: a pool holder of its own, or the engines",
+        description="which processes hold the memory; standalone: dedicated pool holders; engine: the engines; auto:"
+        " chosen by the planner",
         examples=["auto"],
     )
     holders: int = Field(
-        1, ge=1, le=16, description="pool holder processes, placement standalone", examples=[1]
+        1, ge=1, le=16, description="number of pool holder processes (placement standalone)", examples=[1]
     )
     protocol: Literal[
         "auto",
@@ -71,36 +74,42 @@ class PoolSettings(Section):
         "host_urma",
     ] = Field("auto", description="MemCache's transport; auto: by series", examples=["auto", "device_rdma"])
     evict_high: int = Field(
-        90, ge=1, le=99, description="use in percent at which eviction starts", examples=[90]
+        90, ge=1, le=99, description="pool usage in percent at which eviction starts", examples=[90]
     )
     evict_low: int = Field(
-        80, ge=1, le=98, description="use in percent at which eviction stops", examples=[80]
+        80, ge=1, le=98, description="pool usage in percent at which eviction stops", examples=[80]
     )
     hugepages: Literal["auto", "off"] | Annotated[int, Field(ge=0)] = Field(
         "auto",
-        description="auto: when the protocol needs them; off; or a number of pages",
+        description="hugepages to reserve; auto: when the protocol needs them; off: none; or a number of pages",
         examples=["auto", 133120],
     )
     hugepage_size: Size | None = Field(
-        None, description="page size; default: the kernel's default", examples=["2MiB"]
+        None, description="size of a hugepage; default: the kernel's default", examples=["2MiB"]
     )
     numa: Literal["kernel", "spread"] = Field(
         "kernel",
-        description="kernel: the kernel spreads the hugepages; spread: evenly and verified by NUMA node",
+        description="distribution of hugepages over NUMA nodes; kernel: left to the kernel; spread: even, and"
+        " verified per node",
     )
-    headroom: Size = Field(4 * 1024**3, description="hugepage memory on top of the pool", examples=["4GiB"])
+    headroom: Size = Field(
+        4 * 1024**3, description="hugepage memory to reserve in addition to the pool", examples=["4GiB"]
+    )
     host_free: Size = Field(
         "4GiB", validate_default=True,
-        description="memory that must stay available: below it an added pool holder goes; to add one, twice as much",
+        description="minimum available memory at run time: below it the policy removes an added pool holder, and it"
+        " adds one only if twice as much remains",
         examples=["4GiB"],
     )  # fmt: skip
     host_reserve: Size | None = Field(
         None,
-        description="memory that must stay for the host; default: the larger of 16 GiB and 10 % of all memory",
+        description="memory that the plan leaves to the host; default: the larger of 16 GiB and 10 % of all memory",
         examples=["8GiB"],
     )
     world_size: Annotated[int, Field(ge=1, le=1024)] | None = Field(
-        None, description="most ranks the pool can ever have; default: computed with head-room", examples=[64]
+        None,
+        description="maximum number of ranks in the pool; default: computed, with spare ranks",
+        examples=[64],
     )
     purge_on_unclean: bool = Field(
         True, description="empty the pool after the MetaService died under load, before it is used again"
@@ -127,22 +136,25 @@ class MetaSettings(RunnerSettings):
         examples=[8000],
     )  # fmt: skip
     backend_port: Port | None = Field(
-        None, description="where the MetaService itself listens behind the endpoint; default: port + 1",
+        None, description="port of the MetaService behind the endpoint; default: port + 1",
         examples=[5001],
     )  # fmt: skip
     backend_config_store_port: Port | None = Field(
-        None, description="the same for the config store; default: config_store_port + 1", examples=[6001]
+        None,
+        description="port of the config store behind the endpoint; default: config_store_port + 1",
+        examples=[6001],
     )
     hcom_port: Port = Field(
-        7000, description="first port of the ranks' own links (hcom_url)", examples=[7000]
+        7000, description="first port for connections between ranks (hcom_url)", examples=[7000]
     )
     endpoint: Literal["relay", "direct"] = Field(
         "relay",
-        description="relay: engines talk to kvtierd's local endpoint; direct: to the MetaService itself",
+        description="how engines reach the MetaService; relay: through kvtierd's local endpoint; direct: without it",
     )
     host_alias: bool = Field(
         True,
-        description="endpoint = direct in a cluster: a line of kvtierd's in /etc/hosts may lead engines to the master",
+        description="let kvtierd keep an entry in /etc/hosts that points engines to the master (endpoint = direct in"
+        " a cluster)",
     )
     tls: bool = Field(
         False,
@@ -154,26 +166,29 @@ class MetaSettings(RunnerSettings):
         examples=["/usr/lib64"],
     )
     runtime: Literal["wheel", "binary"] = Field(
-        "wheel", description="wheel: memcache-hybrid from PyPI; binary: the run package", examples=["wheel"]
+        "wheel",
+        description="how MemCache is installed; wheel: memcache-hybrid from PyPI; binary: the run package",
+        examples=["wheel"],
     )
     python: AbsolutePath | None = Field(
         None,
-        description="interpreter that has memcache-hybrid (the engines'), in the image with runner docker;"
-        " default: the one kvtierd runs in, python3 in an image",
+        description="Python interpreter that has memcache-hybrid, usually that of the engines (inside the image with"
+        " runner docker); default: kvtierd's own, or python3 in an image",
         examples=["/usr/local/python3.11.14/bin/python3"],
     )
     home: AbsolutePath = Field(
         "/usr/local/memcache_hybrid/latest",
-        description="where the run package is installed (runtime = binary), in the image with runner docker",
+        description="directory of MemCache's run package (runtime = binary; inside the image with runner docker)",
         examples=["/usr/local/memcache_hybrid/latest"],
     )
     fabric_home: AbsolutePath = Field(
-        "/usr/local/memfabric_hybrid/latest", description="the same for MemFabric (runtime = binary)"
+        "/usr/local/memfabric_hybrid/latest",
+        description="directory of MemFabric's run package (runtime = binary; inside the image with runner docker)",
     )
     version: str | None = Field(
         None,
         pattern=r"^\d+\.\d+(\.\d+)?$",
-        description="MemCache version; default: as installed; that of an image must be written",
+        description="MemCache version; default: as installed; required with an image",
         examples=["1.3.0"],
     )
     user: str | None = Field(
@@ -201,13 +216,14 @@ class DaemonSettings(Section):
 
     backend: Literal["auto", "systemd", "shim"] = Field(
         "auto",
-        description="what keeps the units: services of systemd, a shim process each, or systemd where it can be used",
+        description="how units are run; systemd: as services; shim: under one shim process each; auto: systemd where"
+        " available",
     )
     log_level: Literal["debug", "info", "warning", "error"] = Field(
         "info", description="level of kvtierd's own log"
     )
     log_format: Literal["auto", "json", "console"] = Field(
-        "auto", description="auto: console on a terminal, JSON elsewhere"
+        "auto", description="format of kvtierd's own log; auto: console on a terminal, JSON elsewhere"
     )
     stop_units_on_exit: bool = Field(
         False,
@@ -216,24 +232,24 @@ class DaemonSettings(Section):
 
 
 class Settings(Section):
-    """All settings of one node, validated. Immutable. Values from the environment are laid over by ``load``."""
+    """All settings of one node, validated and immutable. ``load`` merges in the environment."""
 
-    node: NodeSettings = NodeSettings()
-    paths: PathsSettings = PathsSettings()
-    pool: PoolSettings
-    meta: MetaSettings = MetaSettings()
-    cluster: ClusterSettings = ClusterSettings()
-    engine: tuple[EngineSettings, ...] = ()
-    observe: ObserveSettings = ObserveSettings()
-    policy: PolicySettings = PolicySettings()
-    daemon: DaemonSettings = DaemonSettings()
+    node: NodeSettings = Field(NodeSettings(), description="name, address and hardware of this host")
+    paths: PathsSettings = Field(PathsSettings(), description="directories that kvtierd writes to")
+    pool: PoolSettings = Field(description="this host's share of the pool")
+    meta: MetaSettings = Field(MetaSettings(), description="the MetaService and the pool holders")
+    cluster: ClusterSettings = Field(ClusterSettings(), description="hosts that share the pool")
+    engine: tuple[EngineSettings, ...] = Field((), description="inference engines")
+    observe: ObserveSettings = Field(ObserveSettings(), description="metrics and the status page")
+    policy: PolicySettings = Field(PolicySettings(), description="automatic actions and their limits")
+    daemon: DaemonSettings = Field(DaemonSettings(), description="unit backend, logging and shutdown")
 
     @model_validator(mode="after")
     def _engines(self) -> Self:
         names = [e.name for e in self.engine]
-        doubled = sorted({n for n in names if names.count(n) > 1})
-        if doubled:
-            raise ValueError(f"two engines are named {doubled[0]!r}")
+        duplicates = sorted({n for n in names if names.count(n) > 1})
+        if duplicates:
+            raise ValueError(f"two engines are named {duplicates[0]!r}")
         known = {p.name for p in self.cluster.peers}
         for engine in self.engine:
             unknown = [n for n in engine.nodes if known and n not in known]

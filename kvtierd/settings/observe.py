@@ -1,4 +1,4 @@
-"""[observe]: how often kvtierd looks, and where it shows what it sees."""
+"""The [observe] section: the sampling interval and the metrics server."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from kvtierd.settings.section import AbsolutePath, Duration, Section
 
 
 class ObserveTlsSettings(TlsSettings):
-    """[observe] tls: certificates for the exporter; whoever asks it must show one that ``ca`` has signed."""
+    """[observe] tls: certificates for the exporter; clients need a certificate signed by ``ca``."""
 
     ca: AbsolutePath = Field(
-        "/etc/kvtierd/tls/ca.pem", description="signs the certificates of those who may ask"
+        "/etc/kvtierd/tls/ca.pem", description="CA certificate that signs the certificates of clients"
     )
 
 
@@ -34,12 +34,12 @@ def _listen_address(value: object) -> object:
 
 
 class ObserveSettings(Section):
-    """[observe]: how often kvtierd looks, and where it shows what it sees."""
+    """[observe]: how often metrics are sampled, and where they are served."""
 
-    interval: Duration = Field(1.0, description="time between two looks at metrics", examples=["1s"])
+    interval: Duration = Field(1.0, description="time between two samples of the metrics", examples=["1s"])
     exporter: Annotated[str, BeforeValidator(_listen_address)] = Field(
         "127.0.0.1:9476",
-        description="where /metrics and the status page are; beyond loopback only with tls; off: nowhere",
+        description="listen address of /metrics and the status page, or off; any address but loopback needs tls",
         examples=["127.0.0.1:9476", "off"],
     )
     tls: ObserveTlsSettings | None = Field(

@@ -1,4 +1,4 @@
-"""[policy]: what kvtierd may change by itself, when, and how often."""
+"""The [policy] section: every number that the rules and limits use. Durations are in seconds, sizes in bytes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ RuleName = Literal[
     "zero-hits",
     "l2-costs",
 ]
-"""The rules by which kvtierd decides, in the order of their urgency."""
+"""The names of ``decide.rules.registry.RULES``, in the same order."""
 
 Percent = Annotated[int, Field(ge=1, le=99)]
 Share = Annotated[float, Field(ge=0, le=1)]
@@ -34,137 +34,159 @@ Share = Annotated[float, Field(ge=0, le=1)]
 class PolicySettings(Section):
     """[policy]: what kvtierd may change by itself, when, and how often. docs/observability.md explains each rule."""
 
-    dry_run: bool = Field(False, description="say what would be done, and do nothing")
+    dry_run: bool = Field(False, description="report actions without executing them")
     off: tuple[RuleName, ...] = Field(
         (), description="rules that are switched off", examples=[["pool-small", "pool-idle"]]
     )
     window: Duration = Field(
-        300.0, description="the window that rules read rates from: 1m, 5m or 1h", examples=["1m"]
+        300.0, description="time window of the rates that rules use: 1m, 5m or 1h", examples=["1m"]
     )
-    stale: Duration = Field(30.0, ge=1.0, description="figures older than this count as unknown")
+    stale: Duration = Field(30.0, ge=1.0, description="samples older than this count as unknown")
 
-    actions_per_hour: int = Field(6, ge=0, le=1000, description="most actions an hour, of all rules together")
+    actions_per_hour: int = Field(6, ge=0, le=1000, description="maximum actions per hour, over all rules")
     disruptive_per_hour: int = Field(
-        4, ge=0, le=1000, description="of these, most that restart something or throw keys away"
+        4, ge=0, le=1000, description="maximum actions per hour that restart a unit or discard keys"
     )
-    engine_actions_per_hour: int = Field(3, ge=0, le=1000, description="most actions an hour on one engine")
-    cooldown: Duration = Field(900.0, description="least time between two actions of one rule on one target")
+    engine_actions_per_hour: int = Field(
+        3, ge=0, le=1000, description="maximum actions per hour on one engine"
+    )
+    cooldown: Duration = Field(
+        900.0, description="minimum time between two actions of one rule on one target"
+    )
     settle: Duration = Field(
-        600.0, description="after an action its target is left alone that long, except when it is urgent"
+        600.0, description="minimum time between any two actions on one target, unless the second is urgent"
     )
     reversal: Duration = Field(
-        7200.0, description="an action is not taken back by its opposite earlier, except when it is urgent"
+        7200.0, description="minimum time before an action is reversed, unless that is urgent"
     )
     deadline: Duration = Field(
         900.0,
-        description="an action that has not ended by then counts as failed; nothing else is done beside it before",
+        description="time after which an unfinished action counts as failed; until then it blocks its target",
     )
-    advise_every: Duration = Field(21600.0, description="advice that still holds is repeated that often")
+    advise_every: Duration = Field(
+        21600.0, description="interval at which advice is repeated while it applies"
+    )
 
     grow_turnovers: float = Field(
-        1.0, gt=0, description="pool-small: turnovers of the pool per hour from which it counts as too small"
+        1.0, gt=0, description="pool-small: minimum turnovers per hour for the pool to count as too small"
     )
     grow_hit_rate: Share = Field(
-        0.7, description="pool-small: with a hit rate above this one the pool is large enough"
+        0.7, description="pool-small: hit rate below which the pool counts as too small"
     )
     grow_hit_rate_drop: Share = Field(
         0.1,
-        description="pool-small: or with one that fell by so much against the last hour's, however high it is",
+        description="pool-small: drop from the last hour's hit rate at which the pool counts as too small, whatever"
+        " the hit rate",
     )
     grow_hold: Duration = Field(
         600.0,
-        description="pool-small, pool-unbalanced, zero-hits: that long it must have been so",
+        description="pool-small, pool-unbalanced, zero-hits: how long the condition must hold",
     )
     grow_step: Size = Field(
         0, description="pool-small, pool-unbalanced: size of an added holder; 0: a quarter of the pool"
     )
     grow_holders: int = Field(
-        4, ge=0, le=64, description="pool-small: most holders that are added on one node"
+        4, ge=0, le=64, description="pool-small: maximum number of added holders per node"
     )
     grow_gain: Share = Field(
-        0.02, description="pool-small: a growth that raises the hit rate by less was futile"
+        0.02, description="pool-small: minimum gain in hit rate for a growth to count as effective"
     )
     futile: Duration = Field(
         21600.0,
-        description="pool-small: no growth for so long after two that were futile, nor on a host that was short",
+        description="pool-small: how long growth is suspended after two ineffective growths, and on a host that was"
+        " short of memory",
     )
     min_queries: int = Field(
-        200, ge=1, description="rules on hit rates: fewer keys looked up in the window say nothing"
+        200, ge=1, description="minimum key lookups in the window for the pool's hit rate to be used"
     )
 
-    idle_use: Share = Field(0.4, description="pool-idle: use of the pool below which it counts as too large")
-    idle_hold: Duration = Field(3600.0, description="pool-idle, idle-memory: that long it must have been so")
+    idle_use: Share = Field(0.4, description="pool-idle: pool usage below which the pool counts as too large")
+    idle_hold: Duration = Field(
+        3600.0, description="pool-idle, idle-memory, l2-costs: how long the condition must hold"
+    )
     short_hold: Duration = Field(
-        30.0, description="host-short: a host must have had less than its reserve for that long"
+        30.0, description="host-short: how long available memory must be below [pool] host_free"
     )
     unbalanced: Share = Field(
-        0.4, description="pool-unbalanced: difference in use between the fullest and the emptiest node"
+        0.4,
+        description="pool-unbalanced: difference in usage between the fullest and the emptiest node at which the rule"
+        " acts",
     )
     idle_room: Share = Field(
-        0.25, description="idle-memory: share of a host's memory that could go into the pool and does not"
+        0.25, description="idle-memory: unused share of a host's memory at which a larger pool is advised"
     )
 
     value_headroom: float = Field(
-        4.0, gt=0, description="thresholds: values of mean size that must fit above evict_high on a segment"
+        4.0,
+        gt=0,
+        description="thresholds: number of mean-sized values that must fit above evict_high in a segment",
     )
     failed_allocations: Share = Field(
-        0.01, description="thresholds: share of allocations in the window that fail, from which it acts"
+        0.01, description="thresholds: share of failed allocations in the window at which the rule acts"
     )
-    evict_high_least: Percent = Field(70, description="thresholds: evict_high is never set lower")
-    evict_high_most: Percent = Field(90, description="thresholds: evict_high is never set higher")
+    evict_high_least: Percent = Field(70, description="thresholds: lowest evict_high that the rule sets")
+    evict_high_most: Percent = Field(
+        90, description="thresholds: highest value to which the rule raises evict_high"
+    )
 
     meta_hung: Duration = Field(
-        30.0, description="meta-hung: a MetaService that runs and has not answered for that long is restarted"
+        30.0, description="meta-hung: time without a response after which a running MetaService is restarted"
     )
     engine_hung: Duration = Field(
         30.0,
         ge=2.0,
-        description="engine-hung: how long work may wait without progress when the engine is seen not to compute",
+        description="engine-hung: how long requests may wait without progress while the engine is not computing",
     )
     engine_hung_busy: Duration = Field(
         600.0,
         ge=2.0,
-        description="engine-hung: the same when it may be computing; must be longer than its longest prefill step",
+        description="engine-hung: how long requests may wait without progress while the engine may be computing; must"
+        " exceed its longest prefill step",
     )
     alloc_failing: Share = Field(
-        0.5, description="alloc-failing: share of allocations that fail though there is room"
+        0.5,
+        description="alloc-failing: share of allocations failing despite free space at which the rule acts",
     )
     alloc_hold: Duration = Field(
-        120.0, description="alloc-failing, thresholds: that long it must have been so"
+        120.0, description="alloc-failing, thresholds: how long the condition must hold"
     )
 
     unregistered: Literal["restart", "detach", "advise"] = Field(
         "restart", description="engine-unregistered: what to do with an engine that lost its registration"
     )
     unregistered_hold: Duration = Field(
-        60.0, description="engine-unregistered: that long it may take to come back by itself"
+        60.0, description="engine-unregistered: time that an engine gets to register again by itself"
     )
     failed_loads: Literal["detach", "restart", "advise"] = Field(
-        "detach", description="failed-loads: what to do with an engine whose KV loads go on failing"
+        "detach", description="failed-loads: what to do with an engine whose KV loads keep failing"
     )
     failed_loads_most: int = Field(
         10,
         ge=1,
-        description="failed-loads: failed KV loads in the window from which it acts; the first one is said",
+        description="failed-loads: number of failed KV loads in the window at which the rule acts; the first failure"
+        " is always reported",
     )
     failed_loads_everywhere: Literal["purge", "advise"] = Field(
         "advise", description="failed-loads-everywhere: what to do when all engines' KV loads fail"
     )
     attach_after: Duration = Field(
-        1800.0, description="l3-attach: L3 comes back after that long; each time it fails again doubles it"
+        1800.0,
+        description="l3-attach: time until a detached L3 is attached again; doubles with each new detach",
     )
 
     zero_hits_tokens: int = Field(
-        100_000, ge=1, description="zero-hits: tokens asked of L3 in the last hour without one hit"
+        100_000,
+        ge=1,
+        description="zero-hits, l2-costs: minimum tokens looked up in the tier in the last hour",
     )
     repeat_hit_rate: Share = Field(
-        0.05, description="zero-hits: hit rate of L1 or L2 that shows that prefixes do repeat"
+        0.05, description="zero-hits: minimum L1 or L2 hit rate that shows that prefixes repeat"
     )
     l2_hit_rate: Share = Field(
         0.02, description="l2-costs: hit rate of L2 over the last hour below which it counts as useless"
     )
     l2_ratio: float = Field(
-        4.0, gt=1, description="l2-costs: the pool must give so many times more hits for the same memory"
+        4.0, gt=1, description="l2-costs: factor by which the pool's hits per GiB must exceed those of L2"
     )
 
     @property

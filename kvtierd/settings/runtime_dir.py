@@ -15,7 +15,7 @@ _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|
 
 
 def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
-    """The runtime directory that these settings mean; ``None`` when they do not tell.
+    """The runtime directory that these settings intend; ``None`` if it cannot be determined.
 
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon.

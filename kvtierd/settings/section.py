@@ -1,4 +1,4 @@
-"""What the tables of the settings are made of: a base, and the types that several of them use."""
+"""The base classes and field types that the settings sections share."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ class Section(BaseModel):
 
 
 class RunnerSettings(Section):
-    """What [meta] and [[engine]] share: as a process of the host, or in a container."""
+    """The keys that [meta] and [[engine]] share: run as a host process or in a container."""
 
     runner: Literal["host", "docker"] = Field(
-        "host", description="host: as a process; docker: in a container"
+        "host", description="where it runs; host: as a process; docker: in a container"
     )
     image: str | None = Field(
         None, description="container image (runner = docker)",

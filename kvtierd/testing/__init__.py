@@ -27,7 +27,7 @@ __all__ = [
     "engine_context",
 ]
 
-_HOMES = {
+_MODULES = {
     "FakeClock": "fake_clock",
     "FakeEngine": "fake_engine",
     "FakeMetaService": "fake_meta",
@@ -40,9 +40,9 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_HOMES[name]}"), name)
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
 
 
 def __dir__() -> list[str]:

@@ -1,4 +1,4 @@
-"""The conformance suite without pytest: all checks, and what they say of a driver."""
+"""Runs the conformance suite on a driver without pytest."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def conformance_problems(subject: Subject) -> list[Problem]:
 
 
 def shape_problems(subject: Subject) -> list[Problem]:
-    """Only what can be seen without calling the driver's methods."""
+    """Runs only the checks that call no method of the driver."""
     return _run(subject, tuple(check for check in CHECKS if check.name in _SHAPE))
 
 
@@ -45,6 +45,6 @@ def _run(subject: Subject, checks: tuple[ConformanceRule, ...]) -> list[Problem]
             check.run(subject)
         except NonconformityError as error:
             problems.append(Problem(check.name, str(error)))
-        except Exception as error:  # noqa: BLE001 - a driver without its members makes any check stumble
+        except Exception as error:  # noqa: BLE001 - a driver without its members can break any check
             problems.append(Problem(check.name, f"{type(error).__name__}: {error}"))
     return problems

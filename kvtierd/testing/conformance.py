@@ -1,4 +1,4 @@
-"""The conformance suite as pytest sees it. ``pytest --kvtierd-plugin NAME`` collects it; see docs/plugins.md."""
+"""The conformance suite as pytest tests. ``pytest --kvtierd-plugin NAME`` collects it; see docs/plugins.md."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ import traceback
 import pytest
 
 from kvtierd.testing.checks import CHECKS, ConformanceRule, NonconformityError, Subject
-from kvtierd.testing.loading import Chosen, chosen_plugin, load_chosen
+from kvtierd.testing.loading import PluginOptions, load_subject, plugin_options
 
 
 @pytest.fixture(scope="module")
-def kvtierd_chosen(pytestconfig: pytest.Config) -> Chosen:
-    """What the command line names."""
-    chosen = chosen_plugin(pytestconfig)
+def kvtierd_chosen(pytestconfig: pytest.Config) -> PluginOptions:
+    """The plugin options of this pytest run."""
+    chosen = plugin_options(pytestconfig)
     if chosen is None:
         pytest.fail("name the driver to check: --kvtierd-plugin NAME", pytrace=False)
     return chosen
 
 
 @pytest.fixture(scope="module")
-def kvtierd_subject(kvtierd_chosen: Chosen) -> Subject:
+def kvtierd_subject(kvtierd_chosen: PluginOptions) -> Subject:
     """The driver with its recorded texts."""
-    subject, problem = load_chosen(kvtierd_chosen)
+    subject, problem = load_subject(kvtierd_chosen)
     if subject is None:
         pytest.skip(f"there is no driver to check: {problem}")
     return subject
 
 
-def test_plugin_loads(kvtierd_chosen: Chosen) -> None:
+def test_plugin_loads(kvtierd_chosen: PluginOptions) -> None:
     """kvtierd finds the plugin and takes its driver."""
-    _, problem = load_chosen(kvtierd_chosen)
+    _, problem = load_subject(kvtierd_chosen)
     if problem:
         pytest.fail(problem, pytrace=False)
 

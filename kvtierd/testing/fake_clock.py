@@ -27,7 +27,7 @@ class FakeClock:
         return self._now_seconds
 
     def time(self) -> float:
-        """Seconds since 1970."""
+        """The fake wall clock, in Unix seconds."""
         return self._unix_seconds + self._now_seconds - self._started_seconds
 
     @property
@@ -45,7 +45,7 @@ class FakeClock:
         await future
 
     def advance(self, seconds: float) -> None:
-        """Moves the clock and wakes those whose time has come, in order. They run when the test next awaits.
+        """Moves the clock and wakes the sleepers that are due, in order. They run when the test next awaits.
 
         Raises:
             ValueError: ``seconds`` is negative.

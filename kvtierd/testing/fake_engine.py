@@ -1,4 +1,4 @@
-"""An engine to test against: an HTTP server with vLLM's addresses and metric names, and scripted trouble."""
+"""A fake engine for tests: an HTTP server with vLLM's routes and metric names, and scripted failures."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class FakeEngine(LoopbackServer):
         healthy: /health answers 200, else 503.
         metrics_text: Replaces the whole answer of /metrics when it is not ``None`` (for garbage).
         running, waiting: The gauges of the same name.
-        requests: What was asked, the newest 1000.
+        requests: The last 1000 requests.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class FakeEngine(LoopbackServer):
         self._l1_queries = self._l1_hits = self._l3_queries = self._l3_hits = 0
 
     def answer(self, request: Request) -> Answer:
-        """Routes one request."""
+        """Returns the response for the request's route."""
         match request.method, request.path:
             case "GET", "/health":
                 return Answer(200 if self.healthy else 503)

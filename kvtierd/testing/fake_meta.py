@@ -24,8 +24,8 @@ class FakeRank:
 
     Args:
         rank: Its number.
-        role: ``provider`` (brings memory), ``proxy`` (brings none) or ``unknown`` (back, its role report lost).
-        total_bytes: The DRAM it brings; 0 has no segment.
+        role: ``provider`` (provides memory), ``proxy`` (provides none) or ``unknown`` (reconnected, its role report lost).
+        total_bytes: The DRAM it provides; 0 has no segment.
         used_bytes: How much of that is taken.
         heartbeat_ms: Age of its last heartbeat; ``None``: none was seen.
     """
@@ -38,7 +38,7 @@ class FakeRank:
 
     @classmethod
     def proxy(cls, rank: int) -> FakeRank:
-        """A member that brings no memory."""
+        """A member that provides no memory."""
         return cls(rank, role="proxy", total_bytes=0)
 
 
@@ -53,7 +53,7 @@ class FakeMetaService(LoopbackServer):
 
     Attributes:
         service_ready: What /health says.
-        requests: What was asked, the newest 1000.
+        requests: The last 1000 requests.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Calling foreign code under watch: what it touches outside itself, and how long it takes."""
+"""Detects I/O in plugin code and limits its run time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from unittest import mock
 
 ResultT = TypeVar("ResultT")
 
-_TOUCHING = (
+_IO_EVENTS = (
     "open",
     "os.",
     "socket.",
@@ -30,7 +30,7 @@ _TOUCHING = (
 _STATS = ("stat", "lstat", "access")
 _IMPORTING = "<frozen importlib"
 _WALL_PER_CPU = 10  # a busy machine may take this many times longer than the processor time that is allowed
-_AGAIN_SECONDS = 0.05
+_REPEAT_SECONDS = 0.05
 
 _seen: list[str] | None = None
 _watched_thread = 0
@@ -42,19 +42,19 @@ class TookTooLongError(Exception):
 
 
 class _TimeIsUp(BaseException):
-    """Thrown into the call from outside; no ``except Exception`` keeps it."""
+    """Raised inside the call by the alarm; ``except Exception`` does not catch it."""
 
 
 @contextlib.contextmanager
 def watched() -> Iterator[list[str]]:
-    """Collects what the block does to files, processes and the network, and forbids it (PermissionError).
+    """Records and blocks (``PermissionError``) access to files, processes and the network inside the block.
 
-    Sees everything that Python audits, also through C code, and looks at files (stat, access). Imports are allowed:
-    a driver may load a library when it first needs it.
+    It covers Python's audit events, also from C code, plus ``stat`` and ``access``. Imports are allowed, so that a
+    driver can load a library lazily.
     """
     global _seen, _watched_thread, _hooked
     if not _hooked:
-        sys.addaudithook(_audit)  # for ever: Python has no way to take one off
+        sys.addaudithook(_audit)  # permanent: audit hooks cannot be removed
         _hooked = True
     seen: list[str] = []
     with contextlib.ExitStack() as stack:
@@ -68,7 +68,7 @@ def watched() -> Iterator[list[str]]:
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if _seen is not None and event.startswith(_TOUCHING):
+    if _seen is not None and event.startswith(_IO_EVENTS):
         _note(event, arguments)
 
 
@@ -104,7 +104,7 @@ def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
 
     Args:
         call: What to call.
-        cpu_seconds: Processor time it may use. Ten times that by the clock ends it, as a call that sleeps uses none.
+        cpu_seconds: Processor time it may use. The wall-clock limit is ten times that, as a call that sleeps uses none.
 
     Raises:
         TookTooLongError: It took longer.
@@ -119,14 +119,14 @@ def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     armed = True
     wall_seconds = cpu_seconds * _WALL_PER_CPU
 
-    def ring(*_: object) -> None:
+    def on_alarm(*_: object) -> None:
         if armed:
             raise _TimeIsUp
 
-    handler = signal.signal(signal.SIGALRM, ring)
+    handler = signal.signal(signal.SIGALRM, on_alarm)
     started, started_cpu = time.monotonic(), time.thread_time()
-    # It rings again, since a bare "except" could swallow one.
-    rest_seconds, interval_seconds = signal.setitimer(signal.ITIMER_REAL, wall_seconds, _AGAIN_SECONDS)
+    # The alarm repeats, since a bare "except" could swallow one.
+    remaining_seconds, interval_seconds = signal.setitimer(signal.ITIMER_REAL, wall_seconds, _REPEAT_SECONDS)
     try:
         return call()
     except _TimeIsUp:
@@ -135,8 +135,8 @@ def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
         armed = False
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, handler)
-        if rest_seconds:  # somebody else's alarm (pytest-timeout)
-            left = max(rest_seconds - (time.monotonic() - started), 0.001)
+        if remaining_seconds:  # somebody else's alarm (pytest-timeout)
+            left = max(remaining_seconds - (time.monotonic() - started), 0.001)
             signal.setitimer(signal.ITIMER_REAL, left, interval_seconds)
         _check(time.thread_time() - started_cpu, cpu_seconds)
 
@@ -165,8 +165,8 @@ def _with_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     return answers[0]
 
 
-def _check(used_seconds: float, most_seconds: float) -> None:
-    if used_seconds > most_seconds:
+def _check(used_seconds: float, max_seconds: float) -> None:
+    if used_seconds > max_seconds:
         raise TookTooLongError(
-            f"it used {used_seconds:.2f} s of processor time; the limit is {most_seconds:g} s"
+            f"it used {used_seconds:.2f} s of processor time; the limit is {max_seconds:g} s"
         )

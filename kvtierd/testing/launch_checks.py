@@ -1,4 +1,4 @@
-"""Rules for a driver's attributes and for ``launch``."""
+"""Conformance checks for a driver's attributes and ``launch``. A failed check shows its docstring to the user."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _UNKNOWN_ARG = "kvtierd-conformance-unknown"
 
 
 def members(subject: Subject) -> None:
-    """All members of EngineDriver, with the types it says."""
+    """The driver has all members of EngineDriver, with the declared types."""
     driver = subject.driver
     known = members_of(getattr(driver, "api_version", API_VERSION))
     missing = [name for name in known if not hasattr(driver, name)]
@@ -106,7 +106,7 @@ def versions(subject: Subject) -> None:
 
 
 def answers(subject: Subject) -> None:
-    """Answers in every situation, whatever the version, and accepts one of them."""
+    """launch() returns in every situation and for any version, and accepts at least one situation."""
     for situation, _, launch in launches(subject):
         expect(launch.argv, f"launch() with {situation} has an empty argv")
         EngineLaunch.model_validate(launch.model_dump())
@@ -141,7 +141,7 @@ def _difference(one: EngineLaunch, other: EngineLaunch) -> str:
 
 
 def argv(subject: Subject) -> None:
-    """A command line for execve: texts that are not empty, and no shell that would read them again."""
+    """argv is ready for execve: no empty arguments, no shell syntax, no shell."""
     for situation, _, launch in launches(subject):
         if launch.refusals:
             continue  # it will not be run
@@ -157,7 +157,7 @@ def argv(subject: Subject) -> None:
 
 
 def environment(subject: Subject) -> None:
-    """Names and texts that execve takes, nothing of the supervisor's, and what the settings say gets through."""
+    """The environment is valid for execve, has none of systemd's variables, and includes the configured env."""
     for situation, _, launch in launches(subject):
         for key, value in launch.env.items():
             expect(_ENV_NAME.fullmatch(key), f"env with {situation}: {key!r} is no name of a variable")
@@ -225,7 +225,7 @@ def _content(launch: EngineLaunch, path: str) -> str:
 
 
 def files(subject: Subject) -> None:
-    """Absolute paths, octal modes that strangers cannot write, each path once."""
+    """Files have unique absolute paths and octal modes, and are not world-writable."""
     for situation, _, launch in launches(subject):
         paths = [f.path for f in launch.files]
         expect(len(paths) == len(set(paths)), f"files with {situation}: a path comes twice")
@@ -241,7 +241,7 @@ def files(subject: Subject) -> None:
 
 
 def readiness(subject: Subject) -> None:
-    """A probe, and an end to the wait."""
+    """Readiness has a probe and finite timeouts."""
     for situation, _, launch in launches(subject):
         ready = launch.readiness
         if launch.serves_http:
@@ -257,7 +257,7 @@ def readiness(subject: Subject) -> None:
 
 
 def ending(subject: Subject) -> None:
-    """A stop that comes to an end, restarts with a limit, and no fatal pattern that fits every line."""
+    """Stopping has a timeout, restarts have a limit, and no fatal pattern matches every line."""
     for situation, _, launch in launches(subject):
         stop, restart = launch.stop, launch.restart
         expect(stop.signal in signal.Signals.__members__, f"stop.signal with {situation} is {stop.signal!r}")
@@ -282,7 +282,7 @@ def _remarks(launch: EngineLaunch) -> list[Note | Refusal]:
 
 
 def remarks(subject: Subject) -> None:
-    """Notes and refusals have stable codes and say something."""
+    """Notes and refusals have a stable code and a message."""
     for situation, _, launch in launches(subject):
         for remark in _remarks(launch):
             expect(
@@ -298,27 +298,27 @@ def unknown_args(subject: Subject) -> None:
     for args in ({_UNKNOWN_ARG: 1}, {_UNKNOWN_ARG: "x"}, {_UNKNOWN_ARG: True}, {_UNKNOWN_ARG: {"a": [1]}}):
         asked = context.model_copy(update={"args": args})
         launch = ask(f"launch() with args {args}", functools.partial(subject.driver.launch, asked))
-        said = [r.message for r in _remarks(launch)] + list(launch.argv)
-        known = any(_UNKNOWN_ARG in text or _UNKNOWN_ARG.replace("-", "_") in text for text in said)
+        texts = [r.message for r in _remarks(launch)] + list(launch.argv)
+        known = any(_UNKNOWN_ARG in text or _UNKNOWN_ARG.replace("-", "_") in text for text in texts)
         expect(known, f"args {args} is dropped: it is in no refusal, no note and not in argv")
 
 
 def unknown_version(subject: Subject) -> None:
-    """A version outside ``versions`` is said."""
+    """A version outside ``versions`` gets a note or a refusal."""
     driver = subject.driver
     if not driver.versions:
         return
     context: EngineContext = engine_context(version="0.0.0.dev0")
     launch = ask("launch() with version 0.0.0.dev0", lambda: driver.launch(context))
-    said = [r.message for r in _remarks(launch)]
+    texts = [r.message for r in _remarks(launch)]
     expect(
-        any("0.0.0.dev0" in text for text in said),
+        any("0.0.0.dev0" in text for text in texts),
         f"version 0.0.0.dev0 is not in {driver.versions!r} and no note or refusal says so",
     )
 
 
 def profile(subject: Subject) -> None:
-    """The engine takes what the driver passes, by the profile that the driver itself brings."""
+    """The options that the driver passes are valid according to its own profile."""
     driver = subject.driver
     if not hasattr(driver, "profile"):
         return

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 
 @dataclasses.dataclass(frozen=True)
-class Chosen:
-    """What the command line names: a driver, where its plugin is if not installed, recorded texts of its engine."""
+class PluginOptions:
+    """The command-line options: driver name, module (if not installed), and files of recorded engine output."""
 
     name: str
     module: str = ""
@@ -26,7 +26,7 @@ class Chosen:
     output_files: tuple[Path, ...] = ()
 
 
-def chosen_plugin(config: pytest.Config) -> Chosen | None:
+def plugin_options(config: pytest.Config) -> PluginOptions | None:
     """The options of this pytest run; ``None`` without ``--kvtierd-plugin``.
 
     Paths count from where pytest was started, else from its root directory (for options in a project's addopts).
@@ -40,7 +40,7 @@ def chosen_plugin(config: pytest.Config) -> Chosen | None:
         started = config.invocation_params.dir
         return tuple(started / p if (started / p).exists() else config.rootpath / p for p in given)
 
-    return Chosen(
+    return PluginOptions(
         name,
         config.getoption("kvtierd_plugin_module") or "",
         paths("kvtierd_plugin_metrics"),
@@ -48,16 +48,16 @@ def chosen_plugin(config: pytest.Config) -> Chosen | None:
     )
 
 
-def load_chosen(chosen: Chosen) -> tuple[Subject | None, str]:
+def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
     """The driver with its texts, or why there is none."""
-    entries = [EntryPoint(chosen.name, chosen.module, ENTRY_POINT_GROUP)] if chosen.module else None
+    entries = [EntryPoint(options.name, options.module, ENTRY_POINT_GROUP)] if options.module else None
     found = load_plugins(entries)
     try:
-        driver = found.driver(chosen.name)
-        metrics = tuple(p.read_text(encoding="utf-8") for p in chosen.metrics_files)
+        driver = found.driver(options.name)
+        metrics = tuple(p.read_text(encoding="utf-8") for p in options.metrics_files)
         lines = tuple(
             line
-            for p in chosen.output_files
+            for p in options.output_files
             for line in p.read_text(encoding="utf-8", errors="replace").splitlines()
         )
     except PluginError as error:

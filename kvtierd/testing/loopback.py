@@ -1,4 +1,4 @@
-"""The HTTP server under the fakes: a free port of the loopback address, threads that end with it, bounded waits."""
+"""The threaded HTTP server on a loopback port on which the fakes are built."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, Self
 from urllib.parse import urlsplit
 
 _MAX_BODY_BYTES = 4 * 1024**2
-_MAX_REMEMBERED = 1000
-_LONGEST_WAIT_SECONDS = 30.0
+_MAX_REQUESTS = 1000
+_MAX_WAIT_SECONDS = 30.0
 
 
 class Request(NamedTuple):
@@ -32,7 +32,7 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """One answer. ``delay_seconds`` pass before its first byte; ``no_body`` sends the head alone and hangs up."""
+    """A response. It is sent after ``delay_seconds``; ``no_body`` sends only the headers and disconnects."""
 
     status: int = 200
     body: bytes = b""
@@ -49,7 +49,7 @@ class LoopbackServer:
     """
 
     def __init__(self, *, port: int = 0) -> None:
-        self.requests: deque[Request] = deque(maxlen=_MAX_REMEMBERED)
+        self.requests: deque[Request] = deque(maxlen=_MAX_REQUESTS)
         self._running = threading.Event()
         self._running.set()
         self._closed = threading.Event()
@@ -63,7 +63,7 @@ class LoopbackServer:
         self._thread.start()
 
     def answer(self, request: Request) -> Answer:
-        """What to answer. Called in a thread of the connection's own."""
+        """Returns the response to a request. Runs in the connection's thread."""
         raise NotImplementedError
 
     def freeze(self) -> None:
@@ -71,7 +71,7 @@ class LoopbackServer:
         self._running.clear()
 
     def thaw(self) -> None:
-        """Answers again."""
+        """Resumes answering after :meth:`freeze`."""
         self._running.set()
 
     def close(self) -> None:
@@ -93,10 +93,10 @@ class LoopbackServer:
 
     def _handle(self, request: Request) -> Answer:
         self.requests.append(request)
-        self._running.wait(_LONGEST_WAIT_SECONDS)
+        self._running.wait(_MAX_WAIT_SECONDS)
         answer = self.answer(request)
         if answer.delay_seconds > 0:
-            self._closed.wait(min(answer.delay_seconds, _LONGEST_WAIT_SECONDS))
+            self._closed.wait(min(answer.delay_seconds, _MAX_WAIT_SECONDS))
         return answer
 
 
@@ -129,12 +129,12 @@ class _Server(ThreadingHTTPServer):
                 connection.shutdown(socket.SHUT_RDWR)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that hung up is nothing to print."""
+        """Suppresses the traceback for a client that disconnected."""
 
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    timeout = _LONGEST_WAIT_SECONDS
+    timeout = _MAX_WAIT_SECONDS
     server: _Server
 
     def _any(self) -> None:
@@ -165,4 +165,4 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_POST = do_PUT = do_DELETE = do_HEAD = _any  # noqa: N815 - the standard library's names
 
     def log_message(self, *_: Any) -> None:
-        """Quiet: tests print enough."""
+        """Suppresses the access log of the base class."""

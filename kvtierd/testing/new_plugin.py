@@ -22,10 +22,10 @@ _MAX_NAME_CHARS = 40
 
 
 def check_name(name: str) -> None:
-    """The name is fit for a driver and not taken.
+    """Checks that the name is valid for a driver and not in use.
 
     Raises:
-        UsageError: it is not; says what would be.
+        UsageError: it is invalid or in use.
     """
     if not NAME.fullmatch(name) or len(name) > _MAX_NAME_CHARS:
         raise UsageError(

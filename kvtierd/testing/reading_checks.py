@@ -1,4 +1,4 @@
-"""Rules for what a driver reads (metrics, output, answers) and for what it asks of its engine."""
+"""Conformance checks for a driver's parsers and HTTP calls. A failed check shows its docstring to the user."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _figures(seen: EngineObservation) -> Iterator[tuple[str, float]]:
 
 
 def observe_hostile(subject: Subject) -> None:
-    """Whatever answers on the metrics' address: an observation or ValueError, no other exception."""
+    """For any input, observe() returns an observation or raises ValueError."""
     for what, text in hostile_metrics():
         _observe(subject, what, text)
 
@@ -78,7 +78,7 @@ def observe_quick(subject: Subject) -> None:
 
 
 def observe_nothing(subject: Subject) -> None:
-    """A text without the engine's metrics has no figures, and no zeros."""
+    """A text without the engine's metrics yields None for every value, never zero."""
     for what, text in itertools.islice(hostile_metrics(), 6):
         seen = _observe(subject, what, text)
         figures = dict(_figures(seen)) if seen else {}
@@ -175,7 +175,7 @@ def read_line_quick(subject: Subject) -> None:
 
 
 def read_line_half(subject: Subject) -> None:
-    """A line that was cut says what the whole line says, or nothing: never another number."""
+    """A truncated line yields the same values as the whole line, or none."""
     for line in (*subject.lines, *OUTPUT_LINES):
         whole = _read_line(subject, repr(line), line)
         figures = dict(_figures(whole)) if whole else {}
@@ -192,7 +192,7 @@ def read_line_half(subject: Subject) -> None:
 
 
 def read_line_harmless(subject: Subject) -> None:
-    """Ordinary lines are no fatal signs: a fatal sign degrades the engine."""
+    """Ordinary lines are not reported as fatal, which would mark the engine as degraded."""
     for line in (*HARMLESS_LINES, *OUTPUT_LINES):
         seen = _read_line(subject, repr(line), line)
         expect(seen is None or seen.fatal is None, f"read_line() takes {line!r} for fatal")
@@ -223,7 +223,7 @@ def metrics_url(subject: Subject) -> None:
 
 
 def generation(subject: Subject) -> None:
-    """A request that can be sent."""
+    """generation() is pure and returns a valid HTTP call."""
     for situation, context in situations(subject.driver):
         with watched() as touched:
             call = ask(
@@ -288,7 +288,7 @@ def flush(subject: Subject) -> None:
 
 
 def l3_switch(subject: Subject) -> None:
-    """Off unless the operator wants it. Both calls or neither, each with a reason; a key in a private file of the launch."""
+    """Switching L3 is opt-in, works both ways or is refused with a reason, and keeps its key in a private file."""
     driver = subject.driver
     for situation, context in situations(driver):
         for wanted in (False, True):

@@ -1,4 +1,4 @@
-"""What is checked, in which situations, and how a check says no."""
+"""The driver under test, the situations it is tested in, and the assertions of the conformance checks."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def expect(holds: object, message: str) -> None:
 
 
 def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS) -> ResultT:
-    """The driver's answer; any exception and any delay is a nonconformity."""
+    """Calls the driver; an exception or a timeout is a nonconformity."""
     try:
         return timed(call, seconds)
     except TookTooLongError as error:
@@ -76,7 +76,7 @@ def ask_or_refusal(
 
 
 def same_type(what: str, answer: object, expected: type) -> None:
-    """The answer has exactly the type that the protocol says."""
+    """Asserts that the result has the type that the protocol declares."""
     expect(isinstance(answer, expected), f"{what} returned {type(answer).__name__}, not {expected.__name__}")
 
 

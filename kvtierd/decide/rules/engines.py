@@ -1,7 +1,8 @@
-"""PURE: engines that lost their way to the pool, or whose loads from it fail.
+"""Rules for engines that lost their registration with the pool, or whose KV loads fail.
 
-A failed load can lead to wrong output in the engine (seen in public reports), so the first one is said and a series of
-them takes L3 away: a cold cache is the lesser evil. What all engines suffer at once is not any engine's fault.
+A failed load can make an engine produce wrong output (seen in public reports). So the first failure is reported and
+repeated ones detach L3: a cold cache does less harm. A failure of all engines at once is not blamed on any one of
+them.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.decide.finding import Finding
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import (
     POOL,
     Action,
@@ -29,7 +30,9 @@ from kvtierd.settings.policy import PolicySettings
 MAX_WAIT_SECONDS = 86400.0
 
 
-def engine_unregistered(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
+def engine_unregistered(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
     """A ready engine that has no links with the MetaService."""
     rule = "engine-unregistered"
     using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
@@ -44,8 +47,10 @@ def engine_unregistered(snapshot: Snapshot, policy: PolicySettings, _history: Hi
             yield Finding(rule, engine.unit, "unknown", "whether it is registered cannot be seen")
         elif engine.registered:
             yield Finding(rule, engine.unit, "clear", "it is registered with the MetaService")
-        elif _pool_away(snapshot):
-            yield Finding(rule, engine.unit, "unknown", f"it is not registered; but {_pool_away(snapshot)}")
+        elif _pool_problem(snapshot):
+            yield Finding(
+                rule, engine.unit, "unknown", f"it is not registered; but {_pool_problem(snapshot)}"
+            )
         else:
             text = f"{engine.unit} is ready and has no registration with the MetaService"
             action: Action
@@ -55,7 +60,7 @@ def engine_unregistered(snapshot: Snapshot, policy: PolicySettings, _history: Hi
                     " MetaService, not the engines"
                 )
             else:
-                action = _cure(
+                action = _remedy(
                     engine,
                     policy.unregistered,
                     "it lost its registration: kvtierctl restart brings it back",
@@ -66,7 +71,7 @@ def engine_unregistered(snapshot: Snapshot, policy: PolicySettings, _history: Hi
             )  # fmt: skip
 
 
-def _pool_away(snapshot: Snapshot) -> str:
+def _pool_problem(snapshot: Snapshot) -> str:
     if not snapshot.master:
         return "there is no master"
     if snapshot.is_master and (snapshot.pool is None or snapshot.pool.hung_seconds):
@@ -74,7 +79,7 @@ def _pool_away(snapshot: Snapshot) -> str:
     return ""
 
 
-def _cure(engine: EngineSnapshot, how: str, advice: str) -> Action:
+def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
     if how == "advise":
         return Advise(f"{engine.unit}: {advice}")
     if how == "detach" and engine.can_switch_l3:
@@ -83,7 +88,7 @@ def _cure(engine: EngineSnapshot, how: str, advice: str) -> Action:
 
 
 def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
-    """Engines whose loads go on failing, and how many use the pool and can be seen."""
+    """Engines whose loads keep failing, and the number of pool users with usable metrics."""
     seen = [
         e
         for e in snapshot.engines
@@ -97,11 +102,11 @@ def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSna
     return bad, len(seen)
 
 
-def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
-    """Loads from L3 that failed: said at the first, acted on when they go on."""
+def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Reports the first failed load from L3, and acts when failures continue."""
     rule = "failed-loads"
     bad, seen = _failing(snapshot, policy)
-    left = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
+    purge_instead = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
     for engine in snapshot.engines:
         first = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
@@ -121,23 +126,23 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: History) 
         if failed == 0:
             yield Finding(rule, engine.unit, "clear", text, key=first)
         else:
-            told = Advise(
+            advice = Advise(
                 f"{engine.unit} is degraded: a KV load failed. At {policy.failed_loads_most} within the window:"
                 f" {policy.failed_loads}"
             )
-            yield _finding(rule, engine, told, text, numbers, key=first)
+            yield _finding(rule, engine, advice, text, numbers, key=first)
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, "clear", text)
         elif failed < policy.failed_loads_most:
             yield Finding(rule, engine.unit, "between", text)
-        elif left:
+        elif purge_instead:
             yield Finding(
-                rule, engine.unit, "clear", f"{text}; so do all: failed-loads-everywhere sees to it"
+                rule, engine.unit, "clear", f"{text}; all engines are affected: see failed-loads-everywhere"
             )
         else:
             yield _finding(
                 rule, engine,
-                _cure(engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"),
+                _remedy(engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"),
                 text, numbers, severity="error", urgent=True,
                 expected="no more failed loads; without L3 it computes what it would have loaded",
                 verified_by="its count of failed loads stands still",
@@ -145,7 +150,7 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: History) 
 
 
 def failed_loads_everywhere(
-    snapshot: Snapshot, policy: PolicySettings, _history: History
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
     """All engines' loads fail: the pool is at fault."""
     rule = "failed-loads-everywhere"
@@ -182,32 +187,32 @@ def failed_loads_everywhere(
         )
 
 
-def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
-    """An engine whose L3 was taken away by a rule gets it back after a while, later each time."""
+def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
+    """Reattaches an L3 that a rule detached, with exponential back-off."""
     rule = "l3-attach"
     for engine in snapshot.engines:
-        kept = history.detached.get(engine.unit)
+        detached = history.detached.get(engine.unit)
         why = engine_problem(engine, snapshot, policy)
-        if kept is None or kept.attached or not engine.l3_detached:
+        if detached is None or detached.attached or not engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "no rule has detached its L3")
             continue
-        if why or not engine.can_switch_l3 or _pool_away(snapshot):
+        if why or not engine.can_switch_l3 or _pool_problem(snapshot):
             yield Finding(
                 rule,
                 engine.unit,
                 "unknown",
-                why or _pool_away(snapshot) or "its L3 cannot be switched while it runs",
+                why or _pool_problem(snapshot) or "its L3 cannot be switched while it runs",
             )
             continue
-        wait = min(policy.attach_after * 2 ** min(kept.times - 1, 20), MAX_WAIT_SECONDS)
-        gone = snapshot.now_seconds - kept.at_seconds
-        text = f"{engine.unit} has been without L3 for {format_duration(max(gone, 0.0))} of {format_duration(wait)}"
+        wait = min(policy.attach_after * 2 ** min(detached.times - 1, 20), MAX_WAIT_SECONDS)
+        elapsed = snapshot.now_seconds - detached.at_seconds
+        text = f"{engine.unit} has been without L3 for {format_duration(max(elapsed, 0.0))} of {format_duration(wait)}"
         failed = known(engine.failed_loads_windows.get(policy.window_seconds))
-        if gone < wait or failed:
+        if elapsed < wait or failed:
             yield Finding(rule, engine.unit, "between", text)
         else:
             yield _finding(
-                rule, engine, AttachL3(engine.unit), text, {"detached_times": kept.times}, severity="info",
+                rule, engine, AttachL3(engine.unit), text, {"detached_times": detached.times}, severity="info",
                 expected="it finds blocks in L3 again", verified_by="lookups in L3, and no failed loads",
             )  # fmt: skip
 

@@ -1,19 +1,19 @@
-"""PURE: a hung engine is restarted. ``observe.hangs.detector`` says which engines hang."""
+"""The rule that restarts hung engines. ``observe.hangs.detector`` detects them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from kvtierd.decide.finding import Finding
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.decide.rules.readings import unit_group
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.settings.policy import PolicySettings
 
 
-def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: History) -> Iterator[Finding]:
-    """Without a drain: its requests would never end."""
+def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Restarts without draining, since the engine's requests would never finish."""
     rule = "engine-hung"
     for engine in snapshot.engines:
         if engine.instance is None:

@@ -1,6 +1,6 @@
-"""PURE: tiers that give nothing: no hits in L3 although prefixes repeat, an L2 that costs more than it gives.
+"""Rules for ineffective tiers: no L3 hits although prefixes repeat, or an L2 that is not worth its memory.
 
-Both are for a person to cure: they come from settings. The rules name the cause as far as it can be seen.
+Both come from the configuration, so these rules only advise, naming the cause where it can be detected.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 
 from kvtierd.decide.finding import Finding
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import Advise, Proposal
 from kvtierd.decide.rules.readings import engine_problem, known, pool_of, tier_of, tokens, unit_group
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
@@ -18,8 +18,8 @@ from kvtierd.settings.policy import PolicySettings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Identity:
-    """What an engine makes its keys from."""
+class _KeyParameters:
+    """The parameters that go into an engine's cache keys."""
 
     where: str
     group: str
@@ -28,7 +28,7 @@ class _Identity:
     block_tokens: int | None
 
 
-def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
+def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """L3 is asked for much and never hits, while L1 or L2 show that prefixes repeat."""
     rule = "zero-hits"
     for engine in snapshot.engines:
@@ -69,8 +69,8 @@ def _repeats(engine: EngineSnapshot) -> float | None:
 
 
 def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why, in words: the surest cause first."""
-    own = _Identity(engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens)
+    """The most certain of the detectable causes, as text."""
+    own = _KeyParameters(engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens)
     others = list(_others(engine, snapshot))
     if own.hash_seed in {"", "random"}:
         return (
@@ -93,12 +93,12 @@ def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySe
     return _cause_in_pool(snapshot, policy)
 
 
-def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_Identity]:
+def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_KeyParameters]:
     for e in snapshot.engines:
         if e.unit != engine.unit:
-            yield _Identity(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
+            yield _KeyParameters(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
     for o in snapshot.engines_elsewhere:
-        yield _Identity(f"{o.unit} on {o.node}", o.group, o.hash_seed, o.model, o.block_tokens)
+        yield _KeyParameters(f"{o.unit} on {o.node}", o.group, o.hash_seed, o.model, o.block_tokens)
 
 
 def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
@@ -119,10 +119,10 @@ def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
     )
 
 
-def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
+def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """Host memory in L2 that hits far less than the same memory does in the pool.
 
-    The node's own hits are held against the whole pool, which speaks for L2 where there are other nodes.
+    This node's hits are divided by the capacity of the whole pool, which favours L2 in a cluster.
     """
     rule = "l2-costs"
     pool = pool_of(snapshot, policy)
@@ -141,19 +141,22 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: History) -> I
             continue
         if asked < policy.zero_hits_tokens:
             yield Finding(
-                rule, engine.unit, "clear", f"{asked:.0f} tokens asked of L2 within an hour say nothing"
+                rule,
+                engine.unit,
+                "clear",
+                f"{asked:.0f} tokens looked up in L2 within an hour are too few to judge",
             )
             continue
         rate = min(hit / asked, 1.0)
-        given = hit * GIB / engine.l2_capacity_bytes
-        pool_gives = pool_hit * GIB / capacity
+        l2_per_gib = hit * GIB / engine.l2_capacity_bytes
+        pool_per_gib = pool_hit * GIB / capacity
         text = (
-            f"L2 of {engine.unit} ({format_size(engine.l2_capacity_bytes)}) hits {rate:.1%}: {given:.0f} tokens per GiB and"
-            f" hour, the pool {pool_gives:.0f}"
+            f"L2 of {engine.unit} ({format_size(engine.l2_capacity_bytes)}) hits {rate:.1%}: {l2_per_gib:.0f}"
+            f" tokens per GiB and hour, the pool {pool_per_gib:.0f}"
         )
-        if rate >= 2 * policy.l2_hit_rate or pool_gives < given:
+        if rate >= 2 * policy.l2_hit_rate or pool_per_gib < l2_per_gib:
             yield Finding(rule, engine.unit, "clear", text)
-        elif rate >= policy.l2_hit_rate or pool_gives < policy.l2_ratio * given or pool_gives == 0:
+        elif rate >= policy.l2_hit_rate or pool_per_gib < policy.l2_ratio * l2_per_gib or pool_per_gib == 0:
             yield Finding(rule, engine.unit, "between", text)
         else:
             advice = Advise(
@@ -162,5 +165,5 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: History) -> I
             )
             yield Finding(rule, engine.unit, "holds", text, Proposal(
                 rule, engine.unit, advice, text, severity="info", group=unit_group(engine),
-                numbers={"l2_hit_rate": rate, "l2_tokens_per_gib": given, "pool_tokens_per_gib": pool_gives},
+                numbers={"l2_hit_rate": rate, "l2_tokens_per_gib": l2_per_gib, "pool_tokens_per_gib": pool_per_gib},
             ))  # fmt: skip

@@ -1,4 +1,4 @@
-"""PURE: a MetaService that hangs, or that refuses allocations though there is room.
+"""Rules for a MetaService that hangs, or that refuses allocations despite free space.
 
 The supervisor kills one that fails its probes for 10 seconds. These rules are for what it does not see: probes that
 still pass, or an operator who changed them.
@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.decide.finding import Finding
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import POOL, Advise, Proposal, RestartUnit
 from kvtierd.decide.rules.readings import known, share, watched_pool
-from kvtierd.decide.rules.thresholds import LEAST_ALLOCATIONS
+from kvtierd.decide.rules.thresholds import MIN_ALLOCATIONS
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID
 from kvtierd.quantities import format_duration
@@ -22,8 +22,8 @@ ROOM_SHARE = 0.8  # of evict_low: below it there is room, and no reason for an a
 DEFAULT_LOW_PERCENT = 80
 
 
-def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
-    """It runs and does not answer."""
+def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Restarts a MetaService that is running but does not respond."""
     rule = "meta-hung"
     pool = snapshot.pool
     hung = None if pool is None else known(pool.hung_seconds)
@@ -46,7 +46,7 @@ def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: History) -> 
         ))  # fmt: skip
 
 
-def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
+def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """Allocations fail though there is room for them."""
     rule = "alloc-failing"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
@@ -62,7 +62,7 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: History)
     if capacity is None or asked is None or failed is None:
         yield Finding(rule, POOL, "unknown", "capacity or allocations are not known")
         return
-    if asked < LEAST_ALLOCATIONS:
+    if asked < MIN_ALLOCATIONS:
         yield Finding(rule, POOL, "clear", f"{asked:.0f} allocations in the window")
         return
     failing = share(failed, asked) or 0.0
@@ -88,7 +88,7 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: History)
     text = f"{text} at {use:.0%} use"
     if 100 * use >= low * ROOM_SHARE:
         yield Finding(
-            rule, POOL, "clear", f"{text}: for lack of room, which thresholds and pool-small see to"
+            rule, POOL, "clear", f"{text}: for lack of room, which the rules thresholds and pool-small handle"
         )
         return
     yield Finding(rule, POOL, "holds", text, Proposal(

@@ -1,7 +1,7 @@
-"""PURE: is the pool as large as its traffic needs, and is its memory where it is needed?
+"""Rules for the size of the pool and its distribution over the hosts.
 
-A pool is too small when it turns over often *and* misses much: turnover alone is what a scan makes, and a scan misses in
-any pool. So a growth is also on trial (``decider``): two in a row that did not raise the hit rate end the growing.
+A pool is too small when it has both a high turnover and a low hit rate. A scan causes both in a pool of any size, so
+each growth is evaluated afterwards (``history``): two in a row that do not raise the hit rate suspend growth.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.decide.finding import Finding
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import (
     POOL,
     Action,
@@ -26,15 +26,15 @@ from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
 from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 
-CLEAR_HIT_RATE = 0.05  # so much above grow_hit_rate it is over
-IDLE_TURNOVERS = 0.05  # an hour: less is no eviction to speak of
-IDLE_USE_AFTER = 0.6  # the pool may be so full after a holder has gone
+CLEAR_HIT_RATE = 0.05  # pool-small clears this far above grow_hit_rate
+IDLE_TURNOVERS = 0.05  # per hour; less counts as no eviction
+IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
 SHORT_CLEAR = 1.25  # of the reserve
 UNBALANCED_CLEAR = 0.6  # of the difference at which it fires
-LEAST_STEP = 0.5  # of the step: a smaller holder is not worth a rank
+MIN_STEP = 0.5  # of the step: a smaller holder is not worth a rank
 
 
-def pool_small(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
+def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
     """Sustained turnover with a poor or falling hit rate."""
     rule = "pool-small"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
@@ -43,7 +43,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: History) -> 
         return
     pool, window = watched
     hour = pool.windows.get(HOUR_SECONDS) if policy.window_seconds < HOUR_SECONDS else None
-    # Eviction comes in bursts of a tenth of the pool, so a short window sees none or too much of it: the hour, once there.
+    # Eviction comes in bursts of a tenth of the pool, which distorts short windows: prefer the hour.
     turnovers = known((hour or window).turnovers_per_hour)
     queries, rate = known(window.query_keys), hit_rate(window)
     capacity = known(pool.capacity_bytes)
@@ -51,7 +51,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: History) -> 
         yield Finding(rule, POOL, "unknown", "turnovers, lookups or capacity are not known")
         return
     if queries < policy.min_queries or rate is None:
-        yield Finding(rule, POOL, "clear", f"{queries:.0f} keys looked up say nothing about the hit rate")
+        yield Finding(rule, POOL, "clear", f"{queries:.0f} key lookups are too few to judge the hit rate")
         return
     before = hit_rate(hour)
     drop = 0.0 if before is None else before - rate
@@ -68,7 +68,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: History) -> 
         yield Finding(rule, POOL, "between", f"{text}, but nothing is evicted now")
     elif history.trial is not None:
         yield Finding(
-            rule, POOL, "holds", text, waiting="whether the last growth is of use is still being measured",
+            rule, POOL, "holds", text, waiting="the effect of the last growth is still being measured",
             until_seconds=history.trial.at_seconds + history.trial.wait_seconds,
         )  # fmt: skip
     else:
@@ -85,7 +85,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: History) -> 
 def _grow(
     snapshot: Snapshot,
     policy: PolicySettings,
-    history: History,
+    history: ActionHistory,
     text: str,
     step: int,
     numbers: dict[str, float | int | str],
@@ -97,7 +97,7 @@ def _grow(
             "see which engine asks for what never comes back"
         )
     else:
-        place = place_for_holder(snapshot, policy, history, step, least_bytes=int(step * LEAST_STEP))
+        place = place_for_holder(snapshot, policy, history, step, min_bytes=int(step * MIN_STEP))
         if isinstance(place, AddHolder):
             action = place
         elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
@@ -110,7 +110,7 @@ def _grow(
     )  # fmt: skip
 
 
-def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
+def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """Hardly used and nothing evicted: an added holder can go back to its host."""
     rule = "pool-idle"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
@@ -147,8 +147,8 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: History) -> 
     )  # fmt: skip
 
 
-def host_short(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
-    """A host has less memory than must stay for it: an added holder there goes, or moves to a host with room."""
+def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
+    """Removes or moves an added holder from a host whose available memory is below its reserve."""
     rule = "host-short"
     pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
@@ -161,7 +161,7 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: History) -> 
             continue
         text = (
             f"{host.node} has {format_size(int(available))} available, {format_size(host.headroom_bytes)}"
-            " must stay for it"
+            " must stay available"
         )
         if available >= host.headroom_bytes * SHORT_CLEAR:
             yield Finding(rule, POOL, "clear", text, key=host.node)
@@ -177,7 +177,7 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: History) -> 
 
 
 def _relieve(
-    host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: History
+    host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
 ) -> Action:
     victim = holder_to_relieve(
         host, pool, host.headroom_bytes * SHORT_CLEAR - (known(host.available_bytes) or 0)
@@ -190,14 +190,14 @@ def _relieve(
     turnovers = known(window.turnovers_per_hour) if window else None
     if victim.bytes and turnovers is not None and turnovers >= policy.grow_turnovers / 2:
         place = place_for_holder(
-            snapshot, policy, history, victim.bytes, least_bytes=int(victim.bytes * LEAST_STEP), but=host.node
+            snapshot, policy, history, victim.bytes, min_bytes=int(victim.bytes * MIN_STEP), exclude=host.node
         )
         if isinstance(place, AddHolder):
             return Rebalance(place, victim.removal)
     return victim.removal
 
 
-def pool_unbalanced(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
+def pool_unbalanced(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
     """One node's segments are full and evict while another's have room."""
     rule = "pool-unbalanced"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
@@ -208,15 +208,15 @@ def pool_unbalanced(snapshot: Snapshot, policy: PolicySettings, history: History
     uses = _use_by_node(pool)
     evicted = known(window.evicted_keys_per_second)
     if uses is None or evicted is None:
-        yield Finding(rule, POOL, "unknown", "whose segments they are, or what is evicted, is not known")
+        yield Finding(rule, POOL, "unknown", "the segments' nodes or the eviction rate are not known")
         return
     if len(uses) < 2:
         yield Finding(rule, POOL, "clear", "one node has all segments")
         return
     (full, most), (idle, least) = max(uses.items(), key=_by_use), min(uses.items(), key=_by_use)
     text = f"{full} uses {most:.0%} of its part of the pool, {idle} {least:.0%}; {evicted:.1f} keys/s are evicted"
-    pressed = evicted > 0 or bool(known(window.failed_allocations))
-    if most - least < policy.unbalanced * UNBALANCED_CLEAR or not pressed:
+    under_pressure = evicted > 0 or bool(known(window.failed_allocations))
+    if most - least < policy.unbalanced * UNBALANCED_CLEAR or not under_pressure:
         yield Finding(rule, POOL, "clear", text)
     elif most - least < policy.unbalanced:
         yield Finding(rule, POOL, "between", text)
@@ -244,12 +244,17 @@ def _use_by_node(pool: PoolSnapshot) -> dict[str, float] | None:
 
 
 def _balance(
-    full: str, idle: str, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: History
+    full: str,
+    idle: str,
+    pool: PoolSnapshot,
+    snapshot: Snapshot,
+    policy: PolicySettings,
+    history: ActionHistory,
 ) -> Action:
     host = next((h for h in hosts_of(snapshot, policy) if h.node == idle), None)
     spare = next((h for h in holders_of(host, pool) if h.bytes), None) if host else None
     size = spare.bytes if spare else step_bytes(pool.capacity_bytes or 0, policy)
-    place = place_for_holder(snapshot, policy, history, size, least_bytes=int(size * LEAST_STEP), on=full)
+    place = place_for_holder(snapshot, policy, history, size, min_bytes=int(size * MIN_STEP), only=full)
     if not isinstance(place, AddHolder):
         return Advise(
             f"the pool's memory is on {idle} and its writers on {full}, which cannot take more: {place}; move an engine"
@@ -258,8 +263,8 @@ def _balance(
     return Rebalance(place, spare.removal) if spare else place
 
 
-def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: History) -> Iterator[Finding]:
-    """A host's memory lies idle for good while the pool evicts: the settings could give it to the pool."""
+def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Advises a larger pool when a host's memory stays unused while the pool evicts."""
     rule = "idle-memory"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
@@ -268,19 +273,19 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: History) -
     _, window = watched
     turnovers = known(window.turnovers_per_hour)
     for host in hosts_of(snapshot, policy):
-        room, of = known(host.room_bytes), share(host.room_bytes, host.total_bytes)
-        if turnovers is None or room is None or of is None:
+        room, room_share = known(host.room_bytes), share(host.room_bytes, host.total_bytes)
+        if turnovers is None or room is None or room_share is None:
             yield Finding(
                 rule, POOL, "unknown", f"{host.node}: room or turnovers are not known", key=host.node
             )
             continue
         text = (
-            f"{host.node} has room for {format_size(int(room))} more ({of:.0%} of its memory) while the pool turns over"
-            f" {turnovers:.2f} times an hour"
+            f"{host.node} has room for {format_size(int(room))} more ({room_share:.0%} of its memory)"
+            f" while the pool turns over {turnovers:.2f} times an hour"
         )
-        if turnovers < policy.grow_turnovers / 8 or of < policy.idle_room / 2:
+        if turnovers < policy.grow_turnovers / 8 or room_share < policy.idle_room / 2:
             yield Finding(rule, POOL, "clear", text, key=host.node)
-        elif turnovers < policy.grow_turnovers / 4 or of < policy.idle_room:
+        elif turnovers < policy.grow_turnovers / 4 or room_share < policy.idle_room:
             yield Finding(rule, POOL, "between", text, key=host.node)
         else:
             yield _finding(

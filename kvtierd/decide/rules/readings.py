@@ -25,14 +25,14 @@ _FUTURE_SECONDS = 1.0  # a sample from further in the future was timed by anothe
 
 
 def known(value: float | None) -> float | None:
-    """The number, unless it cannot be one."""
+    """The value if it is finite and not negative, else ``None``."""
     if value is None or not math.isfinite(value) or value < 0:
         return None
     return value
 
 
 def share(part: float | None, whole: float | None) -> float | None:
-    """A part of a whole, 0 to 1; unknown when either is, or when the whole is nothing."""
+    """``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
     part, whole = known(part), known(whole)
     if part is None or not whole:
         return None
@@ -40,7 +40,7 @@ def share(part: float | None, whole: float | None) -> float | None:
 
 
 def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why figures are too old to be acted on; "" when they are not."""
+    """Why a sample is too old to act on; "" if it is fresh."""
     if at_seconds is None or not math.isfinite(at_seconds):
         return f"{what} has not been seen yet"
     age = snapshot.now_seconds - at_seconds
@@ -86,7 +86,7 @@ def hit_rate(window: PoolWindow | None) -> float | None:
 
 
 def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why an engine's figures say nothing now; "" when they do."""
+    """Why an engine's metrics cannot be used now; "" if they can."""
     if engine.instance is None:
         return "it does not run"
     if not engine.ready:
@@ -102,14 +102,14 @@ def tier_of(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | No
 
 
 def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
-    """Tokens asked for and found; unknown unless they are numbers that can be."""
+    """Queried and hit tokens, each ``None`` if unknown."""
     if window is None:
         return None, None
     return known(window.query_tokens), known(window.hit_tokens)
 
 
 def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
-    """The hosts whose memory is known as it is now, this one first."""
+    """The hosts that have a fresh sample, this one first."""
     for host in (*((snapshot.host,) if snapshot.host else ()), *sorted(snapshot.peers, key=lambda p: p.node)):
         if not age_problem(host.node, host.at_seconds, snapshot, policy):
             yield host

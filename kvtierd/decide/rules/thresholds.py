@@ -1,8 +1,8 @@
-"""PURE: do the eviction thresholds fit the size of the values?
+"""The rule that fits the eviction thresholds to the size of the values.
 
-A put is refused when the value finds no room, and eviction begins only above ``evict_high``. So the room above
-``evict_high``, of one segment, must hold some values: at 99 % a value of 1 % of the segment never leads to an eviction, it
-fails, again and again. The other way round, what lies above the threshold is memory that nobody uses.
+A put fails when the value does not fit, and eviction starts only above ``evict_high``. So each segment needs space
+for several values above that threshold: at 99 %, a value of 1 % of the segment always fails and never triggers an
+eviction. On the other hand, memory above the threshold is unused.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator
 
 from kvtierd.decide.finding import Finding
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import POOL, Action, Advise, Proposal, SetThresholds, Severity, direction_of
 from kvtierd.decide.rules.readings import known, share, watched_pool
 from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow, Snapshot
@@ -19,14 +19,14 @@ from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 
 RULE = "thresholds"
-LEAST_ALLOCATIONS = 20  # fewer say nothing about how many fail
+MIN_ALLOCATIONS = 20  # minimum sample size for a failure rate
 STEP_PERCENT = 5
-RAISE_MARGIN = 2.0  # so many times what the values need must stay free after raising
-RAISE_TURNOVERS = 0.25  # an hour: a pool that evicts less gains nothing
+RAISE_MARGIN = 2.0  # this multiple of the needed headroom must stay free after raising
+RAISE_TURNOVERS = 0.25  # per hour: a pool that evicts less gains nothing
 
 
-def thresholds(snapshot: Snapshot, policy: PolicySettings, history: History) -> Iterator[Finding]:
-    """Lower them when values fail for lack of room above them; raise them when much is free for nothing."""
+def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
+    """Lowers the thresholds when allocations fail, and raises them when they leave more free than is needed."""
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(RULE, POOL, "unknown", watched, key="lower")
@@ -63,7 +63,7 @@ def _lower(
     use = share(pool.used_bytes, pool.capacity_bytes)
     if asked is None or use is None or (failing is None and asked > 0):
         return Finding(RULE, POOL, "unknown", "allocations or use are not known", key="lower")
-    if failing is None or asked < LEAST_ALLOCATIONS:
+    if failing is None or asked < MIN_ALLOCATIONS:
         return Finding(RULE, POOL, "clear", f"{asked:.0f} allocations in the window", key="lower")
     text = (
         f"{failing:.1%} of {asked:.0f} allocations failed at {use:.0%} use; eviction begins at {high} %, values of"
@@ -92,7 +92,7 @@ def _raise(
     pool: PoolSnapshot,
     window: PoolWindow,
     policy: PolicySettings,
-    history: History,
+    history: ActionHistory,
     high: int,
     low: int,
     need: float,
@@ -111,9 +111,13 @@ def _raise(
     )
     if failed or window.failed_allocations or wanted <= high or 100 - wanted < need * RAISE_MARGIN:
         refused = history.refused_high_percent
-        told = f"; at {refused} % they failed not long ago" if refused else ""
+        detail = f"; at {refused} % they failed not long ago" if refused else ""
         return Finding(
-            RULE, POOL, "clear", f"{100 - high} % are kept free; values need {need:.1f} %{told}", key="raise"
+            RULE,
+            POOL,
+            "clear",
+            f"{100 - high} % are kept free; values need {need:.1f} %{detail}",
+            key="raise",
         )
     if turnovers < RAISE_TURNOVERS:
         return Finding(RULE, POOL, "between", text, key="raise")

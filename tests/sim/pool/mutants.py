@@ -1,6 +1,6 @@
-"""``python -m tests.sim.pool.mutants``: what keeps the decider calm, taken out one thing at a time.
+"""``python -m tests.sim.pool.mutants``: disables the decider's safeguards one at a time.
 
-Each must break what is promised in the scenario that is named: what can be taken out unnoticed is tested by nothing.
+Each mutant must violate an invariant in its scenario; a surviving mutant shows an untested safeguard.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from unittest import mock
 
 from kvtierd.decide import limits
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.limits import Circumstances, Limits
 from kvtierd.decide.rules import readings
 from kvtierd.settings.policy import PolicySettings
@@ -47,16 +47,16 @@ def no_hold_for_a_short_host(_stack):
 @mutant("spikes of memory")
 def what_is_over_still_counts(stack):
     """A condition that has cleared keeps its time."""
-    real = Decider._weigh
+    real = Decider._evaluate
 
-    def weigh(self, rule, found, snapshot, around):
+    def evaluate(self, rule, found, snapshot, context):
         before = dict(self._since)
-        told = real(self, rule, found, snapshot, around)
+        explanation = real(self, rule, found, snapshot, context)
         if found.state == "clear" and found.name in before:
             self._since[found.name] = before[found.name]
-        return told
+        return explanation
 
-    stack.enter_context(mock.patch.object(Decider, "_weigh", weigh))
+    stack.enter_context(mock.patch.object(Decider, "_evaluate", evaluate))
 
 
 @mutant("lukewarm")
@@ -81,13 +81,13 @@ def no_budget(_stack):
 
 @mutant("engines get lost")
 def all_at_once(stack):
-    stack.enter_context(mock.patch.object(Limits, "_beside", return_value=None))
+    stack.enter_context(mock.patch.object(Limits, "_conflict", return_value=None))
 
 
 @mutant("scan")
 def growth_is_not_judged(stack):
     stack.enter_context(
-        mock.patch.object(History, "evaluate_trial", lambda self, *_: setattr(self, "trial", None))
+        mock.patch.object(ActionHistory, "evaluate_trial", lambda self, *_: setattr(self, "trial", None))
     )
 
 
@@ -113,8 +113,8 @@ def a_pause_is_overlooked(stack):
     )
 
 
-def hunt(name, seed=1):
-    """What is noticed; the hit rate is not compared."""
+def run_mutant(name, seed=1):
+    """The violations that this mutant causes; the hit rate is not compared."""
     scenario_name, function = MUTANTS[name]
     scenario = next(s for s in SCENARIOS if s.name == scenario_name)
     with contextlib.ExitStack() as stack:
@@ -124,7 +124,7 @@ def hunt(name, seed=1):
 def main() -> int:
     unnoticed = 0
     for name, (scenario, _) in MUTANTS.items():
-        found = hunt(name)
+        found = run_mutant(name)
         unnoticed += not found
         print(f"{name:<32} {scenario:<20} {'; '.join(found) or 'NOT NOTICED'}", flush=True)
     return 1 if unnoticed else 0

@@ -1,4 +1,4 @@
-"""``python -m tests.sim.pool.run``: each scenario with the decider and without, as a table; 1 when one does not hold."""
+"""``python -m tests.sim.pool.run``: compares each scenario with and without the decider; exits 1 on a violation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Result:
     actions: int
     turns: int
     problems: list
-    told: list
+    log: list
 
 
 def turns_of(acts):
@@ -39,7 +39,7 @@ def turns_of(acts):
 
 
 def problems_of(world, scenario, without):
-    """What was promised and does not hold."""
+    """The invariants that the run violated."""
     policy, acts, found = PolicySettings(), world.acts, []
 
     def check(holds, text):
@@ -48,9 +48,9 @@ def problems_of(world, scenario, without):
 
     gain = world.hit_rate - without
     check(gain >= scenario.gain, f"hit rate {without:.3f} -> {world.hit_rate:.3f}, not {scenario.gain:+.3f}")
-    check(len(acts) <= scenario.most_actions, f"{len(acts)} actions, at most {scenario.most_actions}")
-    check(len(acts) >= scenario.least_actions, f"{len(acts)} actions, at least {scenario.least_actions}")
-    check(turns_of(acts) <= scenario.most_turns, f"{turns_of(acts)} changes of direction")
+    check(len(acts) <= scenario.max_actions, f"{len(acts)} actions, at most {scenario.max_actions}")
+    check(len(acts) >= scenario.min_actions, f"{len(acts)} actions, at least {scenario.min_actions}")
+    check(turns_of(acts) <= scenario.max_turns, f"{turns_of(acts)} changes of direction")
     if scenario.quiet_at_the_end:
         late = [a for a in acts if a.at_seconds > scenario.hours * 3600 * 0.75]
         check(not late, f"{len(late)} actions in the last quarter: it does not converge")
@@ -65,10 +65,10 @@ def problems_of(world, scenario, without):
             len(disruptive) <= policy.disruptive_per_hour, f"{len(disruptive)} disruptive ones within an hour"
         )
         before = [a for a in acts if a.at_seconds <= now and a is not act and a.proposal.id < proposal.id]
-        attached = [a for a in before if a.done_seconds > now]
-        check(not [a for a in attached if a.proposal.target == proposal.target], "two at once on one target")
+        pending = [a for a in before if a.done_seconds > now]
+        check(not [a for a in pending if a.proposal.target == proposal.target], "two at once on one target")
         check(
-            not (proposal.disruptive and any(a.proposal.disruptive for a in attached)),
+            not (proposal.disruptive and any(a.proposal.disruptive for a in pending)),
             "two disturbances at once",
         )
         since = [now - a.at_seconds for a in before if a.proposal.target == proposal.target == POOL]
@@ -87,10 +87,10 @@ def play(scenario, seed, *, policy=None, without=None):
     if without is None:
         without = World(scenario, seed, decider=False).run().hit_rate
     world = World(scenario, seed, policy=policy).run()
-    told = [f"{a.at_seconds / 3600:5.2f} h  {a.proposal.rule}: {a.proposal.action.text}" for a in world.acts]
+    log = [f"{a.at_seconds / 3600:5.2f} h  {a.proposal.rule}: {a.proposal.action.text}" for a in world.acts]
     return Result(
         scenario, without, world.hit_rate, len(world.acts), turns_of(world.acts),
-        problems_of(world, scenario, without), told,
+        problems_of(world, scenario, without), log,
     )  # fmt: skip
 
 
@@ -114,7 +114,7 @@ def main() -> int:
                 flush=True,
             )
             if arguments.actions:
-                print("\n".join(f"    {line}" for line in result.told))
+                print("\n".join(f"    {line}" for line in result.log))
     return 1 if bad else 0
 
 

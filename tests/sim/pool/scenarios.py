@@ -1,4 +1,4 @@
-"""Traffic and mishaps, and what must hold in each: how much better, with how many actions at most."""
+"""Traffic patterns and faults, each with the required gain in hit rate and the allowed number of actions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from .world import GIB, MIB
 
 VALUE = 16 * MIB
-A_TICK = 60  # lookups: 3 a second
+LOOKUPS_PER_TICK = 60  # lookups: 3 a second
 
 
 @functools.cache
@@ -19,7 +19,7 @@ def weights(count, exponent):
     return tuple(itertools.accumulate(1 / (i + 1) ** exponent for i in range(count)))
 
 
-def zipf(world, count, exponent, lookups=A_TICK, *, name="z", size=VALUE, node="a"):
+def zipf(world, count, exponent, lookups=LOOKUPS_PER_TICK, *, name="z", size=VALUE, node="a"):
     for key in world.rng.choices(range(count), cum_weights=weights(count, exponent), k=lookups):
         yield (name, key), size, node
 
@@ -32,14 +32,14 @@ def fresh(world, now, lookups, *, size=VALUE, node="a"):
 
 @dataclasses.dataclass(frozen=True)
 class Scenario:
-    """``gain``: hit rate that acting must bring at least; ``most_turns``: changes of direction at most."""
+    """``gain``: hit rate that acting must bring at least; ``max_turns``: changes of direction at most."""
 
     name: str
     traffic: Callable
     gain: float
-    most_actions: int
-    most_turns: int = 0
-    least_actions: int = 0
+    max_actions: int
+    max_turns: int = 0
+    min_actions: int = 0
     events: Callable | None = None
     hours: float = 6.0
     pool: tuple = (("a", 16 * GIB), ("b", 16 * GIB))
@@ -81,8 +81,8 @@ def diurnal(world, now):
 
 def scan(world, now):
     """Round and round over much more than the pool: least recently used is always what comes next."""
-    start = int(now / 20) * A_TICK
-    for i in range(A_TICK):
+    start = int(now / 20) * LOOKUPS_PER_TICK
+    for i in range(LOOKUPS_PER_TICK):
         yield ("scan", (start + i) % 60_000), VALUE, "a"
 
 
@@ -145,28 +145,28 @@ def paused(world, now):
 B_FULL = (("a", 128 * GIB, 100 * GIB), ("b", 256 * GIB, 160 * GIB))
 
 SCENARIOS = [
-    Scenario("too small", small_pool, gain=0.05, least_actions=2, most_actions=8),
-    Scenario("fits", fitting, gain=-0.001, most_actions=0),
-    Scenario("bursts", bursts, gain=-0.001, most_actions=0),
-    Scenario("lukewarm", lukewarm, gain=-0.001, most_actions=0),
-    Scenario("diurnal", diurnal, gain=0.03, least_actions=1, most_actions=8, hours=8.0, quiet_at_the_end=False),
-    Scenario("scan", scan, gain=-0.001, most_actions=2),
-    Scenario("one-hit wonders", one_hit_wonders, gain=0.0, most_actions=4),
-    Scenario("scan between", scan_between, gain=0.0, most_actions=5),
-    Scenario("large values", large_values, gain=0.04, least_actions=1, most_actions=8, thresholds=(99, 90)),
-    Scenario("one-sided", one_sided, gain=0.05, least_actions=1, most_actions=6, local_first=True,
+    Scenario("too small", small_pool, gain=0.05, min_actions=2, max_actions=8),
+    Scenario("fits", fitting, gain=-0.001, max_actions=0),
+    Scenario("bursts", bursts, gain=-0.001, max_actions=0),
+    Scenario("lukewarm", lukewarm, gain=-0.001, max_actions=0),
+    Scenario("diurnal", diurnal, gain=0.03, min_actions=1, max_actions=8, hours=8.0, quiet_at_the_end=False),
+    Scenario("scan", scan, gain=-0.001, max_actions=2),
+    Scenario("one-hit wonders", one_hit_wonders, gain=0.0, max_actions=4),
+    Scenario("scan between", scan_between, gain=0.0, max_actions=5),
+    Scenario("large values", large_values, gain=0.04, min_actions=1, max_actions=8, thresholds=(99, 90)),
+    Scenario("one-sided", one_sided, gain=0.05, min_actions=1, max_actions=6, local_first=True,
              pool=(("a", 8 * GIB), ("b", 24 * GIB))),
-    Scenario("memory gets short", small_pool, gain=0.02, least_actions=3, most_actions=12, most_turns=1,
+    Scenario("memory gets short", small_pool, gain=0.02, min_actions=3, max_actions=12, max_turns=1,
              events=short_later, hosts=B_FULL),
-    Scenario("tide", small_pool, gain=-0.01, least_actions=2, most_actions=8, most_turns=1, events=tide, hosts=B_FULL,
+    Scenario("tide", small_pool, gain=-0.01, min_actions=2, max_actions=8, max_turns=1, events=tide, hosts=B_FULL,
              quiet_at_the_end=False),
-    Scenario("spikes of memory", small_pool, gain=0.05, least_actions=2, most_actions=8, events=spikes),
-    Scenario("figures stand still", small_pool, gain=-0.001, most_actions=0, events=blind),
-    Scenario("engines get lost", fitting, gain=-0.001, least_actions=4, most_actions=24, events=losing_engines, engines=6,
+    Scenario("spikes of memory", small_pool, gain=0.05, min_actions=2, max_actions=8, events=spikes),
+    Scenario("figures stand still", small_pool, gain=-0.001, max_actions=0, events=blind),
+    Scenario("engines get lost", fitting, gain=-0.001, min_actions=4, max_actions=24, events=losing_engines, engines=6,
              quiet_at_the_end=False),
-    Scenario("actions fail", small_pool, gain=-0.001, least_actions=2, most_actions=8, failing=1.0,
+    Scenario("actions fail", small_pool, gain=-0.001, min_actions=2, max_actions=8, failing=1.0,
              quiet_at_the_end=False),
-    Scenario("slow actions", small_pool, gain=0.03, least_actions=1, most_actions=8, action_seconds=840.0,
+    Scenario("slow actions", small_pool, gain=0.03, min_actions=1, max_actions=8, action_seconds=840.0,
              quiet_at_the_end=False),
-    Scenario("paused", small_pool, gain=-0.001, most_actions=0, events=paused),
+    Scenario("paused", small_pool, gain=-0.001, max_actions=0, events=paused),
 ]  # fmt: skip

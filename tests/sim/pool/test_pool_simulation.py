@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .mutants import MUTANTS, hunt
+from .mutants import MUTANTS, run_mutant
 from .run import play
 from .scenarios import SCENARIOS
 from .world import GIB, MIB, Pool, World
@@ -13,12 +13,12 @@ from .world import GIB, MIB, Pool, World
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.name)
 def test_what_is_promised_holds(scenario):
     result = play(scenario, seed=1)
-    assert result.problems == [], result.told
+    assert result.problems == [], result.log
 
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulation_catches(name):
-    assert hunt(name), "nothing was noticed"
+    assert run_mutant(name), "nothing was noticed"
 
 
 def test_the_same_seed_plays_the_same_run():

@@ -156,9 +156,8 @@ class World:
     def __init__(self, scenario, seed, *, decider=True, policy=None):
         self.scenario = scenario
         self.rng = random.Random(f"{scenario.name}/{seed}")
-        self.luck = random.Random(
-            f"luck/{seed}"
-        )  # apart, so that traffic is the same with and without actions
+        # A separate source, so that the traffic is the same with and without actions.
+        self.failure_rng = random.Random(f"luck/{seed}")
         self.pool = Pool(*scenario.thresholds, local_first=scenario.local_first, rng=self.rng)
         for node, size in scenario.pool:
             self.pool.join(node, "kvtier-pool-0", size)
@@ -169,7 +168,7 @@ class World:
         self.now = 0.0
         self.history = collections.deque(maxlen=WINDOWS[-1] // int(TICK_SECONDS) + 1)
         self.acts = []
-        self.attached = []
+        self.pending = []
         self.advice = []
         self.pool_frozen_at = None
         self.frozen = None
@@ -265,9 +264,9 @@ class World:
     def carry_out(self):
         if self.decider is None:
             return
-        for act in [a for a in self.attached if a.done_seconds <= self.now]:
-            self.attached.remove(act)
-            ok = self.luck.random() >= self.scenario.failing and self.apply(act.proposal.action)
+        for act in [a for a in self.pending if a.done_seconds <= self.now]:
+            self.pending.remove(act)
+            ok = self.failure_rng.random() >= self.scenario.failing and self.apply(act.proposal.action)
             self.decider.outcome(act.proposal.id, ok=ok, text="", now_seconds=self.now)
         for proposal in self.decider.step(self.snapshot(), Circumstances(paused=self.paused)):
             if proposal.is_advice:
@@ -275,7 +274,7 @@ class World:
                 continue
             act = Act(self.now, proposal, self.now + self.scenario.action_seconds, proposal.urgent)
             self.acts.append(act)
-            self.attached.append(act)
+            self.pending.append(act)
             if isinstance(proposal.action, RestartUnit):
                 self.set_ready(proposal.action.unit, ready=False)
 

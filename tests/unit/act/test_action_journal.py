@@ -46,12 +46,11 @@ def make(tmp_path, said):
 def test_an_action_from_beginning_to_end(make, said):
     clock = iter([100.0, 130.0])
     journal = make(now=lambda: next(clock))
-    number = journal.begin(proposal(), precondition="40 GiB of room on b", undo="remove the holder")
-    journal.step(number, "hugepages are reserved", undo="remove the holder, give the hugepages back")
+    number = journal.begin(proposal(), precondition="40 GiB of room on b")
     (entry,) = journal.open_entries()
-    assert (entry.state, entry.step, entry.ended_unix_seconds) == (
+    assert (entry.state, entry.precondition, entry.ended_unix_seconds) == (
         "under way",
-        "hugepages are reserved",
+        "40 GiB of room on b",
         None,
     )
     journal.end(number, "done", "capacity grew by 1 GiB")
@@ -61,7 +60,6 @@ def test_an_action_from_beginning_to_end(make, said):
     assert (entry.node, entry.rule, entry.target) == ("a", "pool-small", "pool")
     assert entry.what == "add a pool holder of 1 GiB on b"
     assert entry.why == "the pool turns over 1 times"
-    assert entry.undo == "remove the holder, give the hugepages back"
     assert entry.outcome == "capacity grew by 1 GiB"
     assert proposal_from_json(entry.proposal) == proposal()
     assert said == []
@@ -86,10 +84,9 @@ def test_an_action_whose_process_ended_is_half_done_at_the_next_start(make):
     journal = make()
     ended, cut = journal.begin(proposal(1)), journal.begin(proposal(2))
     journal.end(ended, "failed", "no room")
-    journal.step(cut, "the holder is starting")
     again = make()
     (entry,) = again.open_entries()
-    assert (entry.id, entry.state, entry.step) == (cut, "half done", "the holder is starting")
+    assert (entry.id, entry.state) == (cut, "half done")
     assert "ended while" in entry.outcome
     again.end(cut, "undone", "the holder was removed")
     assert make().open_entries() == []
@@ -192,7 +189,6 @@ def test_a_full_disk_is_said_once_and_stops_nobody(make, said):
     assert "full" in journal.problem
     assert len([t for t in said if "full" in t]) == 1
     assert journal.unwritten > 0
-    journal.step(0, "an action that could not be written down")
     journal.end(0, "done", "it was done all the same")
     journal._db.execute("PRAGMA max_page_count = 1000000")
     journal.end(number, "done", "fine")

@@ -82,7 +82,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 async def test_thresholds_that_the_metaservice_took_over(world: World) -> None:
     world.actions.react = lambda _: world.actions.show(told_thresholds=(70, 60))
     outcome = await world.carry_out(LOWER)
-    assert outcome == ActionOutcome("done", "in force: the MetaService took 70/60 over, as its log says")
+    assert outcome == ActionOutcome("done", "in force: the MetaService applied 70/60, according to its log")
     assert world.actions.kept.thresholds == (70, 60)
     assert world.record.begun[0][1] == "pool 64 GiB, 50 % used, evicts at 90/80 %"
 
@@ -134,7 +134,7 @@ async def test_thresholds_that_cannot_be_taken_back_are_half_done(world: World) 
     outcome = await world.carry_out(LOWER)
     assert outcome.state == "half done"
     assert "refused" in outcome.text
-    assert "could not be taken back: the disk is full" in outcome.text
+    assert "could not be rolled back: the disk is full" in outcome.text
 
 
 async def test_a_pool_that_cannot_be_seen_proves_nothing(world: World) -> None:

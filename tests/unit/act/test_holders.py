@@ -111,7 +111,7 @@ async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: Fake
     await asyncio.sleep(0.02)
     adding.cancel()
     await asyncio.sleep(0.02)
-    assert not adding.done(), "what is being taken over is waited for, or nobody would undo it"
+    assert not adding.done(), "what is being applied is waited for, or nobody would undo it"
     go_on.set()
     with pytest.raises(asyncio.CancelledError):
         await adding
@@ -123,7 +123,7 @@ async def test_a_plan_that_is_never_taken_over_is_not_waited_for_without_end(act
     adding = asyncio.ensure_future(Holders(actions).add(GIB))
     await asyncio.sleep(0.02)
     adding.cancel()
-    with pytest.raises(PartiallyAppliedError, match="still being taken over"):
+    with pytest.raises(PartiallyAppliedError, match="still being applied"):
         await asyncio.wait_for(adding, 2.0)
 
 
@@ -211,7 +211,7 @@ async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:
     with_one(actions).fails["stop"] = fault("it did not stop")
     with pytest.raises(PartiallyAppliedError):
         await Requests(Holders(actions)).take("t", add_bytes=0, remove_unit=UNIT, say=said.append)
-    assert "is half done" in said[0]
+    assert "is partially applied" in said[0]
 
 
 async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> None:

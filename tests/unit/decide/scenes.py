@@ -3,7 +3,7 @@
 import dataclasses
 
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.rules.registry import RULES
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
@@ -127,7 +127,7 @@ def at(seconds, scene):
 
 
 def findings(rule, scene, a_policy=None, history=None):
-    return list(RULES[rule].evaluate(scene, a_policy or policy(), history or History()))
+    return list(RULES[rule].evaluate(scene, a_policy or policy(), history or ActionHistory()))
 
 
 def play(decider: Decider, scene, seconds, *, step=None, around=None, succeed=True):

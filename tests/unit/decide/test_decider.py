@@ -86,7 +86,7 @@ def test_a_condition_that_is_between_now_does_not_act_however_long_it_has_held()
     play(decider, SMALL, 200)
     between = at(NOW + 205, snapshot(pool=pool(replace(PRESSED, turnovers_per_hour=0.7))))
     assert actions(play(decider, between, 600)) == []
-    assert "may come back" in verdict(decider, "pool-small").verdict
+    assert "hold time keeps running" in verdict(decider, "pool-small").verdict
 
 
 def test_time_in_which_nobody_looked_does_not_count():
@@ -162,7 +162,7 @@ def test_an_action_of_which_nothing_is_heard_has_failed_and_the_cool_down_is_lon
     play(decider, SMALL, 400, succeed=None)
     play(decider, at(NOW + 405, SMALL), 900, succeed=None)
     assert decider.last.outcome == "failed"
-    assert "no word" in decider.last.text
+    assert "no result" in decider.last.text
     assert "cool-down after 1 that did not help" in verdict(decider, "pool-small").verdict
 
 
@@ -183,7 +183,7 @@ def test_two_engines_of_a_group_are_not_restarted_at_once():
     scene = snapshot(engines=two_engines())
     fired = actions(play(decider, scene, 300, succeed=None))
     assert [a for _, a in fired] == [RestartUnit("kvtier-engine-one", drained=True, rolling=True)]
-    assert "both disturb" in verdict(decider, "engine-unregistered", "kvtier-engine-two").verdict
+    assert "both are disruptive" in verdict(decider, "engine-unregistered", "kvtier-engine-two").verdict
     decider.outcome(fired[0][1] and 1, ok=True, text="", now_seconds=NOW + 300)
     assert [p.target for p in decider.step(at(NOW + 305, scene))] == ["kvtier-engine-two"]
 

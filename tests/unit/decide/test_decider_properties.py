@@ -223,7 +223,7 @@ def test_the_runs_are_not_empty():
     ("owner", "name", "instead"),
     [
         (Limits, "over_budget", lambda *_: None),
-        (Limits, "_beside", lambda *_: None),
+        (Limits, "_conflict", lambda *_: None),
         (Limits, "_too_soon", lambda *_: None),
         (readings, "age_problem", lambda *_: ""),
         (limits, "Blocked", lambda why, until=None: None if "paused" in why else Blocked(why, until)),

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import AddHolder, Advise, Rebalance, RemoveHolder
 from kvtierd.observe.snapshot import SegmentSnapshot
 
@@ -85,7 +85,7 @@ def test_where_the_pool_grows(why, scene, action):
 
 def test_a_pool_that_grew_in_vain_is_told_of_and_does_not_grow():
     (found,) = findings(
-        "pool-small", snapshot(pool=pool(PRESSED)), history=History(futile_until_seconds=NOW + 1)
+        "pool-small", snapshot(pool=pool(PRESSED)), history=ActionHistory(futile_until_seconds=NOW + 1)
     )
     assert isinstance(found.proposal.action, Advise)
 

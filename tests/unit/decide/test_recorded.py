@@ -70,7 +70,7 @@ def test_a_recording_tells_what_would_have_been_decided_and_when():
     assert told["action"] == {"kind": "AddHolder", "node": "b", "bytes": 16 * GIB}
     assert told["text"] == "add a pool holder of 16 GiB on b"
     assert found.kept_back["pool-small"]["holds"] > 50
-    assert found.kept_back["pool-small"]["whether the last growth is of use is still being measured"] > 50
+    assert found.kept_back["pool-small"]["the effect of the last growth is still being measured"] > 50
 
 
 def test_another_policy_decides_otherwise():

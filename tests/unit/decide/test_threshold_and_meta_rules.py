@@ -2,7 +2,7 @@ import dataclasses
 
 import pytest
 
-from kvtierd.decide.history import History
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import Advise, RestartUnit, SetThresholds
 from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.units import META_ID
@@ -88,7 +88,8 @@ def test_thresholds_do_not_go_back_to_where_values_failed():
     scene = snapshot(pool=full(BUSY, value=4096, high=80, low=70))
     for refused, action in ((85, SetThresholds(84, 74)), (80, None), (95, SetThresholds(85, 75))):
         found = {
-            f.key: f for f in findings("thresholds", scene, history=History(refused_high_percent=refused))
+            f.key: f
+            for f in findings("thresholds", scene, history=ActionHistory(refused_high_percent=refused))
         }["raise"]
         assert (found.proposal and found.proposal.action) == action
 
