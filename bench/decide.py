@@ -10,7 +10,6 @@ from pathlib import Path
 from bench.report import Row
 from kvtierd.act.journal import ActionJournal
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.policy import default_policy
 from kvtierd.decide.proposals import AddHolder, Proposal
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
@@ -21,6 +20,7 @@ from kvtierd.observe.snapshot import (
     Snapshot,
     TierWindow,
 )
+from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3
 STEPS = 300
@@ -56,7 +56,7 @@ def large_snapshot(now: float) -> Snapshot:
 
 
 def decide_time() -> list[Row]:
-    decider, taken = Decider(default_policy()), []
+    decider, taken = Decider(PolicySettings()), []
     for i in range(STEPS):
         snapshot = large_snapshot(100.0 + i)
         started = time.process_time()

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from bench.report import Row, print_table
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.policy import default_policy
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
@@ -31,6 +30,7 @@ from kvtierd.observe.meta_metrics import read_meta_metrics
 from kvtierd.observe.observer import Observer, PoolSource, Sources
 from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.engine import EngineObservation
+from kvtierd.settings.policy import PolicySettings
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tests" / "unit"))
@@ -176,7 +176,7 @@ async def _cycles(url: str) -> list[float]:
             meta_seconds=0.0,
             host_seconds=0.0,
         )
-        decider = Decider(default_policy())
+        decider = Decider(PolicySettings())
         for step in range(FILLING + ROUNDS // 2):
             measured = step >= FILLING
             second += 1 if measured else 10

@@ -198,7 +198,6 @@ def simulate(
     JSON: pictures, first_seconds, last_seconds; decided [{at_seconds, rule, target, severity, disruptive, action, text,
     reason, numbers}]; kept_back {rule: {why: snapshots}}.
     """
-    from kvtierd.decide.policy import policy_from
     from kvtierd.decide.simulate import replay, snapshots_of
 
     try:
@@ -207,7 +206,7 @@ def simulate(
         lines = file.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError as error:
         raise UsageError(f"{file} cannot be read: {error.strerror}") from None
-    policy = policy_from(load(settings).policy)
+    policy = load(settings).policy
     played = replay(snapshots_of(lines), policy)
     if as_json:
         print_json(

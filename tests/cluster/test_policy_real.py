@@ -280,7 +280,7 @@ def test_values_that_fail_above_the_threshold_lower_it_live_with_proof() -> None
             )
         done = next(e for e in policy_events(node) if e.startswith("policy.done set the"))
         print(done)
-        assert "as its log says" in done
+        assert "according to its log" in done
         assert next(u.pid for u in node.status().units if u.kind == "meta") == meta, "live, without a restart"
         assert "thresholds" in ctl(node, "policy", "show").split("changed beside the settings:")[1]
         assert traffic.failed == []

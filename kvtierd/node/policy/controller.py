@@ -23,7 +23,6 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import Circumstances
-from kvtierd.decide.policy import policy_from
 from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.errors import ActionError, KvtierError
@@ -70,12 +69,12 @@ class PolicyController:
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
         self.observer = Observer(sources.sources(), state_dir=node.state)
-        self.decider = Decider(policy_from(node.settings.policy))
+        self.decider = Decider(node.settings.policy)
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_says)
         self._holders = Holders(actions)
         self._requests = Requests(self._holders)
         self._executor = Executor(
-            actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline_seconds
+            actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline
         )
         self._mastership: Mastership | None = None
         self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
@@ -179,7 +178,7 @@ class PolicyController:
     async def step(self) -> None:
         """One look, and what follows from it."""
         node = self._node
-        policy = policy_from(node.settings.policy)
+        policy = node.settings.policy
         if policy != self.decider.policy:
             self._take_policy()
         snapshot = await self.observer.step()
@@ -296,9 +295,9 @@ class PolicyController:
     def _take_policy(self) -> None:
         """New settings: what was counted stays."""
         kept = self.decider.save(self._boot)
-        self.decider = Decider(policy_from(self._node.settings.policy))
+        self.decider = Decider(self._node.settings.policy)
         self.decider.restore(kept, self._boot, boottime_seconds())
-        self._executor.deadline_seconds = self.decider.policy.deadline_seconds
+        self._executor.deadline_seconds = self.decider.policy.deadline
 
     def _restore(self) -> None:
         now = boottime_seconds()

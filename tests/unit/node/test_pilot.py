@@ -226,7 +226,7 @@ async def test_another_policy_does_not_give_the_budget_anew(world: World) -> Non
     world.node.settings = world.settings(attach_after="2h")
     await world.see(FAILING)
     decider = world.controller.decider
-    assert decider.policy.attach_after_seconds == 7200
+    assert decider.policy.attach_after == 7200
     assert [d.rule for d in decider.limits.done] == ["failed-loads"]
     assert decider.limits.next_id == DETACH + 1
     assert world.actions.calls == [DONE]
