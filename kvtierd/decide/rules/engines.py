@@ -1,15 +1,16 @@
-"""PURE: engines that lost their way to the pool, or whose loads from it fail.
+"""Rules for engines that lost their registration with the pool, or whose KV loads fail.
 
-A failed load can lead to wrong output in the engine (seen in public reports), so the first one is said and a series of
-them takes L3 away: a cold cache is the lesser evil. What all engines suffer at once is not any engine's fault.
+A failed load can make an engine produce wrong output (seen in public reports). So the first failure is reported and
+repeated ones detach L3: a cold cache does less harm. A failure of all engines at once is not blamed on any one of
+them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtierd.decide.finding import Finding, Memory, engine_problem, known, pool_of, unit_group
-from kvtierd.decide.policy import Policy
+from kvtierd.decide.finding import Finding
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import (
     POOL,
     Action,
@@ -21,13 +22,17 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     Severity,
 )
+from kvtierd.decide.rules.readings import engine_problem, known, pool_of, unit_group
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_duration
+from kvtierd.settings.policy import PolicySettings
 
 MAX_WAIT_SECONDS = 86400.0
 
 
-def engine_unregistered(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def engine_unregistered(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
     """A ready engine that has no links with the MetaService."""
     rule = "engine-unregistered"
     using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
@@ -42,8 +47,10 @@ def engine_unregistered(snapshot: Snapshot, policy: Policy, _memory: Memory) -> 
             yield Finding(rule, engine.unit, "unknown", "whether it is registered cannot be seen")
         elif engine.registered:
             yield Finding(rule, engine.unit, "clear", "it is registered with the MetaService")
-        elif _pool_away(snapshot):
-            yield Finding(rule, engine.unit, "unknown", f"it is not registered; but {_pool_away(snapshot)}")
+        elif _pool_problem(snapshot):
+            yield Finding(
+                rule, engine.unit, "unknown", f"it is not registered; but {_pool_problem(snapshot)}"
+            )
         else:
             text = f"{engine.unit} is ready and has no registration with the MetaService"
             action: Action
@@ -53,7 +60,7 @@ def engine_unregistered(snapshot: Snapshot, policy: Policy, _memory: Memory) -> 
                     " MetaService, not the engines"
                 )
             else:
-                action = _cure(
+                action = _remedy(
                     engine,
                     policy.unregistered,
                     "it lost its registration: kvtierctl restart brings it back",
@@ -64,7 +71,7 @@ def engine_unregistered(snapshot: Snapshot, policy: Policy, _memory: Memory) -> 
             )  # fmt: skip
 
 
-def _pool_away(snapshot: Snapshot) -> str:
+def _pool_problem(snapshot: Snapshot) -> str:
     if not snapshot.master:
         return "there is no master"
     if snapshot.is_master and (snapshot.pool is None or snapshot.pool.hung_seconds):
@@ -72,7 +79,7 @@ def _pool_away(snapshot: Snapshot) -> str:
     return ""
 
 
-def _cure(engine: EngineSnapshot, how: str, advice: str) -> Action:
+def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
     if how == "advise":
         return Advise(f"{engine.unit}: {advice}")
     if how == "detach" and engine.can_switch_l3:
@@ -80,28 +87,30 @@ def _cure(engine: EngineSnapshot, how: str, advice: str) -> Action:
     return RestartUnit(engine.unit, drained=True, rolling=True)
 
 
-def _failing(snapshot: Snapshot, policy: Policy) -> tuple[list[EngineSnapshot], int]:
-    """Engines whose loads go on failing, and how many use the pool and can be seen."""
+def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
+    """Engines whose loads keep failing, and the number of pool users with usable metrics."""
     seen = [
         e
         for e in snapshot.engines
         if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
     ]
     bad = [
-        e for e in seen if (known(e.failed_loads_windows.get(policy.window)) or 0) >= policy.failed_loads_most
+        e
+        for e in seen
+        if (known(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
     ]
     return bad, len(seen)
 
 
-def failed_loads(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
-    """Loads from L3 that failed: said at the first, acted on when they go on."""
+def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Reports the first failed load from L3, and acts when failures continue."""
     rule = "failed-loads"
     bad, seen = _failing(snapshot, policy)
-    left = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
+    purge_instead = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
     for engine in snapshot.engines:
         first = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
-        failed = known(engine.failed_loads_windows.get(policy.window))
+        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now", key=first)
@@ -117,30 +126,32 @@ def failed_loads(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterato
         if failed == 0:
             yield Finding(rule, engine.unit, "clear", text, key=first)
         else:
-            told = Advise(
+            advice = Advise(
                 f"{engine.unit} is degraded: a KV load failed. At {policy.failed_loads_most} within the window:"
                 f" {policy.failed_loads}"
             )
-            yield _finding(rule, engine, told, text, numbers, key=first)
+            yield _finding(rule, engine, advice, text, numbers, key=first)
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, "clear", text)
         elif failed < policy.failed_loads_most:
             yield Finding(rule, engine.unit, "between", text)
-        elif left:
+        elif purge_instead:
             yield Finding(
-                rule, engine.unit, "clear", f"{text}; so do all: failed-loads-everywhere sees to it"
+                rule, engine.unit, "clear", f"{text}; all engines are affected: see failed-loads-everywhere"
             )
         else:
             yield _finding(
                 rule, engine,
-                _cure(engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"),
+                _remedy(engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"),
                 text, numbers, severity="error", urgent=True,
                 expected="no more failed loads; without L3 it computes what it would have loaded",
                 verified_by="its count of failed loads stands still",
             )  # fmt: skip
 
 
-def failed_loads_everywhere(snapshot: Snapshot, policy: Policy, _memory: Memory) -> Iterator[Finding]:
+def failed_loads_everywhere(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
     """All engines' loads fail: the pool is at fault."""
     rule = "failed-loads-everywhere"
     bad, seen = _failing(snapshot, policy)
@@ -176,32 +187,32 @@ def failed_loads_everywhere(snapshot: Snapshot, policy: Policy, _memory: Memory)
         )
 
 
-def l3_attach(snapshot: Snapshot, policy: Policy, memory: Memory) -> Iterator[Finding]:
-    """An engine whose L3 was taken away by a rule gets it back after a while, later each time."""
+def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
+    """Reattaches an L3 that a rule detached, with exponential back-off."""
     rule = "l3-attach"
     for engine in snapshot.engines:
-        kept = memory.detached.get(engine.unit)
+        detached = history.detached.get(engine.unit)
         why = engine_problem(engine, snapshot, policy)
-        if kept is None or kept.attached or not engine.l3_detached:
+        if detached is None or detached.attached or not engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "no rule has detached its L3")
             continue
-        if why or not engine.can_switch_l3 or _pool_away(snapshot):
+        if why or not engine.can_switch_l3 or _pool_problem(snapshot):
             yield Finding(
                 rule,
                 engine.unit,
                 "unknown",
-                why or _pool_away(snapshot) or "its L3 cannot be switched while it runs",
+                why or _pool_problem(snapshot) or "its L3 cannot be switched while it runs",
             )
             continue
-        wait = min(policy.attach_after_seconds * 2 ** min(kept.times - 1, 20), MAX_WAIT_SECONDS)
-        gone = snapshot.now_seconds - kept.at_seconds
-        text = f"{engine.unit} has been without L3 for {format_duration(max(gone, 0.0))} of {format_duration(wait)}"
-        failed = known(engine.failed_loads_windows.get(policy.window))
-        if gone < wait or failed:
+        wait = min(policy.attach_after * 2 ** min(detached.times - 1, 20), MAX_WAIT_SECONDS)
+        elapsed = snapshot.now_seconds - detached.at_seconds
+        text = f"{engine.unit} has been without L3 for {format_duration(max(elapsed, 0.0))} of {format_duration(wait)}"
+        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
+        if elapsed < wait or failed:
             yield Finding(rule, engine.unit, "between", text)
         else:
             yield _finding(
-                rule, engine, AttachL3(engine.unit), text, {"detached_times": kept.times}, severity="info",
+                rule, engine, AttachL3(engine.unit), text, {"detached_times": detached.times}, severity="info",
                 expected="it finds blocks in L3 again", verified_by="lookups in L3, and no failed loads",
             )  # fmt: skip
 

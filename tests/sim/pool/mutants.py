@@ -1,19 +1,20 @@
-"""``python -m tests.sim.pool.mutants``: what keeps the decider calm, taken out one thing at a time.
+"""``python -m tests.sim.pool.mutants``: disables the decider's safeguards one at a time.
 
-Each must break what is promised in the scenario that is named: what can be taken out unnoticed is tested by nothing.
+Each mutant must violate an invariant in its scenario; a surviving mutant shows an untested safeguard.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import sys
 from unittest import mock
 
-from kvtierd.decide import finding, limits
+from kvtierd.decide import limits
 from kvtierd.decide.decider import Decider
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.limits import Circumstances, Limits
-from kvtierd.decide.policy import default_policy
+from kvtierd.decide.rules import readings
+from kvtierd.settings.policy import PolicySettings
 
 from .run import play
 from .scenarios import SCENARIOS
@@ -30,42 +31,42 @@ def mutant(scenario):
 
 
 def changed(**values):
-    return dataclasses.replace(default_policy(), **values)
+    return PolicySettings().model_copy(update=values)
 
 
 @mutant("bursts")
 def no_hold(_stack):
-    return changed(grow_hold_seconds=0.0)
+    return changed(grow_hold=0.0)
 
 
 @mutant("spikes of memory")
 def no_hold_for_a_short_host(_stack):
-    return changed(short_hold_seconds=0.0)
+    return changed(short_hold=0.0)
 
 
 @mutant("spikes of memory")
 def what_is_over_still_counts(stack):
     """A condition that has cleared keeps its time."""
-    real = Decider._weigh
+    real = Decider._evaluate
 
-    def weigh(self, found, snapshot, around):
+    def evaluate(self, rule, found, snapshot, context):
         before = dict(self._since)
-        told = real(self, found, snapshot, around)
+        explanation = real(self, rule, found, snapshot, context)
         if found.state == "clear" and found.name in before:
             self._since[found.name] = before[found.name]
-        return told
+        return explanation
 
-    stack.enter_context(mock.patch.object(Decider, "_weigh", weigh))
+    stack.enter_context(mock.patch.object(Decider, "_evaluate", evaluate))
 
 
 @mutant("lukewarm")
 def one_level_for_begin_and_end(_stack):
-    return changed(grow_turnovers=default_policy().grow_turnovers / 2)
+    return changed(grow_turnovers=PolicySettings().grow_turnovers / 2)
 
 
 @mutant("actions fail")
 def no_cool_down(_stack):
-    return changed(cooldown_seconds=0.0, settle_seconds=0.0)
+    return changed(cooldown=0.0, settle=0.0)
 
 
 @mutant("actions fail")
@@ -80,24 +81,24 @@ def no_budget(_stack):
 
 @mutant("engines get lost")
 def all_at_once(stack):
-    stack.enter_context(mock.patch.object(Limits, "_beside", return_value=None))
+    stack.enter_context(mock.patch.object(Limits, "_conflict", return_value=None))
 
 
 @mutant("scan")
 def growth_is_not_judged(stack):
     stack.enter_context(
-        mock.patch.object(Decider, "_judge_growth", lambda self, _: setattr(self, "_trial", None))
+        mock.patch.object(ActionHistory, "evaluate_trial", lambda self, *_: setattr(self, "trial", None))
     )
 
 
 @mutant("tide")
 def short_hosts_are_forgotten(_stack):
-    return changed(futile_seconds=1.0)
+    return changed(futile=1.0)
 
 
 @mutant("figures stand still")
 def old_figures_count(stack):
-    stack.enter_context(mock.patch.object(finding, "age_problem", return_value=""))
+    stack.enter_context(mock.patch.object(readings, "age_problem", return_value=""))
 
 
 @mutant("paused")
@@ -105,13 +106,15 @@ def a_pause_is_overlooked(stack):
     real = Limits.why_not
     stack.enter_context(
         mock.patch.object(
-            Limits, "why_not", lambda self, p, now, _, master: real(self, p, now, Circumstances(), master)
+            Limits,
+            "why_not",
+            lambda self, p, rule, now, _, master: real(self, p, rule, now, Circumstances(), master),
         )
     )
 
 
-def hunt(name, seed=1):
-    """What is noticed; the hit rate is not compared."""
+def run_mutant(name, seed=1):
+    """The violations that this mutant causes; the hit rate is not compared."""
     scenario_name, function = MUTANTS[name]
     scenario = next(s for s in SCENARIOS if s.name == scenario_name)
     with contextlib.ExitStack() as stack:
@@ -121,7 +124,7 @@ def hunt(name, seed=1):
 def main() -> int:
     unnoticed = 0
     for name, (scenario, _) in MUTANTS.items():
-        found = hunt(name)
+        found = run_mutant(name)
         unnoticed += not found
         print(f"{name:<32} {scenario:<20} {'; '.join(found) or 'NOT NOTICED'}", flush=True)
     return 1 if unnoticed else 0
