@@ -28,8 +28,8 @@ from kvtierd.observe.export.status import History, status_json
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import read_meta_metrics
-from kvtierd.observe.observer import Observer, PoolSource, Sources
-from kvtierd.observe.snapshot import HostSnapshot
+from kvtierd.observe.observer import Observer, Sources
+from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot
 from kvtierd.plan.engine import EngineObservation
 
 ROOT = Path(__file__).parent.parent
@@ -72,13 +72,8 @@ def _engine(number: int, second: int) -> EngineSample:
         l3_query_tokens=tokens, l3_hit_tokens=tokens // 2, failed_loads=0, waiting=1, running=1,
         ttft_buckets={bound / 10: second * bound for bound in range(1, 24)},
     )  # fmt: skip
-    return EngineSample(
-        f"kvtier-engine-e{number}",
-        instance="1",
-        ready=True,
-        observation=observation,
-        at_seconds=float(second),
-    )
+    engine = EngineSnapshot(f"kvtier-engine-e{number}", instance="1", ready=True, at_seconds=float(second))
+    return EngineSample(engine, observation)
 
 
 def snapshot() -> list[Row]:
@@ -153,9 +148,9 @@ async def _cycles(url: str) -> list[float]:
         log = Path(folder) / "mmc-meta.log"
         log.touch()
 
-        def pool() -> PoolSource:
+        def pool() -> PoolSample:
             fresh = dataclasses.replace(state)  # another answer, with the same in it
-            return PoolSource("1", fresh, url, None, log, 90, 80, owners)
+            return PoolSample("1", fresh, metrics_base_url=url, log_file=str(log), owners=owners)
 
         def peers() -> list[HostSnapshot]:
             seen = float(second)

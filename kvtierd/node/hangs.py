@@ -132,7 +132,7 @@ class _Run:
         sample = observer.samples.get(unit_id)
         if sample is None or unit_id in observer.problems:
             return None
-        if fresh and boottime_seconds() - (sample.at_seconds or 0.0) > FRESH_SECONDS:
+        if fresh and boottime_seconds() - sample.at_seconds > FRESH_SECONDS:
             return await observer.observe_now(unit_id)
         return sample.observation
 

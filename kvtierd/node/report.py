@@ -8,7 +8,7 @@ from typing import Any
 
 from kvtierd import __version__
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.observe.tiers import TierLine
+from kvtierd.observe.snapshot import ClusterState, Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.resize import pending_notes
 from kvtierd.provision.carry_out import HugepageState
@@ -16,19 +16,9 @@ from kvtierd.tier.machine import TierView
 from kvtierd.units.views import UnitView
 
 MAX_LAST_LINES = 5
+_LOCATIONS = {"L1": "engine (HBM)", "L2": "engine (host DRAM)", "L3": "pool (DRAM)"}
+_POOL_STATES = {"joinable": "ready", "down": "down"}
 _KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3}
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ClusterState:
-    """This node's part in its cluster; everything empty without one."""
-
-    role: str = ""
-    epoch: int = 0
-    master: str = ""
-    why: str = ""
-    view_age_seconds: float | None = None
-    paused: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,7 +29,7 @@ class NodeState:
     views: Sequence[UnitView]
     remarks: Mapping[str, str]  # unit -> what an operator did to it
     tier: TierView
-    tiers: Sequence[TierLine]
+    tiers: Sequence[pb.Tier]
     endpoint: Mapping[str, Any] | None
     hugepages: HugepageState
     problems: Sequence[str]
@@ -68,21 +58,43 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
     )
 
 
-def tier_message(line: TierLine) -> pb.Tier:
-    """One tier as the control service shows it; unknown fields stay unset."""
-    return pb.Tier(
-        name=line.name,
-        where=line.where,
-        state=line.state,
-        reason=line.reason,
-        capacity_bytes=line.capacity_bytes,
-        used_bytes=line.used_bytes,
-        capacity_tokens=line.capacity_tokens,
-        query_tokens=line.query_tokens,
-        hit_tokens=line.hit_tokens,
-        hit_rate=line.hit_rate,
-        age_seconds=line.age_seconds,
-    )
+def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:
+    """The tiers over all engines; unknown fields stay unset. Metrics older than ``fresh_seconds`` degrade L1 and L2."""
+    now, engines, pool = snapshot.now_seconds, snapshot.engines, snapshot.pool
+    age = max((now - e.at_seconds for e in engines if e.at_seconds is not None), default=None)
+    state, reason = _engine_state(age, fresh_seconds)
+    capacity_tokens = {
+        "L1": sum_known(e.l1_capacity_tokens for e in engines),
+        "L2": sum_known(e.l2_capacity_tokens for e in engines),
+    }
+    tiers = {}
+    for tier in snapshot.present_tiers:
+        counts = snapshot.since_start(tier)
+        tiers[tier] = pb.Tier(
+            name=tier,
+            where=_LOCATIONS[tier],
+            state=_POOL_STATES.get(pool_view.state, "degraded") if tier == "L3" else state,
+            reason="; ".join(pool_view.reasons) if tier == "L3" else reason,
+            capacity_tokens=capacity_tokens.get(tier),
+            query_tokens=counts.query_tokens,
+            hit_tokens=counts.hit_tokens,
+            hit_rate=counts.hit_rate,
+            hit_rate_5m=snapshot.hit_rate(tier, 300),
+            age_seconds=age,
+        )
+    if pool is not None:
+        tiers["L3"].age_seconds = max(age or 0.0, now - pool.at_seconds)
+        if not pool.hung_seconds:
+            tiers["L3"].MergeFrom(pb.Tier(capacity_bytes=pool.capacity_bytes, used_bytes=pool.used_bytes))
+    return list(tiers.values())
+
+
+def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
+    if age_seconds is None:
+        return "unknown", "no engine has answered yet"
+    if age_seconds > fresh_seconds:
+        return "degraded", f"the newest figures of an engine are {age_seconds:.0f} s old"
+    return "ready", ""
 
 
 def status_message(state: NodeState) -> pb.StatusReply:
@@ -104,7 +116,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         memcache_version=plan.memcache_version if plan else "",
         tier_state=state.tier.state,
         tier_reasons=state.tier.reasons,
-        tiers=[tier_message(line) for line in state.tiers],
+        tiers=state.tiers,
         units=[unit_message(view, state.remarks.get(view.id, "")) for view in views],
         clients=_clients(state.endpoint, views),
         hugepages=_hugepages(plan, state.hugepages),

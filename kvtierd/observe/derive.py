@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.counters import Change, Counters
+from kvtierd.observe.counters import MAX_COUNT, Change, Counters
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import COUNTERS, MetaMetrics
 from kvtierd.observe.quantiles import quantile
 from kvtierd.observe.snapshot import (
+    TIERS,
     WINDOWS_SECONDS,
     EngineIdentity,
     EngineSnapshot,
@@ -27,10 +28,10 @@ from kvtierd.observe.snapshot import (
     Snapshot,
     Tier,
     TierWindow,
+    sum_engines,
 )
 from kvtierd.plan.engine import EngineObservation
 
-TIERS: Final[tuple[Tier, ...]] = ("L1", "L2", "L3")
 TTFT_WINDOW_SECONDS: Final = 300
 MAX_BUCKETS: Final = 64
 MAX_PROBLEMS: Final = 32
@@ -45,27 +46,10 @@ _LOG_EVICTED: Final = "log_evicted_keys"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineSample:
-    """What is known of one engine now. See ``EngineSnapshot`` for the fields of the same name.
+    """An engine without derived values, and the observation made at ``engine.at_seconds``, which may be repeated."""
 
-    ``observation`` is the newest there is, ``at_seconds`` when it was made; an old one may be given again and again.
-    """
-
-    unit: str
-    group: str = ""
-    instance: str | None = None
-    ready: bool = False
+    engine: EngineSnapshot
     observation: EngineObservation | None = None
-    at_seconds: float | None = None
-    problem: str = ""
-    uses_pool: bool = True
-    registered: bool | None = None
-    can_switch_l3: bool = False
-    l3_detached: bool = False
-    hash_seed: str | None = None
-    model: str = ""
-    block_tokens: int | None = None
-    l2_capacity_bytes: int | None = None
-    hung: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,6 +78,8 @@ class PoolSample:
     evict_high_percent: int | None = None
     evict_low_percent: int | None = None
     owners: Mapping[int, tuple[str, str]] = dataclasses.field(default_factory=dict)
+    metrics_base_url: str | None = None
+    log_file: str | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -121,16 +107,16 @@ class Derivation:
 
     def take(self, look: NodeSample) -> Snapshot:
         """The snapshot after this look."""
-        for gone in self._engines.keys() - {engine.unit for engine in look.engines}:
+        for gone in self._engines.keys() - {seen.engine.unit for seen in look.engines}:
             del self._engines[gone]
         problems: list[str] = []
         engines = []
         for seen in look.engines:
-            engine = self._engines.setdefault(seen.unit, _Engine())
+            engine = self._engines.setdefault(seen.engine.unit, _Engine())
             saved = engine.take(seen)
             if saved is not None:
                 self._saved_tokens = (self._saved_tokens or 0) + saved
-            engines.append(engine.snapshot(seen, look.now_seconds, problems))
+            engines.append(engine.snapshot(seen.engine, look.now_seconds, problems))
         pool = self._pool.snapshot(look.pool, look.now_seconds, problems) if look.pool is not None else None
         return Snapshot(
             now_seconds=look.now_seconds,
@@ -159,27 +145,26 @@ class _Engine:
 
     def take(self, seen: EngineSample) -> int | None:
         """Counts on. Returns the tokens saved since the look before, ``None`` when nothing is known of it."""
-        observation, at_seconds = seen.observation, seen.at_seconds
+        observation, at_seconds = seen.observation, seen.engine.at_seconds
         if observation is None or at_seconds is None or at_seconds == self._counters.at_seconds:
             return None
         values: dict[str, object] = {
             _FAILED_LOADS: observation.failed_loads,
             _LOAD_KEYS: observation.l3_load_keys,
+            **_token_counters(observation),
         }
-        for tier in TIERS:
-            values[f"{tier}_query"], values[f"{tier}_hit"] = _tokens(observation, tier)
         for kind, buckets in ((_TTFT, observation.ttft_buckets), (_LOAD, observation.l3_load_buckets)):
             for bound, count in sorted((buckets or {}).items())[-MAX_BUCKETS:]:
                 values[f"{kind}{bound!r}"] = count
-        grown = self._counters.take(at_seconds, seen.instance, values, born_late={_FAILED_LOADS})
-        self._read_in, self._newest = seen.instance, observation
+        grown = self._counters.take(at_seconds, seen.engine.instance, values, born_late={_FAILED_LOADS})
+        self._read_in, self._newest = seen.engine.instance, observation
         hits = {tier: grown[f"{tier}_hit"] for tier in TIERS if f"{tier}_hit" in grown}
         for tier, tokens in hits.items():
             if tokens > 0:
                 self._hit_at_seconds[tier] = at_seconds
         return round(sum(hits.values())) if hits else None
 
-    def snapshot(self, seen: EngineSample, now_seconds: float, problems: list[str]) -> EngineSnapshot:
+    def snapshot(self, seen: EngineSnapshot, now_seconds: float, problems: list[str]) -> EngineSnapshot:
         counters = self._counters
         problems += [f"{seen.unit}: {flag}" for flag in counters.flags]
         changes = {
@@ -188,20 +173,10 @@ class _Engine:
         ttft = _buckets(changes.get(TTFT_WINDOW_SECONDS), _TTFT)
         fresh = seen.instance is not None and self._read_in == seen.instance
         newest = (self._newest if fresh else None) or EngineObservation()
-        return EngineSnapshot(
-            unit=seen.unit,
-            group=seen.group,
-            instance=seen.instance,
-            ready=seen.ready,
+        return dataclasses.replace(
+            seen,
             at_seconds=counters.at_seconds if fresh else None,
-            problem=seen.problem,
-            uses_pool=seen.uses_pool,
-            registered=seen.registered,
-            can_switch_l3=seen.can_switch_l3,
-            l3_detached=seen.l3_detached,
-            hash_seed=seen.hash_seed,
-            model=seen.model,
-            block_tokens=seen.block_tokens,
+            since_start=_since_start(newest),
             windows={
                 w: tiers for w, change in changes.items() if (tiers := _tiers(change, seen.unit, problems))
             },
@@ -218,7 +193,7 @@ class _Engine:
             l3_saving_requests=newest.l3_saving_requests,
             l3_saving_blocks=newest.l3_saving_blocks,
             since_hit_seconds={t: max(0.0, now_seconds - at) for t, at in self._hit_at_seconds.items()},
-            l2_capacity_bytes=seen.l2_capacity_bytes,
+            l2_capacity_tokens=newest.l2_capacity_tokens,
             waiting=newest.waiting,
             running=newest.running,
             l1_used_ratio=_share(newest.l1_used_ratio),
@@ -229,7 +204,6 @@ class _Engine:
                 if counters.total(f"{tier}_query") is not None or counters.total(f"{tier}_hit") is not None
             },
             flagged=counters.flagged,
-            hung=seen.hung,
         )
 
 
@@ -330,12 +304,22 @@ class _Pool:
         return windows
 
 
-def _tokens(observation: EngineObservation, tier: Tier) -> tuple[int | None, int | None]:
+def _token_counters(observation: EngineObservation) -> dict[str, int | None]:
     return {
-        "L1": (observation.l1_query_tokens, observation.l1_hit_tokens),
-        "L2": (observation.l2_query_tokens, observation.l2_hit_tokens),
-        "L3": (observation.l3_query_tokens, observation.l3_hit_tokens),
-    }[tier]
+        "L1_query": observation.l1_query_tokens,
+        "L1_hit": observation.l1_hit_tokens,
+        "L2_query": observation.l2_query_tokens,
+        "L2_hit": observation.l2_hit_tokens,
+        "L3_query": observation.l3_query_tokens,
+        "L3_hit": observation.l3_hit_tokens,
+    }
+
+
+def _since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
+    """The engine's own counters, validated like a window. Only the windows report problems, to avoid duplicates."""
+    counters = _token_counters(observation)
+    valid = {name: count for name, count in counters.items() if count is not None and 0 <= count <= MAX_COUNT}
+    return _tiers(Change(math.inf, valid), unit="", problems=[])
 
 
 def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
@@ -355,19 +339,12 @@ def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWin
     return found
 
 
-def _together(engines: Iterable[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
-    """The tiers of all engines. One that does not know both its lookups and its hits is in neither sum."""
+def _together(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
     sums: dict[int, dict[Tier, TierWindow]] = {}
-    for engine in engines:
-        for window, tiers in engine.windows.items():
-            for tier, figures in tiers.items():
-                if figures.query_tokens is None or figures.hit_tokens is None:
-                    continue
-                so_far = sums.setdefault(window, {}).get(tier, TierWindow(0, 0))
-                sums[window][tier] = TierWindow(
-                    (so_far.query_tokens or 0) + figures.query_tokens,
-                    (so_far.hit_tokens or 0) + figures.hit_tokens,
-                )
+    for window in WINDOWS_SECONDS:
+        for tier in TIERS:
+            if total := sum_engines(engine.windows.get(window, {}).get(tier) for engine in engines):
+                sums.setdefault(window, {})[tier] = total
     return sums
 
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.errors import KvtierError
 from kvtierd.foreign import ForeignCalls, told_of
-from kvtierd.observe.tiers import TimedObservation
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 DRIVER_SECONDS = 1.0
@@ -23,6 +21,13 @@ class ScrapeTarget(NamedTuple):
     unit_id: str
     url: str
     driver: EngineDriver
+
+
+class TimedObservation(NamedTuple):
+    """An engine's observation and when it was made (CLOCK_BOOTTIME)."""
+
+    observation: EngineObservation
+    at_seconds: float
 
 
 class EngineObserver:
@@ -67,7 +72,7 @@ class EngineObserver:
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {told_of(error)}"
         else:
             observation = self.adjust(target.unit_id, observation)
-            self.samples[target.unit_id] = TimedObservation(time.time(), observation, boottime_seconds())
+            self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds())
             self.problems.pop(target.unit_id, None)
 
     async def _read(self, target: ScrapeTarget, text: str) -> EngineObservation:

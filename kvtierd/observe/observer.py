@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -28,9 +28,6 @@ from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
-from kvtierd.observe.tiers import TimedObservation
-from kvtierd.plan.engine import EngineObservation
-from kvtierd.units.views import UnitView
 
 log = structlog.get_logger(__name__)
 
@@ -42,30 +39,6 @@ WAIT_SECONDS: Final = 0.25
 LOG_BLOCKS_A_LOOK: Final = 64
 POSITIONS_FILE: Final = "log-positions.json"
 _T = TypeVar("_T")
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class PoolSource:
-    """Where this node's MetaService is looked at, and what is known of it already.
-
-    Attributes:
-        instance: Its run; ``None``: it does not run here, then nothing is asked.
-        state: What it said last over REST (``TierKeeper.pool``); ``None`` when it did not answer.
-        metrics_base_url: ``http://HOST:PORT``; ``None``: its metrics are not read.
-        tls: For ``https://``.
-        log_file: Its mmc-meta.log; ``None``: not followed.
-        evict_high_percent, evict_low_percent: The thresholds in force, by the files.
-        owners: Rank -> its node and unit, where that is known.
-    """
-
-    instance: str | None
-    state: PoolState | None = None
-    metrics_base_url: str | None = None
-    tls: TlsFiles | None = None
-    log_file: Path | None = None
-    evict_high_percent: int | None = None
-    evict_low_percent: int | None = None
-    owners: Mapping[int, tuple[str, str]] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -87,40 +60,13 @@ class Sources:
     node: Callable[[], str]
     cluster: Callable[[], tuple[str, bool]]
     engines: Callable[[], Sequence[EngineSample]] = tuple
-    pool: Callable[[], PoolSource | None] = lambda: None
+    pool: Callable[[], PoolSample | None] = lambda: None
     headroom_bytes: Callable[[], int] = lambda: 0
     holders: Callable[[], tuple[str, ...]] = tuple
     room_bytes: Callable[[HostSnapshot], int | None] = lambda _: None
     peers: Callable[[], Sequence[HostSnapshot]] = tuple
     engines_elsewhere: Callable[[], Sequence[EngineIdentity]] = tuple
-
-
-def engine_sample(
-    view: UnitView,
-    sample: TimedObservation | None,
-    reading: EngineObservation | None = None,
-    *,
-    problem: str = "",
-) -> EngineSample:
-    """An engine as its unit, its newest metrics and its output tell of it; ``dataclasses.replace`` adds what plans know.
-
-    Args:
-        view: Its unit.
-        sample: From ``EngineObserver.samples``.
-        reading: From ``LineObserver.readings``: fills what the metrics do not say.
-        problem: From ``EngineObserver.problems``.
-    """
-    observation = sample.observation if sample is not None else None
-    if observation is not None and reading is not None:
-        observation = reading.model_copy(update=observation.model_dump(exclude_none=True))
-    return EngineSample(
-        view.id,
-        instance=view.instance if view.pid is not None else None,
-        ready=view.ready,
-        observation=observation,
-        at_seconds=sample.at_seconds if sample is not None else None,
-        problem=problem,
-    )
+    meta_tls: Callable[[], TlsFiles | None] = lambda: None
 
 
 class Observer:
@@ -168,33 +114,38 @@ class Observer:
         node = self._ask("node", self._sources.node, "")
         pool = self._ask("pool", self._sources.pool, None)
         begun: list[asyncio.Task[None]] = []
-        self._meta.point_to(pool)
-        if pool is not None and pool.instance is not None and pool.metrics_base_url is not None:
-            begun += self._looks["meta"].begin(now, lambda: self._meta.look(self._clock))
-        begun += self._looks["log"].begin(
-            now, lambda: self._log.look(pool.log_file if pool is not None else None, now)
-        )
+        self._meta.select(pool)
+        if pool is not None and pool.instance is not None and (url := pool.metrics_base_url) is not None:
+            tls = self._ask("tls", self._sources.meta_tls, None)
+            client = MetaClient(url, timeout_seconds=META_TIMEOUT_SECONDS, tls=tls)
+            begun += self._looks["meta"].begin(now, lambda: self._meta.look(client, self._clock))
+        log_file = Path(pool.log_file) if pool is not None and pool.log_file else None
+        begun += self._looks["log"].begin(now, lambda: self._log.look(log_file, now))
         begun += self._looks["host"].begin(now, lambda: self._look_at_host(node))
         self._npus.step(now)
         if begun:
             await asyncio.wait(begun, timeout=WAIT_SECONDS)
         self._note_faults()
+        self.snapshot = self.current()
+        return self.snapshot
+
+    def current(self) -> Snapshot:
+        """A snapshot of the latest samples, without I/O. It works between steps and before the first."""
         now = self._clock()
         master, is_master = self._ask("cluster", self._sources.cluster, ("", False))
-        self.snapshot = self._derivation.take(
+        return self._derivation.take(
             NodeSample(
                 now_seconds=now,
-                node=node,
+                node=self._ask("node", self._sources.node, ""),
                 master=master,
                 is_master=is_master,
                 engines=tuple(self._ask("engines", self._sources.engines, ())),
-                pool=self._pool_look(pool, now),
+                pool=self._pool_look(now),
                 host=self._host_now(),
                 peers=tuple(self._ask("peers", self._sources.peers, ())),
                 engines_elsewhere=tuple(self._ask("engines elsewhere", self._sources.engines_elsewhere, ())),
             )
         )
-        return self.snapshot
 
     async def close(self) -> None:
         """Ends what is under way and keeps the positions in logs."""
@@ -206,7 +157,9 @@ class Observer:
     def _ask(self, what: str, source: Callable[[], _T], default: _T) -> _T:
         try:
             answer = source()
-        except Exception as error:  # noqa: BLE001 - one source's fault leaves its part unknown, and nothing else
+        except Exception as error:  # a failing source leaves only its own part unknown
+            if what not in self.problems:
+                log.exception("observe.source-failed", source=what)
             self.problems[what] = f"{type(error).__name__}: {error}"
             return default
         self.problems.pop(what, None)
@@ -221,23 +174,21 @@ class Observer:
         if self._log.problem:
             self.problems["log"] = self._log.problem
 
-    def _pool_look(self, pool: PoolSource | None, now: float) -> PoolSample | None:
+    def _pool_look(self, now: float) -> PoolSample | None:
+        pool = self._ask("pool", self._sources.pool, None)
+        self._meta.select(pool)
         if pool is None:
             self._state = (None, None)
             return None
         if pool.state is not self._state[0]:
             self._state = (pool.state, now if pool.state is not None else None)
-        return PoolSample(
-            instance=pool.instance,
-            state=pool.state,
+        return dataclasses.replace(
+            pool,
             state_at_seconds=self._state[1],
             metrics=self._meta.metrics,
             metrics_at_seconds=self._meta.at_seconds,
             metrics_problem=self._meta.problem,
             log=self._log.counts,
-            evict_high_percent=pool.evict_high_percent,
-            evict_low_percent=pool.evict_low_percent,
-            owners=pool.owners,
         )
 
     async def _look_at_host(self, node: str) -> None:
@@ -306,24 +257,15 @@ class _MetaScrape:
         self.at_seconds: float | None = None
         self.problem = ""
         self._instance: str | None = None
-        self._client: MetaClient | None = None
 
-    def point_to(self, pool: PoolSource | None) -> None:
+    def select(self, pool: PoolSample | None) -> None:
         """Forgets what another run said."""
         instance = pool.instance if pool is not None else None
         if instance != self._instance:
             self._instance, self.metrics, self.at_seconds, self.problem = instance, None, None, ""
-        url = pool.metrics_base_url if pool is not None else None
-        self._client = (
-            MetaClient(url, timeout_seconds=META_TIMEOUT_SECONDS, tls=pool.tls if pool is not None else None)
-            if url is not None
-            else None
-        )
 
-    async def look(self, clock: Callable[[], float]) -> None:
-        client, instance = self._client, self._instance
-        if client is None:
-            return
+    async def look(self, client: MetaClient, clock: Callable[[], float]) -> None:
+        instance = self._instance
         try:
             text = await client.metrics_text()
             at_seconds = clock()

@@ -8,11 +8,12 @@ are *lifted*: they go on over a restart of their source, which began again with 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Literal
 
 Tier = Literal["L1", "L2", "L3"]
 """L1: device memory of the engine; L2: host memory of the engine; L3: the pool."""
+TIERS: tuple[Tier, ...] = ("L1", "L2", "L3")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -28,6 +29,20 @@ class TierWindow:
         if not self.query_tokens or self.hit_tokens is None:
             return None
         return self.hit_tokens / self.query_tokens
+
+
+def sum_known(values: Iterable[int | None]) -> int | None:
+    """The sum of the values that are known; ``None`` if none is."""
+    known = [value for value in values if value is not None]
+    return sum(known) if known else None
+
+
+def sum_engines(counts: Iterable[TierWindow | None]) -> TierWindow | None:
+    """One tier over several engines. An engine that reports only lookups or only hits would skew the rate and is skipped."""
+    both = [c for c in counts if c is not None and c.query_tokens is not None and c.hit_tokens is not None]
+    if not both:
+        return None
+    return TierWindow(sum_known(c.query_tokens for c in both), sum_known(c.hit_tokens for c in both))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -180,6 +195,8 @@ class EngineSnapshot:
     totals: Mapping[Tier, TierWindow] = dataclasses.field(default_factory=dict)
     flagged: int = 0
     hung: str = ""
+    l2_capacity_tokens: int | None = None
+    since_start: Mapping[Tier, TierWindow] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -279,6 +296,37 @@ class Snapshot:
     saved_tokens: int | None = None
     engines_elsewhere: tuple[EngineIdentity, ...] = ()
     problems: tuple[str, ...] = ()
+
+    @property
+    def present_tiers(self) -> tuple[Tier, ...]:
+        """L1 and L3, and L2 if an engine reports one."""
+        reported = (*self.tiers.values(), *(engine.since_start for engine in self.engines))
+        return TIERS if any("L2" in tiers for tiers in reported) else ("L1", "L3")
+
+    def hit_rate(self, tier: Tier, window_seconds: int) -> float | None:
+        """A tier's hit rate over all engines in one of ``WINDOWS_SECONDS``."""
+        return self.tiers.get(window_seconds, {}).get(tier, TierWindow()).hit_rate
+
+    def since_start(self, tier: Tier) -> TierWindow:
+        """A tier's counts since the running engines started. If no engine reports both, one count alone and no rate."""
+        counts = [engine.since_start[tier] for engine in self.engines if tier in engine.since_start]
+        if (total := sum_engines(counts)) is not None:
+            return total
+        if (hits := sum_known(c.hit_tokens for c in counts)) is not None:
+            return TierWindow(hit_tokens=hits)
+        return TierWindow(query_tokens=sum_known(c.query_tokens for c in counts))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ClusterState:
+    """This node's view of its cluster. ``role`` is "master", "follower", "unknown", or "" on a standalone node."""
+
+    role: str = ""
+    epoch: int = 0
+    master: str = ""
+    why: str = ""
+    view_age_seconds: float | None = None
+    paused: bool = False
 
 
 WINDOWS_SECONDS = (60, 300, 3600)

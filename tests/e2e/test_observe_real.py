@@ -13,9 +13,10 @@ from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
+from kvtierd.observe.derive import PoolSample
 from kvtierd.observe.export.exporter import Exporter
 from kvtierd.observe.export.families import Exported
-from kvtierd.observe.observer import Observer, PoolSource, Sources
+from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import Snapshot
 
 pytestmark = pytest.mark.real
@@ -39,12 +40,12 @@ class Watched:
             meta_seconds=0.0,
         )
 
-    def _pool(self) -> PoolSource:
-        return PoolSource(
+    def _pool(self) -> PoolSample:
+        return PoolSample(
             f"meta-{self.run}",
             state=self.state,
             metrics_base_url=f"http://127.0.0.1:{self.tier.metrics_port}",
-            log_file=self.tier.root / LOG,
+            log_file=str(self.tier.root / LOG),
         )
 
     async def step(self, timeout_seconds: float = 10.0) -> Snapshot:

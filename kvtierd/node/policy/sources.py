@@ -12,9 +12,10 @@ from kvtierd.node.cluster.coordination import HASH_SEED
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.state import Node
-from kvtierd.observe.derive import EngineSample
-from kvtierd.observe.observer import PoolSource, Sources, engine_sample
-from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
+from kvtierd.observe.derive import EngineSample, PoolSample
+from kvtierd.observe.logs.engine_lines import merged
+from kvtierd.observe.observer import Observer, Sources
+from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, HostSnapshot, Snapshot
 from kvtierd.plan.adjustments import ADDED, room_for_holder
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id
@@ -33,6 +34,7 @@ class NodeSources:
         self._node = node
         self.mastership: Mastership | None = None
         self.hangs = HangWatch(node, lambda: node.tier.state == "down" or not node.recovery.meta.open)
+        self.observer = Observer(self.sources(), state_dir=node.state)
 
     def sources(self) -> Sources:
         """For the observer."""
@@ -41,6 +43,7 @@ class NodeSources:
             cluster=self._cluster,
             engines=self._engines,
             pool=self._pool,
+            meta_tls=lambda: tls_files(self._node.plan.tls) if self._node.plan is not None else None,
             headroom_bytes=lambda: self._node.settings.pool.host_free,
             holders=self._holders,
             room_bytes=self._room,
@@ -58,7 +61,7 @@ class NodeSources:
             )  # fmt: skip
         engines = tuple(
             EngineFacts(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
-            for e in self._engines()
+            for e in (sample.engine for sample in self._engines())
             if e.uses_pool
         )
         ranks = tuple(OwnRank(rank, unit) for rank, (_, unit) in sorted(self._own_ranks().items()))
@@ -75,45 +78,46 @@ class NodeSources:
 
     def _engines(self) -> list[EngineSample]:
         node = self._node
-        looks = []
+        samples = []
         for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
             view = node.view(unit.id)
             if unit.kind != "engine" or view is None:
                 continue
-            look = engine_sample(
-                view,
-                node.observer.samples.get(unit.id),
-                node.lines.readings.get(unit.id),
+            observation, at_seconds = node.observer.samples.get(unit.id, (None, None))
+            if (
+                observation is not None and unit.id in node.lines.readings
+            ):  # the log fills gaps in the metrics
+                observation = merged(node.lines.readings[unit.id], observation)
+            engine = EngineSnapshot(
+                unit.id,
+                instance=view.instance if view.pid is not None else None,
+                ready=view.ready,
+                at_seconds=at_seconds,
                 problem=node.observer.problems.get(unit.id, ""),
+                group=unit.group or "",
+                uses_pool=unit.uses_pool,
+                registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
+                can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
+                l3_detached=node.detached.is_off(view.id, view.instance),
+                hash_seed=unit.env.get(HASH_SEED),
+                l2_capacity_bytes=unit.l2_bytes,
+                hung=self.hangs.reason(unit.id),
             )
-            looks.append(
-                dataclasses.replace(
-                    look,
-                    group=unit.group or "",
-                    uses_pool=unit.uses_pool,
-                    registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
-                    can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
-                    l3_detached=node.detached.is_off(view.id, view.instance),
-                    hash_seed=unit.env.get(HASH_SEED),
-                    l2_capacity_bytes=unit.l2_bytes,
-                    hung=self.hangs.reason(unit.id),
-                )
-            )
-        return looks
+            samples.append(EngineSample(engine, observation))
+        return samples
 
-    def _pool(self) -> PoolSource | None:
+    def _pool(self) -> PoolSample | None:
         node, plan = self._node, self._node.plan
         _, is_master = self._cluster()
         if plan is None or plan.meta is None or node.keeper is None or not is_master:
             return None
         meta = node.view(META_ID)
         high, low = self._thresholds()
-        return PoolSource(
+        return PoolSample(
             instance=meta.instance if meta is not None and meta.pid is not None else None,
             state=node.keeper.pool,
             metrics_base_url=plan.meta.metrics_url,
-            tls=tls_files(plan.tls),
-            log_file=Path(node.settings.paths.logs) / "memcache" / "logs" / "mmc-meta.log",
+            log_file=str(Path(node.settings.paths.logs) / "memcache" / "logs" / "mmc-meta.log"),
             evict_high_percent=high,
             evict_low_percent=low,
             owners=self._owners(plan.node),

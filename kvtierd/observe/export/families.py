@@ -10,13 +10,21 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from kvtierd.events import Event
 from kvtierd.observe.export.declared import DECLARED, WINDOW_NAMES
-from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot, PoolSnapshot, Snapshot, Tier, TierWindow
+from kvtierd.observe.snapshot import (
+    ClusterState,
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
+    Snapshot,
+    Tier,
+    TierWindow,
+)
 from kvtierd.tier.machine import TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -27,17 +35,6 @@ MOST: Final[Mapping[str, int]] = {
 MAX_LABEL_CHARS: Final = 128
 _Thing = TypeVar("_Thing")
 TIER_STATES: Final = ("down", "meta_up", "pool_ready", "joinable")
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ClusterFacts:
-    """This node's part in its cluster; without one ``role`` is "" and the rest says nothing."""
-
-    role: Literal["", "master", "follower", "unknown"] = ""
-    master: str = ""
-    epoch: int = 0
-    view_age_seconds: float | None = None
-    paused: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,7 +60,7 @@ class Exported:
     snapshot: Snapshot | None = None
     units: Sequence[UnitView] = ()
     tier: TierView = dataclasses.field(default_factory=TierView)
-    cluster: ClusterFacts = dataclasses.field(default_factory=ClusterFacts)
+    cluster: ClusterState = dataclasses.field(default_factory=ClusterState)
     problems: Sequence[str] = ()
     events: Sequence[Event] = ()
     actions: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
@@ -151,7 +148,7 @@ def _units(units: Sequence[UnitView]) -> Iterator[_Sample]:
         yield _Sample("kvtierd_unit_restarts_total", unit.automatic_restarts, labels)
 
 
-def _cluster(cluster: ClusterFacts) -> Iterator[_Sample]:
+def _cluster(cluster: ClusterState) -> Iterator[_Sample]:
     yield _Sample("kvtierd_paused", float(cluster.paused))
     if not cluster.role:
         return

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvtierd.observe.export.declared import WINDOW_NAMES
 from kvtierd.observe.export.families import Exported
-from kvtierd.observe.snapshot import EngineSnapshot, PoolSnapshot, Snapshot, Tier
+from kvtierd.observe.snapshot import TIERS, EngineSnapshot, PoolSnapshot, Snapshot
 from kvtierd.readable import readable
 
 HISTORY_SECONDS: Final = 3600.0
@@ -16,7 +16,6 @@ HISTORY_POINTS: Final = 240
 MAX_EVENTS: Final = 50
 MAX_SHOWN: Final = 128
 MAX_TEXT_CHARS: Final = 500
-_TIERS: Final[tuple[Tier, ...]] = ("L1", "L2", "L3")
 _PLACES: Final = {"L1": "device memory", "L2": "host memory of the engine", "L3": "pool"}
 
 
@@ -36,10 +35,7 @@ class History:
                 return
             if since < 0:
                 self._points.clear()
-        minute = snapshot.tiers.get(60, {})
-        figures: dict[str, float | None] = {
-            tier: minute[tier].hit_rate if tier in minute else None for tier in _TIERS
-        }
+        figures: dict[str, float | None] = {tier: snapshot.hit_rate(tier, 60) for tier in TIERS}
         window = snapshot.pool.windows.get(60) if snapshot.pool is not None else None
         figures["evicted"] = window.evicted_keys_per_second if window is not None else None
         self._points.append((snapshot.now_seconds, figures))
@@ -50,7 +46,7 @@ class History:
         found: dict[str, list[float | None]] = {
             "age_seconds": [round(now_seconds - at, 1) for at, _ in points]
         }
-        for name in (*_TIERS, "evicted"):
+        for name in (*TIERS, "evicted"):
             found[name] = [_rounded(figures[name]) for _, figures in points]
         return found
 
@@ -109,21 +105,14 @@ def _status(state: Exported, history: History) -> dict[str, Any]:
 
 
 def _tiers(snapshot: Snapshot) -> list[dict[str, Any]]:
-    """The tiers that any engine says something of, L1 and L3 always."""
-    seen = {tier for tiers in snapshot.tiers.values() for tier in tiers} | {"L1", "L3"}
     return [
         {
             "name": tier,
             "where": _PLACES[tier],
-            "hit_rate": {
-                name: _rounded(snapshot.tiers[window][tier].hit_rate)
-                if tier in snapshot.tiers.get(window, {})
-                else None
-                for window, name in WINDOW_NAMES.items()
-            },
+            "hit_rate": {name: _rounded(snapshot.hit_rate(tier, w)) for w, name in WINDOW_NAMES.items()},
+            "hit_rate_since_start": _rounded(snapshot.since_start(tier).hit_rate),
         }
-        for tier in _TIERS
-        if tier in seen
+        for tier in snapshot.present_tiers
     ]
 
 

@@ -71,7 +71,7 @@ function show(s) {
   const h = s.history;
   fill("tiers", s.tiers.map(t => row([
     [t.name, "w"], [t.where, "dim"], [percent(t.hit_rate["1m"]), "n"], [percent(t.hit_rate["5m"]), "n"],
-    [percent(t.hit_rate["1h"]), "n"], [spark(h.age_seconds, h[t.name], t.name, 1)]])));
+    [percent(t.hit_rate["1h"]), "n"], [percent(t.hit_rate_since_start), "n"], [spark(h.age_seconds, h[t.name], t.name, 1)]])));
   const cards = [["Prompt tokens not computed", number(s.saved_tokens)]];
   const p = s.pool;
   if (p) cards.push(["Pool in use", bytes(p.used_bytes) + " of " + bytes(p.capacity_bytes)], ["Keys", number(p.stored_keys)],

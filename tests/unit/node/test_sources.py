@@ -13,8 +13,10 @@ from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, Po
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.node.policy import sources as node_sources
 from kvtierd.node.policy.sources import NodeSources
+from kvtierd.observe.engines import TimedObservation
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
 from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.units import META_ID
 from kvtierd.settings import Settings
 
@@ -135,9 +137,9 @@ async def test_a_node_that_is_long_silent_owns_nothing(world: World) -> None:
 async def test_links_tell_who_is_registered(world: World) -> None:
     world.join()
     (before,) = world.asked.engines()
-    assert before.registered is None, "not looked at yet"
+    assert before.engine.registered is None, "not looked at yet"
     world.sample_clients()
-    (look,) = world.asked.engines()
+    look = world.asked.engines()[0].engine
     assert (look.registered, look.can_switch_l3, look.l3_detached) == (False, True, False)
     assert (look.group, look.hash_seed, look.l2_capacity_bytes, look.problem) == (
         "chat",
@@ -146,9 +148,20 @@ async def test_links_tell_who_is_registered(world: World) -> None:
         "no answer",
     )
     world.views[ENGINE].instance = "off"
-    assert world.asked.engines()[0].l3_detached
+    assert world.asked.engines()[0].engine.l3_detached
     world.plan.units[2].uses_pool = False
-    assert world.asked.engines()[0].registered is None
+    assert world.asked.engines()[0].engine.registered is None
+
+
+def test_an_engine_from_its_unit_its_metrics_and_its_output(world: World) -> None:
+    world.node.observer.samples[ENGINE] = TimedObservation(EngineObservation(waiting=1), 77.0)
+    world.node.lines.readings[ENGINE] = EngineObservation(waiting=9, failed_loads=3)
+    (sample,) = world.asked.engines()
+    engine = sample.engine
+    assert (engine.unit, engine.instance, engine.ready, engine.at_seconds) == (ENGINE, "1", True, 77.0)
+    assert sample.observation == EngineObservation(waiting=1, failed_loads=3)
+    world.views[ENGINE].pid = None
+    assert world.asked.engines()[0].engine.instance is None
 
 
 # -- the pool
@@ -280,5 +293,5 @@ def test_a_pool_out_of_reach_is_no_fault_of_the_engines(world: World, state: str
     """Else a cut network would have engines restarted, as unregistered or as hung."""
     world.node.tier = SimpleNamespace(state=state)
     world.sample_clients(is_open=is_open)
-    assert world.asked.engines()[0].registered is (False if is_open else None)
+    assert world.asked.engines()[0].engine.registered is (False if is_open else None)
     assert world.own.hangs._pool_away() is (state != "joinable")

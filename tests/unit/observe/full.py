@@ -5,11 +5,12 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.events import Event
-from kvtierd.observe.export.families import ClusterFacts, Exported
+from kvtierd.observe.export.families import Exported
 from kvtierd.observe.logs.meta_log import ERROR_KINDS
 from kvtierd.observe.meta_metrics import COUNTERS
 from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
+    ClusterState,
     EngineSnapshot,
     HostSnapshot,
     NpuSnapshot,
@@ -92,7 +93,7 @@ def full(**more):
         "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "snapshot": snapshot(),
         "units": (unit("meta", "meta"), unit("p0", "pool"), unit("e0"), unit("e1", state=UnitState.DEGRADED, reason="slow")),
         "tier": TierView("joinable", ()),
-        "cluster": ClusterFacts("master", "host-0", 7, 0.5, paused=False),
+        "cluster": ClusterState("master", 7, "host-0", view_age_seconds=0.5, paused=False),
         "problems": ("npu 1 is not well",),
         "events": tuple(
             Event(n, UNIX - 60 + n, ("info", "warning", "error")[n % 3], "unit.ready", "kvtier-engine-e0", f"event {n}")

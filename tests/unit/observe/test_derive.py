@@ -8,6 +8,7 @@ from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, Room
+from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
 
 MIB = 1024**2
@@ -32,12 +33,7 @@ def metrics(stored=10, allocated=400, capacity=1000, **counters):
 
 def engine(at, instance="run-1", unit="e", group="", **figures):
     return EngineSample(
-        unit,
-        group=group,
-        instance=instance,
-        ready=True,
-        observation=EngineObservation(**figures),
-        at_seconds=at,
+        EngineSnapshot(unit, group, instance, ready=True, at_seconds=at), EngineObservation(**figures)
     )
 
 

@@ -10,8 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import MAX_LABEL_CHARS, MOST, ClusterFacts, Exported, metric_families
-from kvtierd.observe.snapshot import Snapshot
+from kvtierd.observe.export.families import MAX_LABEL_CHARS, MOST, Exported, metric_families
+from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.units.unit_state import UnitState
 
 from ..hostile_text import FEW, HOSTILE
@@ -94,7 +94,7 @@ def test_unknown_is_not_exported_and_zero_is():
     bare = Snapshot(
         NOW, "host-0", engines=(engine(0, failed_loads=0, waiting=None, windows={}, ttft_p50_seconds=None),)
     )
-    state = full(snapshot=bare, cluster=ClusterFacts())
+    state = full(snapshot=bare, cluster=ClusterState())
     names = {name for name, _ in samples(state)}
     assert value(state, "kvtierd_engine_failed_loads_total", engine="kvtier-engine-e0") == 0
     assert "kvtierd_engine_waiting_requests" not in names

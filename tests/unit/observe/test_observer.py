@@ -9,12 +9,10 @@ import pytest
 
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.observe import observer as module
-from kvtierd.observe.derive import EngineSample
-from kvtierd.observe.observer import Observer, PoolSource, Sources, engine_sample
-from kvtierd.observe.tiers import TimedObservation
+from kvtierd.observe.derive import EngineSample, PoolSample
+from kvtierd.observe.observer import Observer, Sources
+from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.units.unit_state import UnitState
-from kvtierd.units.views import UnitView
 
 from .test_derive import pool_state
 
@@ -79,7 +77,7 @@ def sources(**more):
 
 
 def at(url, instance="meta-1", **more):
-    return lambda: PoolSource(instance, metrics_base_url=url, **more)
+    return lambda: PoolSample(instance, metrics_base_url=url, **more)
 
 
 async def test_one_step_brings_it_all_together(host, clock, tmp_path):
@@ -87,7 +85,7 @@ async def test_one_step_brings_it_all_together(host, clock, tmp_path):
     log = tmp_path / "mmc-meta.log"
     log.write_text("")
     look = EngineSample(
-        "kvtier-engine-e", instance="1", observation=EngineObservation(waiting=2), at_seconds=1000.0
+        EngineSnapshot("kvtier-engine-e", instance="1", at_seconds=1000.0), EngineObservation(waiting=2)
     )
     async with meta.serve() as url:
         observer = Observer(
@@ -169,7 +167,7 @@ async def test_metrics_of_an_earlier_run_are_forgotten(host, clock):
     async with meta.serve() as url:
         current = ["meta-1"]
         observer = Observer(
-            sources(pool=lambda: PoolSource(current[0], metrics_base_url=url)), view=host, clock=clock
+            sources(pool=lambda: PoolSample(current[0], metrics_base_url=url)), view=host, clock=clock
         )
         assert (await observer.step()).pool.stored_keys == 178
         current[0] = "meta-2"
@@ -185,7 +183,7 @@ async def test_an_answer_that_comes_after_the_next_run_began_is_not_that_runs(ho
     async with meta.serve() as url:
         current = ["meta-1"]
         observer = Observer(
-            sources(pool=lambda: PoolSource(current[0], metrics_base_url=url)), view=host, clock=clock
+            sources(pool=lambda: PoolSample(current[0], metrics_base_url=url)), view=host, clock=clock
         )
         await observer.step()
         current[0] = "meta-2"
@@ -235,7 +233,7 @@ async def test_files_of_a_host_that_never_answer_delay_nothing(host, clock, monk
 
 async def test_the_state_of_the_pool_has_the_age_of_its_answer(host, clock):
     state = pool_state()
-    observer = Observer(sources(pool=lambda: PoolSource("m", state=state)), view=host, clock=clock)
+    observer = Observer(sources(pool=lambda: PoolSample("m", state=state)), view=host, clock=clock)
     await observer.step()
     clock.now += 5
     snapshot = await observer.step()
@@ -259,7 +257,7 @@ async def test_the_log_is_followed_over_a_restart_of_kvtierd(host, clock, tmp_pa
 
     def make():
         return Observer(
-            sources(pool=lambda: PoolSource("m", log_file=log)), view=host, clock=clock, state_dir=tmp_path
+            sources(pool=lambda: PoolSample("m", log_file=log)), view=host, clock=clock, state_dir=tmp_path
         )
 
     first = make()
@@ -278,20 +276,7 @@ async def test_the_log_is_followed_over_a_restart_of_kvtierd(host, clock, tmp_pa
 
 
 async def test_a_log_that_cannot_be_read_is_said(host, clock, tmp_path):
-    observer = Observer(sources(pool=lambda: PoolSource("m", log_file=tmp_path)), view=host, clock=clock)
+    observer = Observer(sources(pool=lambda: PoolSample("m", log_file=tmp_path)), view=host, clock=clock)
     await observer.step()
     assert "regular file" in observer.problems["log"]
     await observer.close()
-
-
-def test_an_engine_from_its_unit_its_metrics_and_its_output():
-    view = UnitView(
-        "kvtier-engine-e", "engine", "e", UnitState.READY, "", 5, 0.0, 0, None, (), False, "run-1", None
-    )
-    sample = TimedObservation(1.0, EngineObservation(waiting=1), 77.0)
-    look = engine_sample(view, sample, EngineObservation(waiting=9, failed_loads=3), problem="late")
-    assert (look.unit, look.instance, look.ready, look.at_seconds) == ("kvtier-engine-e", "run-1", True, 77.0)
-    assert (look.observation.waiting, look.observation.failed_loads) == (1, 3)
-    assert look.problem == "late"
-    ended = dataclasses.replace(view, pid=None, state=UnitState.STOPPED)
-    assert engine_sample(ended, None).instance is None
