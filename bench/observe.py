@@ -21,7 +21,7 @@ from kvtierd.decide.decider import Decider
 from kvtierd.decide.policy import default_policy
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
+from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.export.encode import encode
 from kvtierd.observe.export.families import metric_families
 from kvtierd.observe.export.status import History, status_json
@@ -78,7 +78,7 @@ def _engine(number: int, second: int) -> EngineSample:
 
 def snapshot() -> list[Row]:
     """From answers that are there to a snapshot, with an hour of history behind it."""
-    text, state, derivation = _metrics_text(), _pool_state(), Derivation()
+    text, state, builder = _metrics_text(), _pool_state(), SnapshotBuilder()
     log = MetaLogCounts()
     taken: list[float] = []
     for second in range(3700):
@@ -90,7 +90,7 @@ def snapshot() -> list[Row]:
         metrics = read_meta_metrics(text)
         at = float(second)
         pool = PoolSample("1", state, at, metrics, at, log=log)
-        derivation.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
+        builder.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
         if measured:
             taken.append(time.process_time() - started)
     median = 1000 * statistics.median(taken)

@@ -1,1 +1,1 @@
-"""MemCache as processes and wires: the MetaService, the pool holder, their HTTP face and their framing."""
+"""Interfaces to MemCache: launcher scripts, the MetaService's REST API, health checks and the wire format."""

@@ -1,7 +1,7 @@
-"""PURE: what the MetaService answers over HTTP, as values.
+"""PURE: models and parsers for the MetaService's REST responses.
 
-The shapes are those of memcache_hybrid 1.3.0, recorded in tests/fixtures/memcache. Unknown fields are ignored,
-so that a newer version may say more; a missing or ill-typed field is an error.
+The formats are those of memcache_hybrid 1.3.0, recorded in tests/fixtures/memcache. Unknown fields are ignored for
+forward compatibility; a missing or ill-typed field is an error.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from kvtierd.errors import MemcacheError
 Count = Annotated[int, Field(ge=0)]
 
 PROVIDER = "provider"
-"""The role of a rank that brings memory: a pool holder, or an engine with dram.size set."""
+"""The role of a rank that contributes memory: a pool holder, or an engine with dram.size set."""
 PROXY = "proxy"
-"""The role of a rank that brings none: an engine with dram.size 0."""
+"""The role of a rank that contributes none: an engine with dram.size 0."""
 UNKNOWN_ROLE = "unknown"
 """A rank that is back but whose role report was lost. New clients hang until its connection is cut."""
 ACTIVE = "RANK_ACTIVE"
@@ -46,7 +46,7 @@ class MetaHealth(RestReply):
 
     @property
     def ok(self) -> bool:
-        """Whether the MetaService calls itself ready."""
+        """Whether the MetaService reports that it is ready."""
         return self.status == "ok" and self.service_ready
 
 
@@ -68,7 +68,7 @@ class Capacity(RestReply):
 
 
 class Segment(RestReply):
-    """The part of the pool that one rank brings, on one medium."""
+    """The part of the pool that one rank contributes, on one medium."""
 
     name: str = Field(alias="segment_name")
     medium: str
@@ -79,7 +79,7 @@ class Segment(RestReply):
 
     @property
     def rank(self) -> int | None:
-        """The rank that brings it, from its name (``rank-0-dram``); ``None`` for a name of another form."""
+        """The rank that contributes it, from its name (``rank-0-dram``); ``None`` for a name of another form."""
         match = _SEGMENT_NAME.fullmatch(self.name)
         return int(match[1]) if match else None
 
@@ -145,11 +145,11 @@ class _Store(RestReply):
     server: _StoreServer | None = None
 
 
-class _ClusterAnswer(RestReply):
+class _ClusterReply(RestReply):
     stores: tuple[_Store, ...] = Field(alias="mf_cluster")
 
 
-AnswerT = TypeVar("AnswerT", bound=RestReply)
+_Reply = TypeVar("_Reply", bound=RestReply)
 
 
 def parse_health(body: bytes) -> MetaHealth:
@@ -170,7 +170,7 @@ def parse_segments(body: bytes) -> tuple[Segment, ...]:
 
 def parse_cluster_status(body: bytes) -> ClusterStatus:
     """Reads /api/v1/mf/cluster_status, by rank. Raises ``MemcacheError`` on anything else."""
-    answer = _parse(_ClusterAnswer, body, "/api/v1/mf/cluster_status")
+    answer = _parse(_ClusterReply, body, "/api/v1/mf/cluster_status")
     servers = [store.server for store in answer.stores if store.server is not None]
     world_sizes = [s.world_size for s in servers if s.world_size != _NO_WORLD_SIZE]
     return ClusterStatus(
@@ -188,14 +188,14 @@ def parse_keys(body: bytes) -> tuple[str, ...]:
     return tuple(line for line in body.decode(errors="replace").splitlines() if line)
 
 
-def _parse(kind: type[AnswerT], body: bytes, path: str) -> AnswerT:
+def _parse(kind: type[_Reply], body: bytes, path: str) -> _Reply:
     try:
         return kind.model_validate_json(body)
     except ValidationError as error:
-        raise _not_an_answer(body, path, error) from error
+        raise _response_error(body, path, error) from error
 
 
-def _not_an_answer(body: bytes, path: str, error: ValidationError) -> MemcacheError:
+def _response_error(body: bytes, path: str, error: ValidationError) -> MemcacheError:
     try:
         failure = _Failure.model_validate_json(body)
     except ValidationError:

@@ -1,4 +1,4 @@
-"""Checking MemCache files on disk: reads them, looks at the paths they name, and asks the pure checker."""
+"""Reads MemCache configuration files from disk and validates them, including the paths they refer to."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CHECKS: dict[str, Callable[[bytes, str, PathLookup, bool], tuple[ConfProblem, .
 
 
 def kind_of(name: str) -> str | None:
-    """What a MemCache file with this name is: "meta", "local", "sglang-meta", or ``None`` when the name does not tell."""
+    """The kind that a file name suggests: "meta", "local", "sglang-meta" or ``None``."""
     name = name.lower()
     if name.endswith(".json"):
         return "sglang-meta"
@@ -30,11 +30,11 @@ def kind_of(name: str) -> str | None:
 
 
 def path_info(path: str) -> PathInfo:
-    """What is at a path on this host, the path itself not followed: MemCache refuses symbolic links."""
+    """Whether a path exists and whether it is a symbolic link, which MemCache rejects."""
     try:
-        looked_at = Path(path)
-        target = str(looked_at.resolve()) if looked_at.is_symlink() else None
-        return PathInfo(exists=looked_at.exists(), symlink_target=target)
+        file = Path(path)
+        target = str(file.resolve()) if file.is_symlink() else None
+        return PathInfo(exists=file.exists(), symlink_target=target)
     except (OSError, ValueError, RuntimeError):  # RuntimeError: a loop of links
         return PathInfo(exists=False)
 

@@ -6,7 +6,7 @@ Then both sides send frames: a 16-byte header ``<hhIII`` (type 0, opcode, body l
 and a body. A body starts with version i16, message id i16, destination u32; a string is u32 length + bytes,
 a vector u64 count + items.
 
-What was measured and must not be forgotten:
+Measured behaviour:
 
 - The header's second field holds the opcode in requests *and* in answers. The client uses it as an index.
 - Both sides number their requests from 0x40000001, so the numbers collide. An answer belongs to a request
@@ -80,7 +80,7 @@ LOOKUP_OPCODES = frozenset(
 )
 WRITE_OPCODES = frozenset(map(int, (Opcode.ALLOC, Opcode.BATCH_ALLOC)))
 READ_OPCODES = frozenset(map(int, (Opcode.GET, Opcode.BATCH_GET)))
-# Requests that begin a client's call on data. Everything else finishes such a call or keeps the pool together.
+# Requests that begin a client's call on data. Everything else finishes such a call or manages membership.
 DATA_OPCODES = (
     LOOKUP_OPCODES
     | WRITE_OPCODES
@@ -115,7 +115,7 @@ class Frame(NamedTuple):
 
     @property
     def body(self) -> bytes:
-        """The body alone (a copy)."""
+        """A copy of the frame without its header."""
         return self.raw[HEADER_BYTES:]
 
 
@@ -147,7 +147,7 @@ class FrameDecoder:
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
-                return []  # no copy until the frame is whole: a body that dribbles in costs its own size once
+                return []  # no copy until the frame is whole: a body that arrives in pieces is copied once
             data = bytes(self._buffer)
             self._buffer.clear()
         frames: list[Frame] = []
@@ -161,7 +161,7 @@ class FrameDecoder:
                 self._buffer += data
                 raise FramingError(
                     f"not a MetaService frame: type {kind}, opcode {opcode}, body of {body_bytes} bytes"
-                    f" (most: {MAX_BODY_BYTES})"
+                    f" (limit: {MAX_BODY_BYTES})"
                 )
             stop = start + HEADER_BYTES + body_bytes
             if stop > end:
@@ -203,7 +203,7 @@ def encode_frame(opcode: int, sequence: int, body: bytes) -> bytes:
 def key_count(opcode: int, raw: bytes) -> int:
     """How many keys a request is about: 1 for single calls and unknown opcodes.
 
-    A count that the body cannot hold is a lie; it gives 0.
+    Returns 0 if the count is too large for the body.
     """
     offset = _COUNT_OFFSET.get(opcode)
     if offset is None:
@@ -233,7 +233,7 @@ def _results(message_id: int, keys: int, result: int) -> bytes:
 def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT_LINKED) -> bytes:
     """A whole answer frame that wakes the caller of ``opcode`` and says ``result`` for each of its keys.
 
-    Each kind of call has a body of its own; for QUERY and BATCH_QUERY, which have no room for a result, the
+    Each kind of call has a body of its own; for QUERY and BATCH_QUERY, which have no result field, the
     answer is a miss. An opcode not known here gets the plain response body, which woke every kind tried.
     """
     if keys * _QUERY_ENTRY_BYTES > MAX_BODY_BYTES:
@@ -271,7 +271,7 @@ def wake_up(sequence: int) -> bytes:
 
 
 def miss_answer(opcode: int, sequence: int, keys: int) -> bytes:
-    """As ``error_answer``, but a lookup or removal is told that the keys are not there."""
+    """Like ``error_answer``, but lookups and removals get "not found"."""
     absent = opcode in LOOKUP_OPCODES or opcode in (Opcode.REMOVE, Opcode.BATCH_REMOVE)
     return error_answer(opcode, sequence, keys, RESULT_NOT_FOUND if absent else RESULT_NOT_LINKED)
 
@@ -299,7 +299,7 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
 
 
 def granted_keys(opcode: int, raw: bytes, keys: int) -> int:
-    """How many keys a write was given room for, or a read was given blobs for.
+    """How many keys were allocated for a write, or found for a read.
 
     The results end the answer's body. A GET that finds nothing says so by having no blobs, with result 0.
     """

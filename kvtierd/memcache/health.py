@@ -1,12 +1,10 @@
-"""PURE: is the MetaService up, is the pool ready, may a new client join. No I/O, no clock.
+"""PURE: the three levels of pool health.
 
-Three different things, and the difference matters:
-
-- META_UP: the process lives, calls itself ready, listens where it was told to, and has done so for a while (the
-  hold-off of its unit). A MetaService whose metrics port is busy opens its other ports and gives up 0.5 to 3 s later.
-- POOL_READY: the memory that the plan promises is there. A healthy MetaService without it stores nothing.
-- JOINABLE: every rank that was there before is back in its role. A client that joins earlier is given a
-  survivor's rank, and takes the whole pool with it when it leaves.
+- META_UP: the process runs, reports ready and listens on its configured addresses, and has done so for its unit's
+  hold-off. A MetaService whose metrics port is busy opens its other ports and exits 0.5 to 3 s later.
+- POOL_READY: the planned memory is present. A healthy MetaService without it stores nothing.
+- JOINABLE: the pool accepts clients, because every earlier rank is back in its role. A client that joins sooner gets
+  a surviving client's rank, and breaks the whole pool when it leaves.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ Address = tuple[str, int]
 
 
 class Verdict(NamedTuple):
-    """A decision, and what stands against it. ``reasons`` is empty exactly when ``ok``."""
+    """The result of a check. ``reasons`` is empty exactly when ``ok``."""
 
     ok: bool
     reasons: tuple[str, ...]
@@ -38,10 +36,10 @@ class Verdict(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MetaObservation:
-    """One look at a MetaService.
+    """One sample of a MetaService's state.
 
     Attributes:
-        instance: Identifies the run of the process, ``None`` when it is not alive.
+        instance: Its instance id, ``None`` when it is not alive.
         health: Its answer to /health, ``None`` when there was none.
         listening: The TCP addresses it listens on.
     """
@@ -53,7 +51,7 @@ class MetaObservation:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PoolState:
-    """What the MetaService says of its pool."""
+    """The pool as the MetaService reports it."""
 
     capacity: Capacity
     segments: tuple[Segment, ...]
@@ -62,7 +60,7 @@ class PoolState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ExpectedPool:
-    """The pool that the plan promises: ``providers`` ranks that bring ``capacity_bytes`` of DRAM together."""
+    """The planned pool: ``providers`` ranks that contribute ``capacity_bytes`` of DRAM together."""
 
     capacity_bytes: int
     providers: int
@@ -73,8 +71,8 @@ def meta_conditions(observation: MetaObservation, expected: Collection[Address])
     """What META_UP needs at one moment, without the hold-off.
 
     Args:
-        observation: The look to judge.
-        expected: The addresses that the configuration gives it. Elsewhere means that MemCache ignored a key.
+        observation: The sample to check.
+        expected: The configured addresses. Others mean that MemCache ignored a key.
     """
     reasons = []
     if observation.instance is None:
@@ -95,11 +93,11 @@ def meta_conditions(observation: MetaObservation, expected: Collection[Address])
 
 
 def pool_ready(state: PoolState, expected: ExpectedPool, *, purge_due: bool = False) -> Verdict:
-    """Whether the promised memory is there, within one alignment unit a provider.
+    """Whether the planned memory is present, within one alignment unit per provider.
 
     Args:
-        state: What the MetaService says.
-        expected: What the plan promises.
+        state: The reported pool.
+        expected: The planned pool.
         purge_due: The MetaService died uncleanly and what the pool holds cannot be trusted yet.
     """
     reasons = []
@@ -119,11 +117,11 @@ def joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
     """Whether a new client may join.
 
     Args:
-        state: What the MetaService says.
+        state: The reported pool.
         expected: Rank -> role of every member that must be back (``ClusterStatus.roles`` from before a restart, of
             members that still live). Empty when the pool starts from nothing.
 
-    A rank that is not expected must at least have a role: joiners also hang on a stranger's ``unknown``.
+    A rank that is not expected must at least have a role: any ``unknown`` role makes new clients hang.
     """
     reasons = []
     with_segments = {segment.rank for segment in state.segments if segment.total_bytes > 0}

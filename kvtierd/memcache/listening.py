@@ -1,6 +1,6 @@
-"""On which TCP addresses a process listens, from /proc.
+"""Lists the TCP addresses that a process listens on.
 
-MemCache binds its defaults when a key is misspelt and says nothing: only the sockets tell the truth.
+MemCache silently binds its defaults when a key is misspelt, so only its sockets show the real addresses.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ def listening_addresses(pid: int) -> frozenset[tuple[str, int]]:
     A process that has ended listens nowhere. Costs a few milliseconds.
 
     Raises:
-        MemcacheError: Another user's process, which this user may not look into (``memcache.listening``).
+        MemcacheError: Another user's process, which this user may not inspect (``memcache.listening``).
     """
     try:
         process = psutil.Process(pid)

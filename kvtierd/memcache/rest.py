@@ -7,7 +7,7 @@ authentication, so that the service must listen on loopback only. See ``http_get
 from __future__ import annotations
 
 from kvtierd.errors import MemcacheError
-from kvtierd.http_get import HttpError, TlsFiles, fetch_text, http_get
+from kvtierd.http_get import HttpError, TlsFiles, http_get
 from kvtierd.memcache.answers import (
     Capacity,
     ClusterStatus,
@@ -21,8 +21,6 @@ from kvtierd.memcache.answers import (
 )
 from kvtierd.memcache.health import PoolState
 
-__all__ = ["MetaClient", "fetch_text"]
-
 _HINTS = {
     "http.url": "write metrics_url as http://HOST:PORT, or https:// with [meta] tls",
     "http.tls": "MemCache reads its certificate at its start only: kvtierctl restart meta after a renewal",
@@ -33,7 +31,7 @@ _HINTS = {
 
 
 class MetaClient:
-    """Asks one MetaService. Holds no connection and no state: it need not be closed.
+    """A client for one MetaService. Holds no connection and no state: it need not be closed.
 
     Args:
         base_url: ``http://HOST:PORT``, the ``metrics_url`` of mmc-meta.conf.
@@ -41,7 +39,7 @@ class MetaClient:
         tls: For ``https://``: the service asks for a certificate too.
 
     Every method raises ``MemcacheError``: ``memcache.unreachable`` when nothing listens, ``memcache.timeout``,
-    ``memcache.refused`` when the service says no, ``memcache.answer`` when the answer makes no sense,
+    ``memcache.refused`` when it reports an error, ``memcache.answer`` when the response is invalid,
     ``memcache.url`` when the address cannot work.
     """
 
@@ -51,7 +49,6 @@ class MetaClient:
         self._timeout_seconds = timeout_seconds
 
     async def health(self) -> MetaHealth:
-        """What the MetaService says of itself."""
         return parse_health(await self.get("/health"))
 
     async def capacity(self) -> Capacity:
@@ -59,7 +56,7 @@ class MetaClient:
         return parse_capacity(await self.get("/api/v1/capacity/usage"))
 
     async def segments(self) -> tuple[Segment, ...]:
-        """What each rank brings and how full it is."""
+        """The capacity and usage of each rank's memory."""
         return parse_segments(await self.get("/api/v1/capacity/segment_remaining"))
 
     async def cluster_status(self) -> ClusterStatus:

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 EXIT_FAILED = 1
-EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot mend it
+EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot fix it
 LOCK = Path("/tmp/mmc_meta_service.lock")  # noqa: S108 - MemCache's choice
 
 
@@ -35,12 +35,12 @@ def lock_problem() -> str | None:
 
 
 def main() -> int:
-    """Runs the MetaService until it is told to stop; the exit status."""
+    """Runs the MetaService until it is stopped; returns the exit status."""
     path = os.environ.get("MMC_META_CONFIG_PATH", "")
     if not Path(path).is_file():
         print(f"kvtierd-meta: MMC_META_CONFIG_PATH={path!r} is not a file", file=sys.stderr)
         return EXIT_CONFIG
-    # Run by path, the script's directory leads sys.path: its modules must not shadow the interpreter's own.
+    # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
     try:
         from memcache_hybrid import MetaService

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Holds DRAM for the pool: one MemCache LocalService in a process of its own that stores and looks up nothing.
 
-It prints one line ``kvtierd-pool ready rank=N device=N seconds=S`` when it has joined, and leaves in good order
+It prints one line ``kvtierd-pool ready rank=N device=N seconds=S`` when it has joined, and leaves cleanly
 on SIGTERM or SIGINT. Exit status: 0 after a stop, 1 when init was refused, 70 when the stop did not complete in
 time (the process still ends), 75 when init did not end by the deadline, 78 when the interpreter has no usable
 memcache_hybrid or no configuration is named.
@@ -9,9 +9,9 @@ memcache_hybrid or no configuration is named.
 It is run by path in the inference engine's interpreter: standard library and memcache_hybrid only, nothing of
 kvtierd. MMC_LOCAL_CONFIG_PATH in the environment names the configuration.
 
-Why so careful: init hangs for minutes while the MetaService is away, and the library replaces the handlers of
+init hangs for minutes while the MetaService is unreachable, and the library replaces the handlers of
 SIGHUP, SIGINT and SIGTERM by one that then hangs too. So these signals stay blocked in every thread, the main
-thread fetches them, and init and close run beside it with a limit.
+thread waits for them, and init and close run in other threads with a deadline.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 EXIT_REFUSED = 1
 EXIT_UNCLEAN = 70  # sysexits EX_SOFTWARE
 EXIT_TRY_LATER = 75  # sysexits EX_TEMPFAIL
-EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot mend it
+EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot fix it
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 CAUGHT_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
@@ -52,11 +52,11 @@ class Call(threading.Thread):
         try:
             self.result = self._function(*self._arguments)
         except Exception as error:  # noqa: BLE001 - whatever the extension module raises
-            say(str(error))
+            log(str(error))
             self.result = -1
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """One line for the operator, on stderr."""
     print(f"kvtierd-pool: {text}", file=sys.stderr, flush=True)
 
@@ -83,13 +83,13 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
             call.join(INIT_GRACE_SECONDS)
             if not call.is_alive():
                 break
-            say("told to stop before it had joined the pool")
+            log("told to stop before it had joined the pool")
             return 0
         if time.monotonic() - started > deadline_seconds:
-            say(f"init did not end within {deadline_seconds:g} s: is the MetaService up and every rank back?")
+            log(f"init did not end within {deadline_seconds:g} s: is the MetaService up and every rank back?")
             return EXIT_TRY_LATER
     if call.result != 0:
-        say(f"init was refused ({call.result}): the reason is in the lines above")
+        log(f"init was refused ({call.result}): the reason is in the lines above")
         return EXIT_REFUSED
     seconds = time.monotonic() - started
     rank = store.get_local_service_id()
@@ -103,13 +103,13 @@ def leave_pool(store: Any, deadline_seconds: float) -> int:
     call.start()
     call.join(deadline_seconds)
     if call.is_alive():
-        say(f"close did not end within {deadline_seconds:g} s")
+        log(f"close did not end within {deadline_seconds:g} s")
         return EXIT_UNCLEAN
     return 0
 
 
 def main() -> int:
-    """Runs until told to stop; the exit status."""
+    """Runs until a stop signal; returns the exit status."""
     parser = argparse.ArgumentParser(description="Hold DRAM for the MemCache pool.")
     parser.add_argument("--device", type=int, required=True, help="the die this pool holder belongs to")
     parser.add_argument("--init-deadline", type=float, default=60.0, metavar="SECONDS")
@@ -117,15 +117,15 @@ def main() -> int:
     arguments = parser.parse_args()
     path = os.environ.get("MMC_LOCAL_CONFIG_PATH", "")
     if not Path(path).is_file():
-        say(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
+        log(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
         return EXIT_CONFIG
     signal.pthread_sigmask(signal.SIG_BLOCK, CAUGHT_SIGNALS)  # before the library starts its threads
-    # Run by path, the script's directory leads sys.path: its modules must not shadow the interpreter's own.
+    # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
     try:
         from memcache_hybrid import DistributedObjectStore
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded
-        say(f"{sys.executable} has no usable memcache_hybrid: {error}")
+        log(f"{sys.executable} has no usable memcache_hybrid: {error}")
         return EXIT_CONFIG
     store = DistributedObjectStore()
     failed = join_pool(store, arguments.device, arguments.init_deadline)

@@ -26,26 +26,26 @@ from typing import Any
 
 EXIT_REFUSED = 1
 EXIT_TRY_LATER = 75  # sysexits EX_TEMPFAIL
-EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot mend it
+EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot fix it
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 POLL_SECONDS = 0.05
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """One line for the operator, on stderr."""
     print(f"kvtierd-purge: {text}", file=sys.stderr, flush=True)
 
 
 def purge(store: Any, device: int) -> int:
-    """Joins, removes all, leaves. The exit status."""
+    """Connects, removes all keys and disconnects; returns the exit status."""
     result: int = store.init(device, init_bm=False)
     if result != 0:
-        say(f"init was refused ({result}): the reason is in the lines above")
+        log(f"init was refused ({result}): the reason is in the lines above")
         return EXIT_REFUSED
     result = store.remove_all()
     if result != 0:
-        say(f"the MetaService did not remove the keys ({result})")
+        log(f"the MetaService did not remove the keys ({result})")
     store.close()
     return 0 if result == 0 else EXIT_REFUSED
 
@@ -58,16 +58,16 @@ def main() -> int:
     arguments = parser.parse_args()
     path = os.environ.get("MMC_LOCAL_CONFIG_PATH", "")
     if not Path(path).is_file():
-        say(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
+        log(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
         return EXIT_CONFIG
-    # The library takes these signals over and hangs in its handler: fetch them here instead.
+    # The library installs a handler for these signals that hangs: wait for them here instead.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    # Run by path, the script's directory leads sys.path: its modules must not shadow the interpreter's own.
+    # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
     try:
         from memcache_hybrid import DistributedObjectStore
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded
-        say(f"{sys.executable} has no usable memcache_hybrid: {error}")
+        log(f"{sys.executable} has no usable memcache_hybrid: {error}")
         return EXIT_CONFIG
     started = time.monotonic()
     outcome: list[int] = []
@@ -77,16 +77,16 @@ def main() -> int:
         try:
             outcome.append(purge(store, arguments.device))
         except Exception as error:  # noqa: BLE001 - whatever the extension module raises
-            say(str(error))
+            log(str(error))
             outcome.append(EXIT_REFUSED)
 
     threading.Thread(target=work, daemon=True).start()
     while not outcome:
         if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None:
-            say("told to stop before it was done")
+            log("told to stop before it was done")
             return EXIT_TRY_LATER
         if time.monotonic() - started > arguments.deadline:
-            say(f"not done within {arguments.deadline:g} s: is the MetaService up?")
+            log(f"not done within {arguments.deadline:g} s: is the MetaService up?")
             return EXIT_TRY_LATER
     if outcome[0] == 0:
         print(f"kvtierd-purge done seconds={time.monotonic() - started:.2f}", flush=True)

@@ -33,47 +33,46 @@ PROBLEM_SOURCE: Final = "hang"
 
 
 class HangWatch:
-    """All engines of a node. ``pool_away`` tells whether calls into the pool may block now."""
+    """Watches all engines of a node. ``pool_away`` returns whether calls into the pool may block now."""
 
     def __init__(self, node: Node, pool_away: Callable[[], bool]) -> None:
         self._node = node
         self._pool_away = pool_away
-        self._runs: dict[tuple[str, str | None], _Run] = {}  # by unit and instance
+        self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
 
     def round(self, plan: NodePlan) -> None:
-        """Begins to watch engines that have become ready, and drops runs that are over."""
-        before, self._runs = self._runs, {}
+        """Starts watching engines that became ready, and stops watching instances that ended."""
+        before, self._watches = self._watches, {}
         for spec in map(self._node.supervisor.running_spec, plan.units):
             view = self._node.view(spec.id) if spec.kind == "engine" else None
             if view is not None and view.pid is not None and view.state in {"ready", "degraded"}:
                 key = (spec.id, view.instance)
                 known = before.pop(key, None)
-                self._runs[key] = known or _Run(self._node, spec, view.pid, self._pool_away)
-        for run in before.values():
-            run.cancel()
+                self._watches[key] = known or _InstanceWatch(self._node, spec, view.pid, self._pool_away)
+        for watch in before.values():
+            watch.cancel()
 
     def reason(self, unit_id: str) -> str:
-        """Why the engine's current run counts as hung, once its stacks are dumped; else ""."""
-        run = self._current(unit_id)
-        return run.reason if run is not None else ""
+        """Why the engine's current instance counts as hung, once its stacks are dumped; else ""."""
+        watch = self._current(unit_id)
+        return watch.reason if watch is not None else ""
 
     def without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
         """A new observation of an engine, without what the probes have added to its counters."""
-        run = self._current(unit_id)
-        return run.filter.apply(seen) if run is not None else seen
+        watch = self._current(unit_id)
+        return watch.filter.apply(seen) if watch is not None else seen
 
     def cancel(self) -> None:
-        """Ends all watching."""
-        while self._runs:
-            self._runs.popitem()[1].cancel()
+        while self._watches:
+            self._watches.popitem()[1].cancel()
 
-    def _current(self, unit_id: str) -> _Run | None:
+    def _current(self, unit_id: str) -> _InstanceWatch | None:
         view = self._node.view(unit_id)
-        return self._runs.get((unit_id, view.instance)) if view is not None else None
+        return self._watches.get((unit_id, view.instance)) if view is not None else None
 
 
-class _Run:
-    """One run of one engine, watched by a task of its own. It keeps its ``spec``: a reload does not move its port."""
+class _InstanceWatch:
+    """The task that watches one engine instance. It keeps its ``spec``, since a reload does not move a running port."""
 
     def __init__(self, node: Node, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]) -> None:
         self.reason = ""
@@ -99,7 +98,7 @@ class _Run:
             try:
                 reason = "" if "engine-hung" in self._node.settings.policy.off else await self._check()
                 await self._report(reason)
-            except Exception:  # a fault of ours neither ends the watch nor restarts an engine
+            except Exception:  # a bug here must neither end the watch nor restart an engine
                 if not failed:
                     log.exception("hang-watch.failed", unit=self._spec.id)
                 failed = True

@@ -1,4 +1,4 @@
-"""From what the daemon knows to the status that leaves it. Pure: values in, a message out."""
+"""PURE: builds the control service's status reply from the node's state."""
 
 from __future__ import annotations
 
@@ -98,7 +98,6 @@ def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str,
 
 
 def status_message(state: NodeState) -> pb.StatusReply:
-    """The whole status."""
     plan = state.plan
     views = sorted(state.views, key=lambda v: (_KIND_ORDER.get(v.kind, 9), v.name))
     return pb.StatusReply(
@@ -160,9 +159,9 @@ def _clients(endpoint: Mapping[str, Any] | None, views: Sequence[UnitView]) -> l
 
 
 def unit_problems(views: Sequence[UnitView]) -> list[str]:
-    """Units that are not as they should be: failed first, then those that are tried again or limp."""
+    """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones."""
     failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state == "failed"]
     held = [f"{v.id} cannot start: {v.reason}" for v in views if v.port_held]
     words = {"backoff": "has ended and will be tried again", "degraded": "is degraded"}
-    limping = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
-    return failed + held + limping
+    unhealthy = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
+    return failed + held + unhealthy

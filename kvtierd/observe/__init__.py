@@ -1,1 +1,1 @@
-"""Looking at the tiers: scraping engines, hit rates with their ages. Missing is unknown, never zero."""
+"""Monitoring: samples engines, the pool and the host, and derives snapshots. A missing value is unknown, never zero."""

@@ -1,8 +1,7 @@
-"""PURE: counters that go on over a restart of their source, and what they did in the last minute, five, and hour.
+"""PURE: counters that continue across restarts of their source, and their increase over sliding windows.
 
-A source counts from its own start. What is kept here goes on from what was: a restart is seen by a changed instance, or
-by a fall. Sources lie (a sum read while it changes, a driver that parsed nonsense), so a value that is no count is set
-aside and flagged, and so is a fall that is no restart.
+A restart is detected by a new instance id or by a large drop. Sources can be wrong (a sum read while it changes, a
+parsing bug in a driver), so invalid values and small drops are ignored and flagged.
 """
 
 from __future__ import annotations
@@ -16,42 +15,42 @@ from typing import NamedTuple
 from kvtierd.observe.snapshot import WINDOWS_SECONDS
 
 MAX_COUNT = 2.0**53
-"""Beyond it a float does not count by ones any more: no counter of ours gets there honestly."""
+"""Floats lose integer precision above this; no real counter reaches it."""
 MAX_NAMES = 512
 POINTS = 60
-"""How finely a window is kept: 1 s in a minute, a minute in an hour."""
+"""Samples kept per window."""
 LATE_SECONDS = 10.0
-"""A counter that is born with what it counts counts from zero if it appears so much later than its source did."""
-_STRETCH = 1.5
-"""A window may reach back so many times its length before it is no window of this length any more."""
+"""A lazy counter starts from zero if it appears at least this long after the source's first sample."""
+_MAX_SPAN_RATIO = 1.5
+"""A window is invalid if its samples span more than this multiple of its length."""
 _MAX_FLAGS = 64
 
 
 class Change(NamedTuple):
-    """What happened between two looks: by how much each counter grew, over how many seconds."""
+    """The increase of each counter between two samples that are ``seconds`` apart."""
 
     seconds: float
-    grown: Mapping[str, float]
+    increase: Mapping[str, float]
 
     def rate(self, name: str) -> float | None:
-        """By how much it grew in a second; ``None``: unknown."""
-        return self.grown[name] / self.seconds if name in self.grown else None
+        """The increase per second, if known."""
+        return self.increase[name] / self.seconds if name in self.increase else None
 
     def whole(self, name: str) -> int | None:
-        """By how much it grew; ``None``: unknown."""
-        return round(self.grown[name]) if name in self.grown else None
+        """The increase as an integer, if known."""
+        return round(self.increase[name]) if name in self.increase else None
 
 
 @dataclasses.dataclass(slots=True)
-class _Lifted:
-    """One counter. ``raw`` is the highest its source said in this run; ``before`` what was before an inferred restart."""
+class _RunningTotal:
+    """``raw`` is the highest value of the current instance; ``before`` is (raw, total) before an inferred restart."""
 
     raw: float
     total: float = 0.0
     before: tuple[float, float] | None = None
 
     def take(self, raw: float, *, restarted: bool) -> str:
-        """Counts on. Returns what is wrong with the value, "" for nothing."""
+        """Records a value. Returns what is wrong with it, or ""."""
         if restarted:
             self.raw, self.total, self.before = raw, self.total + raw, None
             return ""
@@ -65,7 +64,7 @@ class _Lifted:
             self.raw, self.before = raw, None
             return ""
         if raw > self.raw / 2:
-            # A sum read while its parts changed. What was counted stays, and counts again from there on.
+            # A sum read while its parts changed. Counting resumes above the previous maximum.
             return "fell a little without a restart"
         self.before = (self.raw, self.total)
         self.raw, self.total = raw, self.total + raw
@@ -73,16 +72,10 @@ class _Lifted:
 
 
 class Counters:
-    """The counters of one source, by name.
-
-    Args:
-        windows_seconds: The windows that ``over`` can be asked for.
-
-    ``flags`` says what was wrong with values, newest last, as ``name: what``; at most 64 of them, each once.
-    """
+    """The counters of one source, by name. ``over`` accepts the lengths in ``windows_seconds``."""
 
     def __init__(self, windows_seconds: tuple[int, ...] = WINDOWS_SECONDS) -> None:
-        self._counters: dict[str, _Lifted] = {}
+        self._counters: dict[str, _RunningTotal] = {}
         self._instance: str | None = None
         self._at_seconds = self._began_seconds = -math.inf
         self._rings = {window: _Ring(window) for window in windows_seconds}
@@ -92,16 +85,16 @@ class Counters:
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """What was wrong with values, newest last."""
+        """Up to 64 distinct problems with values, as ``name: description``, newest last."""
         return tuple(self._flags)
 
     @property
     def at_seconds(self) -> float | None:
-        """When the newest look was; ``None``: never."""
+        """The time of the latest sample, if any."""
         return None if self._at_seconds == -math.inf else self._at_seconds
 
     def total(self, name: str) -> int | None:
-        """What it counted since the first look at it; ``None``: it was never seen."""
+        """The increase since the counter's first sample; ``None`` if it had none."""
         counter = self._counters.get(name)
         return None if counter is None else round(counter.total)
 
@@ -111,22 +104,22 @@ class Counters:
         instance: str | None,
         values: Mapping[str, object],
         *,
-        born_late: Collection[str] = (),
+        lazy: Collection[str] = (),
     ) -> dict[str, float]:
-        """One look at the source.
+        """Records one sample.
 
         Args:
-            at_seconds: When, by a monotonic clock. A look that is not newer than the last one is left out.
-            instance: The source's run; ``None``: unknown, then only a fall tells of a restart.
-            values: What it says. ``None`` is unknown and nothing more; anything else that is no count is flagged.
-            born_late: Counters that a source does not have until they count for the first time.
+            at_seconds: Monotonic time. A sample that is not newer than the previous one is ignored.
+            instance: The source's instance id; with ``None`` only a drop reveals a restart.
+            values: The raw values. ``None`` is unknown; any other value that is not a count is flagged.
+            lazy: Counters that the source exports only after their first increment.
 
         Returns:
-            By how much each counter grew since the look before; without those seen for the first time.
+            Each counter's increase since the previous sample, except for new counters.
         """
         if not math.isfinite(at_seconds) or at_seconds <= self._at_seconds:
             if at_seconds != self._at_seconds:
-                self._flag("time", f"went back or is none ({at_seconds!r})")
+                self._flag("time", f"went back or is invalid ({at_seconds!r})")
             return {}
         restarted = instance is not None and self._instance is not None and instance != self._instance
         if instance is not None:
@@ -134,7 +127,7 @@ class Counters:
         if restarted or self._at_seconds == -math.inf:
             self._began_seconds = at_seconds
         self._at_seconds = at_seconds
-        grown: dict[str, float] = {}
+        increase: dict[str, float] = {}
         seen: dict[str, float] = {}
         for name, value in values.items():
             if value is None:
@@ -148,25 +141,25 @@ class Counters:
                 if len(self._counters) >= MAX_NAMES:
                     self._flag("names", f"more than {MAX_NAMES}: the rest is left out")
                     continue
-                counter = self._counters[name] = _Lifted(raw)
-                if name in born_late and at_seconds - self._began_seconds >= LATE_SECONDS:
-                    grown[name] = counter.total = raw
+                counter = self._counters[name] = _RunningTotal(raw)
+                if name in lazy and at_seconds - self._began_seconds >= LATE_SECONDS:
+                    increase[name] = counter.total = raw
                     self._late.add(name)
             else:
                 before = counter.total
                 problem = counter.take(raw, restarted=restarted)
                 if problem:
                     self._flag(name, problem)
-                grown[name] = counter.total - before
+                increase[name] = counter.total - before
             seen[name] = counter.total
-        if restarted:  # what this run has not said yet will count from its zero
+        if restarted:  # counters that the new instance has not reported yet start from zero
             for name, counter in self._counters.items():
                 if name not in seen:
                     counter.raw, counter.before = 0.0, None
         point = _Point(at_seconds, seen)
         for ring in self._rings.values():
             ring.add(point)
-        return grown
+        return increase
 
     def over(self, window_seconds: int, now_seconds: float) -> Change | None:
         """What happened in the last ``window_seconds``; ``None``: the window is not full yet, or the source went silent.
@@ -178,13 +171,13 @@ class Counters:
         if ends is None:
             return None
         first, last = ends
-        grown = {
+        increase = {
             # An undone restart can take back what was counted before the window began.
             name: max(0.0, total - first.totals.get(name, 0.0))
             for name, total in last.totals.items()
             if name in first.totals or name in self._late
         }
-        return Change(last.at_seconds - first.at_seconds, grown)
+        return Change(last.at_seconds - first.at_seconds, increase)
 
     def _flag(self, name: str, what: str) -> None:
         self.flagged += 1
@@ -201,20 +194,20 @@ class _Point(NamedTuple):
 
 
 class _Ring:
-    """The looks of one window, not closer than a sixtieth of it: memory does not grow with how often one looks."""
+    """The samples of one window, at least 1/60 of it apart, so that memory does not depend on the sampling rate."""
 
     def __init__(self, window_seconds: int) -> None:
         self._window = window_seconds
         self._spacing = window_seconds / POINTS
-        self._points: collections.deque[_Point] = collections.deque(maxlen=int(POINTS * _STRETCH) + 2)
+        self._points: collections.deque[_Point] = collections.deque(maxlen=int(POINTS * _MAX_SPAN_RATIO) + 2)
         self._last: _Point | None = None
 
     def add(self, point: _Point) -> None:
         self._last = point
-        # A look that comes a little early counts as in time: loops are never exact.
+        # Accept a slightly early sample: timers jitter.
         if not self._points or point.at_seconds - self._points[-1].at_seconds >= 0.9 * self._spacing:
             self._points.append(point)
-        # One look at or before the window's beginning stays: from there the difference is taken.
+        # Keep one sample at or before the window's start as the baseline.
         while len(self._points) > 1 and self._points[1].at_seconds <= point.at_seconds - self._window:
             self._points.popleft()
 
@@ -223,8 +216,8 @@ class _Ring:
         if last is None or not 0 <= now_seconds - last.at_seconds <= self._window / 2:
             return None
         first = self._points[0]
-        reach = last.at_seconds - first.at_seconds
-        if not self._window <= reach <= self._window * _STRETCH:
+        span = last.at_seconds - first.at_seconds
+        if not self._window <= span <= self._window * _MAX_SPAN_RATIO:
             return None
         return first, last
 
@@ -232,7 +225,7 @@ class _Ring:
 def _count(value: object) -> tuple[float, str]:
     """A value as a count, or what is wrong with it."""
     if isinstance(value, bool) or not isinstance(value, int | float):
-        return 0.0, "is no number"
+        return 0.0, "is not a number"
     try:
         raw = float(value)
     except OverflowError:

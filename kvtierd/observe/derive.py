@@ -1,7 +1,7 @@
-"""PURE: from looks at a node's sources to its snapshot. Keeps what figures need of the past; reads no clock.
+"""PURE: derives snapshots from a series of samples, keeping the history that rates need. Reads no clock.
 
-Hit rates come from token counters, not from the window of an engine's log line. A figure that cannot be, such as more
-hits than lookups, is unknown and said in ``Snapshot.problems``.
+Hit rates come from token counters, not from the rates that engines log. An implausible value, such as more hits than
+lookups, becomes unknown and is listed in ``Snapshot.problems``.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from kvtierd.plan.engine import EngineObservation
 TTFT_WINDOW_SECONDS: Final = 300
 MAX_BUCKETS: Final = 64
 MAX_PROBLEMS: Final = 32
-SLACK: Final = 1.1
-"""Hits and lookups are not counted at the same moment: so much more hits than lookups in a window are believed."""
+MAX_HITS_PER_LOOKUP: Final = 1.1
+"""Hits and lookups are not counted at the same moment: hits may exceed lookups by this factor."""
 _FAILED_LOADS: Final = "failed_loads"
 _LOAD_KEYS: Final = "l3_load_keys"
 _TTFT: Final = "ttft:"
@@ -54,18 +54,18 @@ class EngineSample:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PoolSample:
-    """What the MetaService of this node says now.
+    """This node's MetaService. The observer fills in ``state_at_seconds``, the metrics and ``log``.
 
     Attributes:
-        instance: Its run; ``None``: it does not run here.
-        state: Its answer over REST, the newest of this run; ``None``: there is none now.
-        state_at_seconds: When that was made.
-        metrics: Its metrics, the newest of this run.
-        metrics_at_seconds: When they were read.
-        metrics_problem: Why they cannot be read now.
-        log: What its log told since kvtierd's start; ``None``: it is not followed.
-        evict_high_percent, evict_low_percent: The thresholds in force.
-        owners: Rank -> its node and unit, where that is known.
+        instance: Its instance id; ``None`` if it is not running.
+        state, state_at_seconds: Its latest REST response and when that was first seen; ``None`` if the request failed.
+        metrics, metrics_at_seconds: This instance's latest scrape and its time.
+        metrics_problem: Why the scrape fails, or "".
+        log: Counts from its log since kvtierd started.
+        evict_high_percent, evict_low_percent: The configured thresholds.
+        owners: Rank -> node and unit, where known.
+        metrics_base_url: ``http://HOST:PORT`` to scrape, if any.
+        log_file: The mmc-meta.log to follow, if any.
     """
 
     instance: str | None
@@ -84,7 +84,7 @@ class PoolSample:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeSample:
-    """One look at a node. ``pool`` is ``None`` where the MetaService is another node's."""
+    """The input for one snapshot. ``pool`` is ``None`` if another node runs the MetaService."""
 
     now_seconds: float
     node: str
@@ -97,55 +97,57 @@ class NodeSample:
     engines_elsewhere: tuple[EngineIdentity, ...] = ()
 
 
-class Derivation:
-    """Takes looks one after another and makes snapshots of them."""
+class SnapshotBuilder:
+    """Turns successive samples into snapshots."""
 
     def __init__(self) -> None:
-        self._engines: dict[str, _Engine] = {}
-        self._pool = _Pool()
+        self._engines: dict[str, _EngineHistory] = {}
+        self._pool = _PoolHistory()
         self._saved_tokens: int | None = None
 
-    def take(self, look: NodeSample) -> Snapshot:
-        """The snapshot after this look."""
-        for gone in self._engines.keys() - {seen.engine.unit for seen in look.engines}:
+    def take(self, sample: NodeSample) -> Snapshot:
+        """Records the sample and returns the resulting snapshot."""
+        for gone in self._engines.keys() - {each.engine.unit for each in sample.engines}:
             del self._engines[gone]
         problems: list[str] = []
         engines = []
-        for seen in look.engines:
-            engine = self._engines.setdefault(seen.engine.unit, _Engine())
-            saved = engine.take(seen)
+        for each in sample.engines:
+            engine = self._engines.setdefault(each.engine.unit, _EngineHistory())
+            saved = engine.take(each)
             if saved is not None:
                 self._saved_tokens = (self._saved_tokens or 0) + saved
-            engines.append(engine.snapshot(seen.engine, look.now_seconds, problems))
-        pool = self._pool.snapshot(look.pool, look.now_seconds, problems) if look.pool is not None else None
+            engines.append(engine.snapshot(each.engine, sample.now_seconds, problems))
+        pool = (
+            self._pool.snapshot(sample.pool, sample.now_seconds, problems)
+            if sample.pool is not None
+            else None
+        )
         return Snapshot(
-            now_seconds=look.now_seconds,
-            node=look.node,
-            master=look.master,
-            is_master=look.is_master,
+            now_seconds=sample.now_seconds,
+            node=sample.node,
+            master=sample.master,
+            is_master=sample.is_master,
             pool=pool,
             engines=tuple(engines),
-            host=look.host,
-            peers=look.peers,
-            engines_elsewhere=look.engines_elsewhere,
-            tiers=_together(engines),
+            host=sample.host,
+            peers=sample.peers,
+            engines_elsewhere=sample.engines_elsewhere,
+            tiers=_sum_windows(engines),
             saved_tokens=self._saved_tokens,
             problems=tuple(problems[-MAX_PROBLEMS:]),
         )
 
 
-class _Engine:
-    """One engine's past."""
-
+class _EngineHistory:
     def __init__(self) -> None:
         self._counters = Counters()
         self._hit_at_seconds: dict[Tier, float] = {}
-        self._read_in: str | None = None  # the run that was read last
+        self._scraped_instance: str | None = None  # the instance that was scraped last
         self._newest: EngineObservation | None = None
 
-    def take(self, seen: EngineSample) -> int | None:
-        """Counts on. Returns the tokens saved since the look before, ``None`` when nothing is known of it."""
-        observation, at_seconds = seen.observation, seen.engine.at_seconds
+    def take(self, sample: EngineSample) -> int | None:
+        """Records a new observation. Returns the tokens hit since the previous one, if known."""
+        observation, at_seconds = sample.observation, sample.engine.at_seconds
         if observation is None or at_seconds is None or at_seconds == self._counters.at_seconds:
             return None
         values: dict[str, object] = {
@@ -156,29 +158,29 @@ class _Engine:
         for kind, buckets in ((_TTFT, observation.ttft_buckets), (_LOAD, observation.l3_load_buckets)):
             for bound, count in sorted((buckets or {}).items())[-MAX_BUCKETS:]:
                 values[f"{kind}{bound!r}"] = count
-        grown = self._counters.take(at_seconds, seen.engine.instance, values, born_late={_FAILED_LOADS})
-        self._read_in, self._newest = seen.engine.instance, observation
-        hits = {tier: grown[f"{tier}_hit"] for tier in TIERS if f"{tier}_hit" in grown}
+        increase = self._counters.take(at_seconds, sample.engine.instance, values, lazy={_FAILED_LOADS})
+        self._scraped_instance, self._newest = sample.engine.instance, observation
+        hits = {tier: increase[f"{tier}_hit"] for tier in TIERS if f"{tier}_hit" in increase}
         for tier, tokens in hits.items():
             if tokens > 0:
                 self._hit_at_seconds[tier] = at_seconds
         return round(sum(hits.values())) if hits else None
 
-    def snapshot(self, seen: EngineSnapshot, now_seconds: float, problems: list[str]) -> EngineSnapshot:
+    def snapshot(self, engine: EngineSnapshot, now_seconds: float, problems: list[str]) -> EngineSnapshot:
         counters = self._counters
-        problems += [f"{seen.unit}: {flag}" for flag in counters.flags]
+        problems += [f"{engine.unit}: {flag}" for flag in counters.flags]
         changes = {
             w: change for w in WINDOWS_SECONDS if (change := counters.over(w, now_seconds)) is not None
         }
         ttft = _buckets(changes.get(TTFT_WINDOW_SECONDS), _TTFT)
-        fresh = seen.instance is not None and self._read_in == seen.instance
+        fresh = engine.instance is not None and self._scraped_instance == engine.instance
         newest = (self._newest if fresh else None) or EngineObservation()
         return dataclasses.replace(
-            seen,
+            engine,
             at_seconds=counters.at_seconds if fresh else None,
             since_start=_since_start(newest),
             windows={
-                w: tiers for w, change in changes.items() if (tiers := _tiers(change, seen.unit, problems))
+                w: tiers for w, change in changes.items() if (tiers := _tiers(change, engine.unit, problems))
             },
             failed_loads=counters.total(_FAILED_LOADS),
             failed_loads_windows={
@@ -196,7 +198,7 @@ class _Engine:
             l2_capacity_tokens=newest.l2_capacity_tokens,
             waiting=newest.waiting,
             running=newest.running,
-            l1_used_ratio=_share(newest.l1_used_ratio),
+            l1_used_ratio=_valid_ratio(newest.l1_used_ratio),
             l1_capacity_tokens=newest.l1_capacity_tokens or newest.kv_tokens,
             totals={
                 tier: TierWindow(counters.total(f"{tier}_query"), counters.total(f"{tier}_hit"))
@@ -207,9 +209,7 @@ class _Engine:
         )
 
 
-class _Pool:
-    """The MetaService's past."""
-
+class _PoolHistory:
     def __init__(self) -> None:
         self._counters = Counters()
         self._log = Counters()
@@ -219,35 +219,35 @@ class _Pool:
         self._flagged = 0
         self._last: PoolSnapshot | None = None
 
-    def snapshot(self, seen: PoolSample, now_seconds: float, problems: list[str]) -> PoolSnapshot | None:
-        if seen.log is not None:
-            self._log.take(now_seconds, "log", {_LOG_EVICTED: seen.log.evicted_keys})
-        if seen.instance is None:
+    def snapshot(self, sample: PoolSample, now_seconds: float, problems: list[str]) -> PoolSnapshot | None:
+        if sample.log is not None:
+            self._log.take(now_seconds, "log", {_LOG_EVICTED: sample.log.evicted_keys})
+        if sample.instance is None:
             return None
-        if seen.instance != self._instance:
-            self._instance, self._answered, self._last = seen.instance, False, None
+        if sample.instance != self._instance:
+            self._instance, self._answered, self._last = sample.instance, False, None
             self._answered_seconds = now_seconds
-        metrics = seen.metrics
-        if metrics is not None and seen.metrics_at_seconds is not None:
-            if seen.metrics_at_seconds != self._counters.at_seconds:
+        metrics = sample.metrics
+        if metrics is not None and sample.metrics_at_seconds is not None:
+            if sample.metrics_at_seconds != self._counters.at_seconds:
                 self._flagged += len(metrics.problems)
-                self._counters.take(seen.metrics_at_seconds, seen.instance, metrics.counters)
+                self._counters.take(sample.metrics_at_seconds, sample.instance, metrics.counters)
             problems += [f"MetaService: {problem}" for problem in metrics.problems]
         problems += [f"MetaService: {flag}" for flag in self._counters.flags]
-        answers = [a for a in (seen.state_at_seconds, seen.metrics_at_seconds) if a is not None]
-        if seen.state is not None or metrics is not None:
+        answers = [a for a in (sample.state_at_seconds, sample.metrics_at_seconds) if a is not None]
+        if sample.state is not None or metrics is not None:
             self._answered = True
             self._answered_seconds = max(self._answered_seconds, *answers) if answers else now_seconds
-        return self._figures(seen, now_seconds)
+        return self._build(sample, now_seconds)
 
-    def _figures(self, seen: PoolSample, now_seconds: float) -> PoolSnapshot:
-        state, metrics, last = seen.state, seen.metrics, self._last
+    def _build(self, sample: PoolSample, now_seconds: float) -> PoolSnapshot:
+        state, metrics, last = sample.state, sample.metrics, self._last
         dram = metrics.media.get("dram") if metrics is not None else None
         capacity = used = stored = mean = None
         segments: tuple[SegmentSnapshot, ...] = ()
         if state is not None:
             capacity, used = state.capacity.dram.total_bytes, state.capacity.dram.used_bytes
-            segments = tuple(_segments(state, seen.owners))
+            segments = tuple(_segments(state, sample.owners))
         elif last is not None:
             capacity, used, segments = last.capacity_bytes, last.used_bytes, last.segments
         elif dram is not None:
@@ -257,39 +257,39 @@ class _Pool:
             in_use = dram.allocated_bytes if dram is not None else None
             mean = in_use / stored if in_use is not None and stored else None
         silent = state is None and self._instance is not None
-        made = PoolSnapshot(
+        snapshot = PoolSnapshot(
             at_seconds=self._answered_seconds,
-            instance=seen.instance or "",
+            instance=sample.instance or "",
             capacity_bytes=capacity,
             used_bytes=used,
             segments=segments,
             stored_keys=stored,
             mean_value_bytes=mean,
-            evict_high_percent=seen.evict_high_percent,
-            evict_low_percent=seen.evict_low_percent,
+            evict_high_percent=sample.evict_high_percent,
+            evict_low_percent=sample.evict_low_percent,
             windows=self._windows(now_seconds, capacity, mean),
             hung_seconds=max(0.0, now_seconds - self._answered_seconds) if silent else 0.0,
             totals={n: total for n in COUNTERS if (total := self._counters.total(n)) is not None},
-            log_errors=dict(seen.log.errors) if seen.log is not None else {},
-            told_thresholds=seen.log.thresholds if seen.log is not None else None,
-            log_evictions=seen.log.evictions if seen.log is not None else None,
-            metrics_at_seconds=seen.metrics_at_seconds,
-            problem=seen.metrics_problem,
+            log_errors=dict(sample.log.errors) if sample.log is not None else {},
+            told_thresholds=sample.log.thresholds if sample.log is not None else None,
+            log_evictions=sample.log.evictions if sample.log is not None else None,
+            metrics_at_seconds=sample.metrics_at_seconds,
+            problem=sample.metrics_problem,
             flagged=self._flagged + self._counters.flagged,
         )
-        self._last = made if self._answered else None
-        return made
+        self._last = snapshot if self._answered else None
+        return snapshot
 
     def _windows(self, now_seconds: float, capacity: int | None, mean: float | None) -> dict[int, PoolWindow]:
         windows = {}
         for window in WINDOWS_SECONDS:
             change = self._counters.over(window, now_seconds)
-            told = self._log.over(window, now_seconds)
+            logged = self._log.over(window, now_seconds)
             if change is None:
-                # The log's count is of what was planned: better than nothing, where the metrics cannot be had.
-                if told is None or self._counters.at_seconds is not None:
+                # The log counts planned evictions only, so it is the fallback when there are no metrics.
+                if logged is None or self._counters.at_seconds is not None:
                     continue
-                change = Change(told.seconds, {"evicted_keys": told.grown.get(_LOG_EVICTED, 0.0)})
+                change = Change(logged.seconds, {"evicted_keys": logged.increase.get(_LOG_EVICTED, 0.0)})
             keys = change.rate("evicted_keys")
             evicted = 0.0 if keys == 0 else None if keys is None or mean is None else keys * mean
             windows[window] = PoolWindow(
@@ -323,14 +323,14 @@ def _since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
 
 
 def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
-    """The tiers that anything is known of in this window."""
+    """Token counts of the tiers that have any; implausible hit counts are dropped and added to ``problems``."""
     found: dict[Tier, TierWindow] = {}
     for tier in TIERS:
         queries, hits = change.whole(f"{tier}_query"), change.whole(f"{tier}_hit")
         if queries is None and hits is None:
             continue
         if queries is not None and hits is not None and hits > queries:
-            if hits > queries * SLACK + 1:
+            if hits > queries * MAX_HITS_PER_LOOKUP + 1:
                 problems.append(f"{unit}: {hits} tokens hit in {tier} of {queries} looked up: left out")
                 hits = None
             else:
@@ -339,7 +339,7 @@ def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWin
     return found
 
 
-def _together(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
+def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
     sums: dict[int, dict[Tier, TierWindow]] = {}
     for window in WINDOWS_SECONDS:
         for tier in TIERS:
@@ -361,9 +361,11 @@ def _buckets(change: Change | None, prefix: str) -> dict[float, float]:
     if change is None:
         return {}
     return {
-        float(name[len(prefix) :]): grown for name, grown in change.grown.items() if name.startswith(prefix)
+        float(name[len(prefix) :]): increase
+        for name, increase in change.increase.items()
+        if name.startswith(prefix)
     }
 
 
-def _share(value: float | None) -> float | None:
+def _valid_ratio(value: float | None) -> float | None:
     return value if value is not None and 0 <= value <= 1 else None

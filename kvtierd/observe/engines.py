@@ -1,4 +1,4 @@
-"""Scraping the engines' metrics through their drivers: bounded, and a driver's fault stays with its engine."""
+"""Scrapes the engines' metrics and parses them with their drivers. A failing driver affects only its own engine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Fetch = Callable[[str], Awaitable[str]]
 
 
 class ScrapeTarget(NamedTuple):
-    """An engine to look at."""
+    """An engine's metrics URL and the driver that parses its response."""
 
     unit_id: str
     url: str
@@ -31,7 +31,7 @@ class TimedObservation(NamedTuple):
 
 
 class EngineObserver:
-    """Keeps the newest sample of each engine, and what went wrong with the others."""
+    """Holds each engine's latest observation (``samples``) and scrape error (``problems``)."""
 
     def __init__(self, fetch: Fetch) -> None:
         self._fetch = fetch
@@ -41,42 +41,42 @@ class EngineObserver:
         self._targets: dict[str, ScrapeTarget] = {}
         self._calls = ForeignCalls()
 
-    async def look(self, targets: Mapping[str, ScrapeTarget]) -> None:
+    async def scrape(self, targets: Mapping[str, ScrapeTarget]) -> None:
         """Scrapes all targets at once; forgets engines that are not among them."""
         self._targets = dict(targets)
         for gone in set(self.samples) | set(self.problems):
             if gone not in targets:
                 self.samples.pop(gone, None)
                 self.problems.pop(gone, None)
-        await asyncio.gather(*(self._look_at(t) for t in targets.values()))
+        await asyncio.gather(*(self._scrape_one(t) for t in targets.values()))
 
     async def observe_now(self, unit_id: str) -> EngineObservation | None:
-        """A fresh observation of one engine; ``None`` when it is not looked at or does not answer."""
+        """Scrapes one engine now; ``None`` if it is not a target or the scrape fails."""
         target = self._targets.get(unit_id)
         if target is None:
             return None
-        await self._look_at(target)
+        await self._scrape_one(target)
         sample = self.samples.get(unit_id)
         return None if unit_id in self.problems or sample is None else sample.observation
 
-    async def _look_at(self, target: ScrapeTarget) -> None:
+    async def _scrape_one(self, target: ScrapeTarget) -> None:
         try:
             text = await self._fetch(target.url)
         except (KvtierError, OSError) as error:  # TimeoutError is an OSError
-            told = error.message if isinstance(error, KvtierError) else str(error)
-            self.problems[target.unit_id] = f"its metrics cannot be read: {told or 'no answer in time'}"
+            reason = error.message if isinstance(error, KvtierError) else str(error)
+            self.problems[target.unit_id] = f"its metrics cannot be read: {reason or 'no answer in time'}"
             return
         try:
-            observation = await self._read(target, text)
-        except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
+            observation = await self._parse(target, text)
+        except Exception as error:  # noqa: BLE001 - plugin code may raise anything
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {told_of(error)}"
         else:
             observation = self.adjust(target.unit_id, observation)
             self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds())
             self.problems.pop(target.unit_id, None)
 
-    async def _read(self, target: ScrapeTarget, text: str) -> EngineObservation:
-        """The driver's reading, in a thread of its own: one that hangs holds up nothing but its engine's figures."""
+    async def _parse(self, target: ScrapeTarget, text: str) -> EngineObservation:
+        """Runs the driver in its own thread, so that a hung driver blocks only this engine's metrics."""
         answer: object = await self._calls.ask(
             f"observe() for {target.unit_id}",
             lambda: target.driver.observe(text),

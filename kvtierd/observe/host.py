@@ -1,7 +1,7 @@
-"""The host's memory at every look, and its NPUs seldom.
+"""Samples the host's memory and, less often, its NPUs.
 
-Files of /proc and /sys only, under a movable root, so that a fixture tree is any host. npu-smi is another matter: it can
-hang for good in a broken driver, where nothing can kill it, so it runs beside everything else and less and less often.
+Memory is read from /proc and /sys under a configurable root, so tests can use fixture trees. npu-smi can hang
+unkillably in a broken driver, so it runs in the background with exponential backoff.
 """
 
 from __future__ import annotations
@@ -31,17 +31,12 @@ def read_host(
     headroom_bytes: int = 0,
     free_bytes: Callable[[str], int | None] | None = None,
 ) -> HostSnapshot:
-    """The host's memory now. Blocking, some dozens of small files; raises nothing: what cannot be read is unknown.
+    """Reads the host's memory from a few dozen small files. Blocks; never raises: unreadable values are unknown.
 
-    Args:
-        view: The host.
-        node: Its name.
-        at_seconds: The time, for the snapshot.
-        headroom_bytes: What the settings keep free.
-        free_bytes: The room left at a path; by default of the file system there.
+    ``free_bytes`` returns the free space at a path, by default from statvfs.
     """
     meminfo = parse_meminfo(view.text("/proc/meminfo") or "")
-    room = free_bytes or _free_bytes
+    free_space = free_bytes or _free_bytes
     try:
         shm = str(view.path(SHM))
     except OSError:
@@ -53,7 +48,7 @@ def read_host(
         total_bytes=meminfo.get("MemTotal"),
         headroom_bytes=headroom_bytes,
         hugepages=_hugepages(view),
-        shm_free_bytes=room(shm) if shm else None,
+        shm_free_bytes=free_space(shm) if shm else None,
     )
 
 
@@ -84,12 +79,11 @@ def _free_bytes(path: str) -> int | None:
 
 
 class NpuWatch:
-    """Health and memory of the NPUs, asked for every minute, and less often while npu-smi does not answer.
+    """Polls NPU health and memory every minute, backing off while npu-smi fails.
 
     Attributes:
-        npus: As last listed; an answer that lists none leaves them and their age.
-        at_seconds: When that was.
-        problem: What was wrong the last time; "" for nothing, also where there is no npu-smi.
+        npus, at_seconds: The last non-empty listing and its time.
+        problem: The last error; "" if there was none or npu-smi is not installed.
     """
 
     def __init__(self, view: HostView, *, timeout_seconds: float = NPU_TIMEOUT_SECONDS) -> None:
@@ -103,24 +97,23 @@ class NpuWatch:
         self._task: asyncio.Task[None] | None = None
 
     def step(self, now_seconds: float) -> None:
-        """Begins to ask if it is time and nothing is under way. Returns at once."""
+        """Starts a background poll if one is due and none is running."""
         if now_seconds < self._next_seconds or (self._task is not None and not self._task.done()):
             return
         self._next_seconds = now_seconds + self._pause_seconds
-        self._task = asyncio.create_task(self._ask(now_seconds), name="npu-smi")
+        self._task = asyncio.create_task(self._poll(now_seconds), name="npu-smi")
 
     async def close(self) -> None:
-        """Ends what is under way."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
 
-    async def _ask(self, now_seconds: float) -> None:
+    async def _poll(self, now_seconds: float) -> None:
         try:
             npus, problems, _ = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it must not end the watching
-            npus, problems = (), (f"npu-smi cannot be asked: {type(error).__name__}: {error}",)
+        except Exception as error:  # noqa: BLE001 - polling must continue
+            npus, problems = (), (f"cannot run npu-smi: {type(error).__name__}: {error}",)
         absent = any("is not installed" in problem for problem in problems)
         self.problem = "" if absent else "; ".join(problems)[:500]
         if npus:
@@ -129,7 +122,7 @@ class NpuWatch:
                 NpuSnapshot(n.device, n.card, n.name, n.health, n.hbm_total_bytes, n.hbm_used_bytes)
                 for n in npus
             )
-        # A hung one leaves a process behind that nothing can end: asking again every minute would pile them up.
+        # A hung npu-smi leaves an unkillable process: polling every minute would pile them up.
         longer = NPU_MAX_SECONDS if absent else min(NPU_MAX_SECONDS, 2 * self._pause_seconds)
         self._pause_seconds = NPU_SECONDS if npus else longer
         self._next_seconds = now_seconds + self._pause_seconds

@@ -1,8 +1,8 @@
-"""Gathers what a node's sources say and keeps the newest snapshot of it.
+"""Polls a node's sources and produces its snapshots.
 
-Each source is looked at by itself, with a deadline: the MetaService's metrics over HTTP, its log, the host's files,
-npu-smi. One that is late is not waited for the next time, and never looked at twice at once. What engines and the tier
-say comes from those who look at them already, through callables that must not block.
+The MetaService's metrics, its log, the host's files and npu-smi are polled independently, each with a deadline. A poll
+that is still running is neither awaited again nor started twice. Engine and pool state are collected elsewhere and read
+through ``Sources``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvtierd.host.view import HostView
 from kvtierd.http_get import TlsFiles
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
+from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
@@ -35,26 +35,24 @@ META_SECONDS: Final = 2.0
 META_TIMEOUT_SECONDS: Final = 2.0
 HOST_SECONDS: Final = 5.0
 WAIT_SECONDS: Final = 0.25
-"""How long a snapshot waits for looks that have just begun; one that was late before is not waited for."""
-LOG_BLOCKS_A_LOOK: Final = 64
+"""How long a snapshot waits for the polls that its step started."""
+MAX_LOG_BLOCKS_PER_POLL: Final = 64
 POSITIONS_FILE: Final = "log-positions.json"
 _T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sources:
-    """Who is asked at every step. The callables return at once; a fault of one leaves its part unknown.
+    """Non-blocking callbacks for the node's state. One that raises leaves its part of the snapshot unknown.
 
     Attributes:
         node: This node's name.
-        cluster: Who is the master ("" for nobody known), and whether this node is.
-        engines: The engines, with the newest observation of each (``engine_sample`` makes one).
-        pool: The MetaService; ``None`` where another node runs it.
-        headroom_bytes: Memory that the settings keep free.
-        holders: Pool holders that were added beside the plan, by unit id.
-        room_bytes: What one more pool holder could take here; ``None``: unknown.
-        peers: What other nodes said of their memory.
-        engines_elsewhere: What other nodes' engines make their keys from.
+        cluster: The master's name ("" if unknown), and whether it is this node.
+        engines: The engines with their latest observations.
+        pool: The MetaService; ``None`` if another node runs it.
+        headroom_bytes, holders, room_bytes: See ``HostSnapshot``.
+        peers, engines_elsewhere: See ``Snapshot``.
+        meta_tls: Client certificate for an ``https://`` metrics URL.
     """
 
     node: Callable[[], str]
@@ -70,15 +68,15 @@ class Sources:
 
 
 class Observer:
-    """Looks at everything, ``step`` by step; ``snapshot`` is the newest.
+    """Polls at each ``step``; ``snapshot`` is the result of the last one.
 
     Args:
-        sources: Who is asked.
-        view: The host, for its files and npu-smi.
-        state_dir: Where the positions in logs are kept over restarts of kvtierd; ``None``: nowhere.
-        clock: Seconds of CLOCK_BOOTTIME.
-        meta_seconds: Between two looks at the MetaService's metrics.
-        host_seconds: Between two looks at the host's files.
+        sources: Callbacks for the node's state.
+        view: Access to the host's files and npu-smi.
+        state_dir: Where log positions are saved across restarts, if anywhere.
+        clock: CLOCK_BOOTTIME in seconds.
+        meta_seconds: Scrape interval for the MetaService.
+        host_seconds: Poll interval for the host's files.
     """
 
     def __init__(
@@ -96,65 +94,67 @@ class Observer:
         self._sources = sources
         self._view = view if view is not None else HostView()
         self._clock = clock
-        self._derivation = Derivation()
-        self._meta = _MetaScrape()
-        self._log = _LogReading(state_dir / POSITIONS_FILE if state_dir is not None else None)
+        self._builder = SnapshotBuilder()
+        self._meta = _MetaScraper()
+        self._log = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
         self._npus = NpuWatch(self._view)
         self._host: HostSnapshot | None = None
         self._state: tuple[PoolState | None, float | None] = (None, None)
-        self._looks = {
-            "meta": _Repeated(meta_seconds),
-            "log": _Repeated(0.0),
-            "host": _Repeated(host_seconds),
+        self._polls = {
+            "meta": _Poller(meta_seconds),
+            "log": _Poller(0.0),
+            "host": _Poller(host_seconds),
         }
 
     async def step(self) -> Snapshot:
-        """Looks at what is due, waits a moment for it, and makes a new snapshot. Never raises for a source's fault."""
+        """Starts the polls that are due, waits briefly and returns a snapshot. A failing source never raises."""
         now = self._clock()
-        node = self._ask("node", self._sources.node, "")
-        pool = self._ask("pool", self._sources.pool, None)
-        begun: list[asyncio.Task[None]] = []
+        node = self._read_source("node", self._sources.node, "")
+        pool = self._read_source("pool", self._sources.pool, None)
+        started: list[asyncio.Task[None]] = []
         self._meta.select(pool)
         if pool is not None and pool.instance is not None and (url := pool.metrics_base_url) is not None:
-            tls = self._ask("tls", self._sources.meta_tls, None)
+            tls = self._read_source("tls", self._sources.meta_tls, None)
             client = MetaClient(url, timeout_seconds=META_TIMEOUT_SECONDS, tls=tls)
-            begun += self._looks["meta"].begin(now, lambda: self._meta.look(client, self._clock))
+            started += self._polls["meta"].start_if_due(now, lambda: self._meta.poll(client, self._clock))
         log_file = Path(pool.log_file) if pool is not None and pool.log_file else None
-        begun += self._looks["log"].begin(now, lambda: self._log.look(log_file, now))
-        begun += self._looks["host"].begin(now, lambda: self._look_at_host(node))
+        started += self._polls["log"].start_if_due(now, lambda: self._log.poll(log_file, now))
+        started += self._polls["host"].start_if_due(now, lambda: self._poll_host(node))
         self._npus.step(now)
-        if begun:
-            await asyncio.wait(begun, timeout=WAIT_SECONDS)
-        self._note_faults()
+        if started:
+            await asyncio.wait(started, timeout=WAIT_SECONDS)
+        self._collect_faults()
         self.snapshot = self.current()
         return self.snapshot
 
     def current(self) -> Snapshot:
         """A snapshot of the latest samples, without I/O. It works between steps and before the first."""
         now = self._clock()
-        master, is_master = self._ask("cluster", self._sources.cluster, ("", False))
-        return self._derivation.take(
+        master, is_master = self._read_source("cluster", self._sources.cluster, ("", False))
+        return self._builder.take(
             NodeSample(
                 now_seconds=now,
-                node=self._ask("node", self._sources.node, ""),
+                node=self._read_source("node", self._sources.node, ""),
                 master=master,
                 is_master=is_master,
-                engines=tuple(self._ask("engines", self._sources.engines, ())),
-                pool=self._pool_look(now),
+                engines=tuple(self._read_source("engines", self._sources.engines, ())),
+                pool=self._pool_sample(now),
                 host=self._host_now(),
-                peers=tuple(self._ask("peers", self._sources.peers, ())),
-                engines_elsewhere=tuple(self._ask("engines elsewhere", self._sources.engines_elsewhere, ())),
+                peers=tuple(self._read_source("peers", self._sources.peers, ())),
+                engines_elsewhere=tuple(
+                    self._read_source("engines elsewhere", self._sources.engines_elsewhere, ())
+                ),
             )
         )
 
     async def close(self) -> None:
-        """Ends what is under way and keeps the positions in logs."""
-        for look in self._looks.values():
-            await look.close()
+        """Cancels running polls and saves the log positions."""
+        for poll in self._polls.values():
+            await poll.close()
         await self._npus.close()
         self._log.close()
 
-    def _ask(self, what: str, source: Callable[[], _T], default: _T) -> _T:
+    def _read_source(self, what: str, source: Callable[[], _T], default: _T) -> _T:
         try:
             answer = source()
         except Exception as error:  # a failing source leaves only its own part unknown
@@ -165,17 +165,17 @@ class Observer:
         self.problems.pop(what, None)
         return answer
 
-    def _note_faults(self) -> None:
-        for name, look in self._looks.items():
-            if look.fault:
-                self.problems[name] = look.fault
+    def _collect_faults(self) -> None:
+        for name, poll in self._polls.items():
+            if poll.fault:
+                self.problems[name] = poll.fault
             else:
                 self.problems.pop(name, None)
         if self._log.problem:
             self.problems["log"] = self._log.problem
 
-    def _pool_look(self, now: float) -> PoolSample | None:
-        pool = self._ask("pool", self._sources.pool, None)
+    def _pool_sample(self, now: float) -> PoolSample | None:
+        pool = self._read_source("pool", self._sources.pool, None)
         self._meta.select(pool)
         if pool is None:
             self._state = (None, None)
@@ -191,14 +191,14 @@ class Observer:
             log=self._log.counts,
         )
 
-    async def _look_at_host(self, node: str) -> None:
+    async def _poll_host(self, node: str) -> None:
         at_seconds = self._clock()
         self._host = await asyncio.to_thread(
             read_host,
             self._view,
             node,
             at_seconds,
-            headroom_bytes=self._ask("headroom", self._sources.headroom_bytes, 0),
+            headroom_bytes=self._read_source("headroom", self._sources.headroom_bytes, 0),
         )
 
     def _host_now(self) -> HostSnapshot | None:
@@ -207,30 +207,32 @@ class Observer:
             return None
         seen = dataclasses.replace(
             host,
-            holders=self._ask("holders", self._sources.holders, ()),
+            holders=self._read_source("holders", self._sources.holders, ()),
             npus=self._npus.npus,
             npus_at_seconds=self._npus.at_seconds,
             npu_problem=self._npus.problem,
         )
-        room = self._ask("room", lambda: self._sources.room_bytes(seen), None)
+        room = self._read_source("room", lambda: self._sources.room_bytes(seen), None)
         return dataclasses.replace(seen, room_bytes=room)
 
 
-class _Repeated:
-    """A look that is begun every so often, never twice at once. ``fault``: what it ended with the last time."""
+class _Poller:
+    """A periodic poll that never overlaps itself. ``fault`` is the error of its last run, or ""."""
 
-    def __init__(self, every_seconds: float) -> None:
+    def __init__(self, interval_seconds: float) -> None:
         self.fault = ""
-        self._every_seconds = every_seconds
+        self._interval_seconds = interval_seconds
         self._next_seconds = float("-inf")
         self._task: asyncio.Task[None] | None = None
 
-    def begin(self, now_seconds: float, look: Callable[[], Awaitable[None]]) -> list[asyncio.Task[None]]:
-        """The task to wait for, if one was begun."""
+    def start_if_due(
+        self, now_seconds: float, poll: Callable[[], Awaitable[None]]
+    ) -> list[asyncio.Task[None]]:
+        """Starts the poll if it is due; returns the new task, if any."""
         if now_seconds < self._next_seconds or (self._task is not None and not self._task.done()):
             return []
-        self._next_seconds = now_seconds + self._every_seconds
-        self._task = asyncio.create_task(self._run(look))
+        self._next_seconds = now_seconds + self._interval_seconds
+        self._task = asyncio.create_task(self._run(poll))
         return [self._task]
 
     async def close(self) -> None:
@@ -239,18 +241,18 @@ class _Repeated:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
 
-    async def _run(self, look: Callable[[], Awaitable[None]]) -> None:
+    async def _run(self, poll: Callable[[], Awaitable[None]]) -> None:
         try:
-            await look()
-        except Exception as error:  # noqa: BLE001 - looking goes on
+            await poll()
+        except Exception as error:  # noqa: BLE001 - polling must continue
             self.fault = f"{type(error).__name__}: {error}"
-            log.warning("observe.look-failed", error=self.fault)
+            log.warning("observe.poll-failed", error=self.fault)
         else:
             self.fault = ""
 
 
-class _MetaScrape:
-    """The MetaService's metrics, of its present run."""
+class _MetaScraper:
+    """The latest metrics of the current MetaService instance."""
 
     def __init__(self) -> None:
         self.metrics: MetaMetrics | None = None
@@ -259,28 +261,28 @@ class _MetaScrape:
         self._instance: str | None = None
 
     def select(self, pool: PoolSample | None) -> None:
-        """Forgets what another run said."""
+        """Discards the metrics if the instance has changed."""
         instance = pool.instance if pool is not None else None
         if instance != self._instance:
             self._instance, self.metrics, self.at_seconds, self.problem = instance, None, None, ""
 
-    async def look(self, client: MetaClient, clock: Callable[[], float]) -> None:
+    async def poll(self, client: MetaClient, clock: Callable[[], float]) -> None:
         instance = self._instance
         try:
             text = await client.metrics_text()
             at_seconds = clock()
-            # In a thread: a body of nonsense may take long to read.
+            # In a thread: a malformed body can be slow to parse.
             read = await asyncio.to_thread(read_meta_metrics, text)
         except KvtierError as error:
             if instance == self._instance:
                 self.problem = ": ".join(filter(None, (error.message, error.why)))
             return
-        if instance == self._instance:  # else it says nothing of the run that is looked at now
+        if instance == self._instance:  # it may have restarted during the scrape
             self.metrics, self.at_seconds, self.problem = read, at_seconds, ""
 
 
-class _LogReading:
-    """What mmc-meta.log told since this began; the place in it is kept over restarts."""
+class _MetaLogReader:
+    """Follows mmc-meta.log and counts its lines; the position survives restarts."""
 
     def __init__(self, positions_file: Path | None) -> None:
         self.counts: MetaLogCounts | None = None
@@ -289,7 +291,7 @@ class _LogReading:
         self._path: Path | None = None
         self._follower: LogFollower | None = None
 
-    async def look(self, path: Path | None, now_seconds: float) -> None:
+    async def poll(self, path: Path | None, now_seconds: float) -> None:
         await asyncio.to_thread(self._read, path, now_seconds)
 
     def close(self) -> None:
@@ -308,7 +310,7 @@ class _LogReading:
             return
         if self.counts is None:
             self.counts = MetaLogCounts()
-        for _ in range(LOG_BLOCKS_A_LOOK):
+        for _ in range(MAX_LOG_BLOCKS_PER_POLL):
             lines = self._follower.read()
             if not lines:
                 break

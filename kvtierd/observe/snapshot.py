@@ -1,8 +1,8 @@
-"""PURE: the snapshot of a node: what was seen, when, and what follows from it. The input of rules, exporter and status.
+"""PURE: the snapshot of a node, which the rules, the exporter, the status page and ``kvtierctl status`` read.
 
-Everything that may be unknown is ``None``: unknown is never zero. Times are seconds of one monotonic clock
-(``CLOCK_BOOTTIME``), so that an age is ``now_seconds - at_seconds``; nothing here is compared with a wall clock. Counters
-are *lifted*: they go on over a restart of their source, which began again with zero.
+``None`` means unknown. Times are CLOCK_BOOTTIME seconds, so an age is ``now_seconds - at_seconds``. Totals count from
+kvtierd's first sample and continue across restarts of their source. Field names are the keys of recorded snapshots, a
+stored format: do not rename them.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def sum_engines(counts: Iterable[TierWindow | None]) -> TierWindow | None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SegmentSnapshot:
-    """The part of the pool that one rank brings. ``node``, ``unit``: whose it is, where that is known."""
+    """The memory that one rank contributes to the pool. ``node`` and ``unit`` name its owner, if known."""
 
     name: str
     medium: str
@@ -60,16 +60,15 @@ class SegmentSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PoolWindow:
-    """The pool over one window, from the MetaService's counters.
+    """Pool activity in one window, from the MetaService's counters.
 
     Attributes:
         evicted_keys_per_second: From ``evict_operations_total``, which counts keys.
-        evicted_bytes_per_second: The same by the mean size of stored keys.
-        turnovers_per_hour: Evicted bytes over capacity.
-        failed_allocations: Allocations that found no room.
-        allocations: All that were asked for.
-        query_keys: Keys looked up.
-        hit_keys: Of these, found.
+        evicted_bytes_per_second: Estimated with the mean value size.
+        turnovers_per_hour: Bytes evicted per hour, divided by capacity.
+        failed_allocations: Allocations that failed for lack of space.
+        allocations: Allocation requests.
+        query_keys, hit_keys: Keys looked up, and keys found.
     """
 
     evicted_keys_per_second: float | None = None
@@ -83,27 +82,24 @@ class PoolWindow:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PoolSnapshot:
-    """The pool as its MetaService describes it; only the master has one.
+    """The pool as its MetaService reports it; only on the master.
 
     Attributes:
-        at_seconds: When it was seen.
-        instance: The MetaService's run.
-        capacity_bytes: DRAM of all segments.
-        used_bytes: Of these, taken.
-        segments: By name.
-        stored_keys: Keys at present.
-        mean_value_bytes: Used bytes over stored keys.
-        evict_high_percent: The threshold in force, by the files; eviction begins above.
-        evict_low_percent: Eviction ends below.
-        windows: Window in seconds -> figures. A window that is not full yet is not there.
-        hung_seconds: For how long it has run without answering; 0 when it answers.
-        totals: What its counters counted since the first look (lifted), by ``meta_metrics.COUNTERS``.
-        log_errors: Lines of the level error in its log, by ``meta_log.ERROR_KINDS``; empty when the log is not followed.
-        told_thresholds: High and low as it took them over last while it ran, by its log; ``None``: it has not said so.
-        log_evictions: Lines in its log that tell of an eviction; ``None`` when the log is not followed.
-        metrics_at_seconds: When its metrics were read last; ``None``: never in this run.
-        problem: Why they cannot be read; "" when they can.
-        flagged: Values that could not be what it says they are; they were left out.
+        at_seconds: Time of the last response.
+        instance: The MetaService's instance id.
+        capacity_bytes, used_bytes: DRAM of all segments.
+        segments: Sorted by name.
+        mean_value_bytes: Used bytes per stored key.
+        evict_high_percent, evict_low_percent: Configured usage at which eviction starts and stops.
+        windows: By length in seconds; a window is absent until it is full.
+        hung_seconds: How long it has been running without responding; 0 while it responds.
+        totals: By the names in ``meta_metrics.COUNTERS``.
+        log_errors: Error lines by ``meta_log.ERROR_KINDS``; empty if the log is not followed.
+        log_evictions: Eviction lines; ``None`` if the log is not followed.
+        told_thresholds: High and low threshold of the last hot reload that it logged.
+        metrics_at_seconds: Time of this instance's last scrape.
+        problem: Why the scrape fails, or "".
+        flagged: Number of implausible values that were dropped.
     """
 
     at_seconds: float
@@ -128,40 +124,32 @@ class PoolSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineSnapshot:
-    """One engine.
+    """One engine's state, and the values derived from its metrics.
 
     Attributes:
-        unit: Its unit's id.
-        group: Engines of one group take each other's load; "" for none.
-        instance: Its present run; ``None``: it does not run.
-        ready: The supervisor says so.
-        at_seconds: When its metrics were read last; ``None``: never in this run.
-        problem: Why they cannot be read; "" when they can.
-        uses_pool: The plan has it use L3.
-        registered: It has its links with the MetaService (through the endpoint); ``None``: cannot be seen.
-        can_switch_l3: L3 can be attached and detached while it runs.
-        l3_detached: It is, by an operator or by us.
-        hash_seed: PYTHONHASHSEED of its process, where it matters and is known; "" when it is known not to be set.
-        model: The identity of the model in its keys, where it is known.
-        block_tokens: Tokens of one block, where it is known.
-        windows: Window in seconds -> tier -> figures.
-        failed_loads: KV loads from L3 that failed, since the first look at it (lifted).
-        failed_loads_windows: Window in seconds -> the same in that window.
-        ttft_p50_seconds: Time to the first token, of the last 5 minutes, from the engine's histogram.
-        ttft_p95_seconds: Likewise.
-        l3_load_p95_seconds: Time of one load from L3, likewise.
-        l3_load_keys: Keys asked for by loads from L3, since the first look at it (lifted).
-        l3_saving_requests: Requests that have ended and keep blocks of L1 until L3 has taken them.
-        l3_saving_blocks: Those blocks.
-        since_hit_seconds: Tier -> since when it has had no hit; absent: never had one.
-        l2_capacity_bytes: Host memory that its L2 takes, where the plan knows it.
-        waiting: Requests that wait.
-        running: Requests that are worked on.
-        l1_used_ratio: Share of L1 in use, 0 to 1.
-        l1_capacity_tokens: Room of L1.
-        totals: Tier -> figures since the first look (lifted).
-        flagged: Values that could not be what it says they are; they were left out.
-        hung: Why it counts as hung; "" when it does not.
+        group: Engines of a group can take each other's load; "" for none.
+        instance: Its instance id; ``None`` if it is not running.
+        at_seconds: Time of this instance's last scrape.
+        problem: Why the scrape fails, or "".
+        uses_pool: It is configured to use L3.
+        registered: It is connected to the MetaService, according to the endpoint.
+        can_switch_l3: L3 can be attached and detached at run time.
+        l3_detached: An operator or the policy detached L3.
+        hash_seed: Its PYTHONHASHSEED, where relevant; "" if known to be unset.
+        model: The model identity in its cache keys.
+        windows: Token counts by window length in seconds and tier.
+        failed_loads, failed_loads_windows: Failed KV loads from L3, in total and by window.
+        ttft_p50_seconds, ttft_p95_seconds: Time to first token in the last 5 minutes.
+        l3_load_p95_seconds: Duration of a load from L3 in the last 5 minutes.
+        l3_load_keys: Total of keys requested from L3.
+        l3_saving_requests, l3_saving_blocks: Finished requests, and the L1 blocks they hold until L3 has stored them.
+        since_hit_seconds: Time since each tier's last hit; absent if it had none.
+        l2_capacity_bytes: According to the plan.
+        waiting, running: Numbers of requests.
+        totals: Token counts since kvtierd's first sample, across engine restarts.
+        flagged: Number of implausible values that were dropped.
+        hung: Why it is considered hung, or "".
+        since_start: Token counts since this instance started, which may be before kvtierd did.
     """
 
     unit: str
@@ -201,7 +189,7 @@ class EngineSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineIdentity:
-    """What an engine of another node makes its keys from; as in ``EngineSnapshot``."""
+    """The inputs to the cache keys of another node's engine; see ``EngineSnapshot``."""
 
     node: str
     unit: str
@@ -222,7 +210,7 @@ class NumaSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NpuSnapshot:
-    """One die. ``health`` is npu-smi's word ("OK", "Warning", "Alarm", ...); ``None``: unknown."""
+    """One die. ``health`` is as npu-smi prints it: "OK", "Warning", "Alarm", ..."""
 
     device: int
     card: int
@@ -234,21 +222,18 @@ class NpuSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HostSnapshot:
-    """A host's memory.
+    """A host's memory and NPUs.
 
     Attributes:
-        node: Whose it is.
-        at_seconds: When it was seen; of another node: when its word came.
-        available_bytes: ``MemAvailable``.
-        total_bytes: ``MemTotal``.
-        headroom_bytes: What the settings keep free.
-        hugepages: By NUMA node; empty where none are used.
-        shm_free_bytes: Room in /dev/shm.
-        holders: Pool holders that were added beside the plan, by unit id.
-        room_bytes: What one more pool holder could take there; ``None``: unknown.
-        npus: Its dies, as npu-smi listed them; empty where there are none, and while they are unknown.
-        npus_at_seconds: When that was; ``None``: never.
-        npu_problem: What was wrong with npu-smi's last answer; "" for nothing.
+        at_seconds: When it was sampled or, for a peer, received.
+        available_bytes, total_bytes: ``MemAvailable`` and ``MemTotal``.
+        headroom_bytes: Memory that the settings keep free.
+        hugepages: By NUMA node; empty if none are reserved.
+        shm_free_bytes: Free space in /dev/shm.
+        holders: Unit ids of the pool holders added at run time.
+        room_bytes: Memory available to one more pool holder.
+        npus, npus_at_seconds: The dies that npu-smi listed last, and when.
+        npu_problem: Why npu-smi failed last time, or "".
     """
 
     node: str
@@ -267,21 +252,17 @@ class HostSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
-    """One look at a node.
+    """The state of a node at one moment.
 
     Attributes:
-        now_seconds: When the snapshot was put together.
-        node: This node.
-        master: Who is the master; "" when nobody is known to be.
-        is_master: This node is.
-        pool: As the master sees it; ``None`` on other nodes, and while the MetaService has never answered.
-        engines: Of this node.
-        host: This node's memory.
-        peers: Other nodes' memory, as they said; on the master only.
-        tiers: Window in seconds -> tier -> figures of all engines of the node together.
-        saved_tokens: Tokens that tiers spared the engines to compute, since the first look (lifted).
-        engines_elsewhere: What other nodes' engines make their keys from, as far as it is known here.
-        problems: What sources said that cannot be, newest last, as ``source: what``; bounded.
+        master: The master's name; "" if unknown.
+        pool: ``None`` unless this node runs the MetaService.
+        peers: The memory that other nodes reported; only on the master.
+        tiers: Token counts of all engines, by window length in seconds and tier. Each tier is queried for what the one
+            above it missed, so their lookup counts differ.
+        saved_tokens: Total of prompt tokens served from cache.
+        engines_elsewhere: The engines of other nodes.
+        problems: The latest implausible values, as ``source: description``.
     """
 
     now_seconds: float

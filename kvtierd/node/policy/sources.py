@@ -1,4 +1,4 @@
-"""What the observer and the other nodes are told of this node: engines, pool, memory, whose ranks are whose."""
+"""Connects the running node to its observer, and adds its memory, ranks and engines to the facts sent to peers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvtierd.tier.meta_check import tls_files
 
 
 class NodeSources:
-    """Over a running node.
+    """Reads the node's state for ``observer``, which the policy and the status share.
 
     Attributes:
         mastership: This node's part in its cluster, once it has one.
@@ -37,7 +37,6 @@ class NodeSources:
         self.observer = Observer(self.sources(), state_dir=node.state)
 
     def sources(self) -> Sources:
-        """For the observer."""
         return Sources(
             node=lambda: self._node.plan.node if self._node.plan is not None else "",
             cluster=self._cluster,
@@ -46,13 +45,13 @@ class NodeSources:
             meta_tls=lambda: tls_files(self._node.plan.tls) if self._node.plan is not None else None,
             headroom_bytes=lambda: self._node.settings.pool.host_free,
             holders=self._holders,
-            room_bytes=self._room,
+            room_bytes=self._holder_capacity,
             peers=self._peers,
             engines_elsewhere=self._engines_elsewhere,
         )
 
     def tell(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
-        """What this node says of itself to the others, with memory, ranks and engines."""
+        """Returns ``facts`` with this node's memory, ranks and engines added."""
         host = snapshot.host if snapshot is not None else None
         memory = None
         if host is not None and host.available_bytes is not None:
@@ -143,7 +142,7 @@ class NodeSources:
         prefix = pool_id(ADDED)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
-    def _room(self, host: HostSnapshot) -> int | None:
+    def _holder_capacity(self, host: HostSnapshot) -> int | None:
         plan, pool = self._node.plan, self._node.settings.pool
         if plan is None or host.available_bytes is None:
             return None
@@ -155,8 +154,7 @@ class NodeSources:
             devices=None if plan.emulated else plan.dies,
             added=len(host.holders),
             available_bytes=host.available_bytes,
-            keep_free_bytes=2
-            * pool.host_free,  # or the rule for a host that is short would take it away again
+            keep_free_bytes=2 * pool.host_free,  # or the low-memory rule would remove the holder again
             shm_free_bytes=host.shm_free_bytes if in_shm else None,
         )
 
@@ -190,7 +188,7 @@ class NodeSources:
         ]
 
     def _fresh_facts(self) -> Iterator[tuple[str, NodeFacts]]:
-        """What the other nodes say of themselves; of one that is long silent neither ranks nor engines are known."""
+        """The facts that peers reported, except those older than ``[policy] stale``."""
         if self.mastership is None:
             return
         oldest = boottime_seconds() - self._node.settings.policy.stale

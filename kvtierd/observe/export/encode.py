@@ -1,7 +1,7 @@
-"""PURE: metric families as text, in Prometheus' format and in OpenMetrics.
+"""PURE: encodes metric families in the Prometheus and OpenMetrics text formats.
 
-prometheus-client has encoders, for names and labels in any script; ours are plain, and there are a thousand series at every
-scrape: this takes a sixth of the time. Tests hold it against that library's encoders and parsers.
+prometheus-client's encoders handle arbitrary Unicode names. Ours are ASCII and a scrape has a thousand series, so this
+encoder takes a sixth of the time. Tests compare it with the library's encoders and parsers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from prometheus_client.metrics_core import Metric
 
-_ODD: Final = re.compile(r'[\\"\n]')
+_NEEDS_ESCAPE: Final = re.compile(r'[\\"\n]')
 
 
 def encode(families: Iterable[Metric], *, openmetrics: bool) -> bytes:
@@ -34,6 +34,6 @@ def encode(families: Iterable[Metric], *, openmetrics: bool) -> bytes:
 
 
 def _escaped(text: str) -> str:
-    if _ODD.search(text) is None:
+    if _NEEDS_ESCAPE.search(text) is None:
         return text
     return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")

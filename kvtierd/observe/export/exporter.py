@@ -17,20 +17,20 @@ from kvtierd.observe.export.status import History, status_json
 from kvtierd.observe.export.tls import ServerFiles, ServerTls
 
 OFF: Final = "off"
-KEPT_SECONDS: Final = 0.5
-"""What was made is given to everybody for so long: many clients cost little more than one."""
+CACHE_SECONDS: Final = 0.5
+"""Responses are cached for this long, so many clients cost little more than one."""
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 
 class ExporterError(KvtierError):
-    """The exporter cannot be as the settings have it."""
+    """The exporter cannot start with these settings."""
 
     code = "exporter"
 
 
 class ListenAddress(NamedTuple):
-    """Where the exporter listens."""
+    """The IP address and port from ``[observe] exporter``."""
 
     host: str
     port: int
@@ -40,7 +40,7 @@ class ListenAddress(NamedTuple):
         """``HOST:PORT`` with an IP address, ``[...]`` around one of IPv6; ``None`` for "off".
 
         Raises:
-            ExporterError: ``exporter.address``: it is none; ``exporter.plain``: it is not loopback and ``tls`` is false.
+            ExporterError: ``exporter.address``: malformed; ``exporter.plain``: not loopback and ``tls`` is false.
         """
         if text == OFF:
             return None
@@ -66,42 +66,42 @@ class ListenAddress(NamedTuple):
             raise ExporterError(
                 f"[observe] exporter = {text!r} would show this node to anybody in the network",
                 why="it is not a loopback address, and there are no certificates",
-                hint="write [observe] tls = { ca, cert, key }: whoever asks needs a certificate too; or listen on 127.0.0.1",
+                hint="write [observe] tls = { ca, cert, key }: clients then need a certificate too; or listen on 127.0.0.1",
                 code="exporter.plain",
             )
         return cls(str(address), int(port))
 
 
 class Exporter:
-    """Serves what ``look`` says.
+    """Serves the node's metrics and status page.
 
     Args:
-        look: The state now; it must not block. Called at most twice a second for each page.
-        tls: For an address that is not loopback: whoever asks must show a certificate that ``ca`` has signed.
+        get_state: Returns the current state without blocking. Called at most twice a second per page.
+        tls: Required beyond loopback; clients must present a certificate signed by ``ca``.
         clock: A monotonic clock.
     """
 
     def __init__(
         self,
-        look: Callable[[], Exported],
+        get_state: Callable[[], Exported],
         *,
         tls: ServerFiles | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.history = History()
-        self._look = look
+        self._get_state = get_state
         self._files = tls
         self._tls: ServerTls | None = None
         self._clock = clock
         self._document = load_page()
-        self._kept: dict[str, tuple[float, bytes]] = {}
+        self._cache: dict[str, tuple[float, bytes]] = {}
         self._server = HttpServer(
             {"/": self._page, "/metrics": self._metrics, "/status.json": self._status}, local_only=tls is None
         )
 
     @property
     def refused(self) -> int:
-        """Requests that were not answered as asked for."""
+        """The number of rejected requests and connections."""
         return self._server.refused
 
     @property
@@ -110,10 +110,10 @@ class Exporter:
         return self._tls.problem if self._tls is not None else ""
 
     async def start(self, address: ListenAddress) -> int:
-        """Begins to listen; the port, when that was 0.
+        """Starts listening and returns the bound port.
 
         Raises:
-            ExporterError: ``exporter.listen``: the port cannot be had; ``exporter.tls``: a certificate cannot be used.
+            ExporterError: ``exporter.listen``: the port cannot be bound; ``exporter.tls``: a certificate cannot be used.
         """
         if self._files is not None:
             try:
@@ -122,7 +122,7 @@ class Exporter:
                 raise ExporterError(
                     "the exporter's certificates cannot be used",
                     why=f"{getattr(error, 'filename', None) or self._files.cert}: {error.strerror or error}",
-                    hint="[observe] tls names them",
+                    hint="check the files in [observe] tls",
                     code="exporter.tls",
                 ) from error
         context = self._tls.context if self._tls is not None else None
@@ -132,45 +132,45 @@ class Exporter:
             raise ExporterError(
                 f"the exporter cannot listen on {address.host}:{address.port}",
                 why=error.strerror or str(error),
-                hint="[observe] exporter names another address",
+                hint="set [observe] exporter to another address",
                 code="exporter.listen",
             ) from error
 
     async def close(self) -> None:
-        """Stops listening."""
         await self._server.close()
 
     def note(self) -> None:
-        """Adds to the history and reads renewed certificates, if it is time: to be called after every new snapshot."""
+        """Adds a history point if one is due and reloads changed certificates. Call it periodically."""
         if self._tls is not None:
             self._tls.renew()
-        with contextlib.suppress(Exception):  # the history is for show
-            if (snapshot := self._look().snapshot) is not None:
+        with contextlib.suppress(Exception):  # the history is only displayed
+            if (snapshot := self._get_state().snapshot) is not None:
                 self.history.add(snapshot)
 
     def _metrics(self, request: HttpRequest) -> HttpResponse:
         openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
         kind = OPENMETRICS if openmetrics else TEXT
         return HttpResponse(
-            self._made(kind, lambda: encode(metric_families(self._look()), openmetrics=openmetrics)), kind
+            self._cached(kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics)),
+            kind,
         )
 
     def _status(self, _: HttpRequest) -> HttpResponse:
-        body = self._made("status", lambda: status_json(self._look(), self.history))
+        body = self._cached("status", lambda: status_json(self._get_state(), self.history))
         return HttpResponse(body, "application/json")
 
     def _page(self, _: HttpRequest) -> HttpResponse:
-        more = {
+        headers = {
             "Content-Security-Policy": self._document.policy,
             "Referrer-Policy": "no-referrer",
             "X-Frame-Options": "DENY",
             "Cross-Origin-Resource-Policy": "same-origin",
         }
-        return HttpResponse(self._document.body, "text/html; charset=utf-8", headers=more)
+        return HttpResponse(self._document.body, "text/html; charset=utf-8", headers=headers)
 
-    def _made(self, what: str, make: Callable[[], bytes]) -> bytes:
+    def _cached(self, what: str, make: Callable[[], bytes]) -> bytes:
         now = self._clock()
-        kept = self._kept.get(what)
-        if kept is None or not 0 <= now - kept[0] < KEPT_SECONDS:
-            kept = self._kept[what] = (now, make())
-        return kept[1]
+        cached = self._cache.get(what)
+        if cached is None or not 0 <= now - cached[0] < CACHE_SECONDS:
+            cached = self._cache[what] = (now, make())
+        return cached[1]

@@ -1,7 +1,7 @@
-"""A small HTTP/1.1 server for a few read-only pages: bounded in clients, bytes and time.
+"""A small HTTP/1.1 server for read-only pages, with limits on clients, bytes and time.
 
-Its own instead of a library's, as the reader in ``http_get`` is: the daemon has 80 MB, and a web framework takes 10 of them.
-Only GET and HEAD of paths that it is given; a request with a body is refused.
+It is hand-written, like ``http_get``, because a web framework would take 10 MB of the daemon's 80 MB budget. It serves
+only GET and HEAD of the given paths and rejects request bodies.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _ALLOWED: Final = "GET, HEAD"
 
 
 class HttpRequest(NamedTuple):
-    """What a handler gets. ``headers`` by small name; of a name that comes twice, the last."""
+    """Header names are lower case; the last of a repeated header wins."""
 
     path: str
     headers: Mapping[str, str]
 
 
 class HttpResponse(NamedTuple):
-    """What a handler answers."""
+    """A handler's result; ``headers`` are added to the default ones."""
 
     body: bytes
     content_type: str
@@ -52,14 +52,11 @@ class _RefusedError(Exception):
 
 
 class HttpServer:
-    """Serves ``pages`` (path -> handler) on one address.
+    """Serves ``pages`` (path -> handler) on one address; ``refused`` counts rejected requests and connections.
 
     Args:
-        pages: The handlers; they must not block. One that raises is answered with 500 and logged.
-        local_only: Answer only requests whose ``Host`` is an address or ``localhost``: else any web page that a browser on
-            this host shows could read them, by a name that its owner points to 127.0.0.1.
-
-    ``refused`` counts what was not answered as asked for.
+        pages: Non-blocking handlers. An exception is logged and answered with 500.
+        local_only: Require an IP address or ``localhost`` as ``Host``, to prevent DNS rebinding.
     """
 
     def __init__(self, pages: Mapping[str, Handler], *, local_only: bool) -> None:
@@ -79,7 +76,7 @@ class HttpServer:
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
-        """Stops listening and hangs up."""
+        """Stops listening and closes all connections."""
         if self._server is not None:
             self._server.close()
         tasks = list(self._clients)
@@ -88,22 +85,22 @@ class HttpServer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None] | None:
-        if len(self._clients) >= MAX_CLIENTS and not self._drop_an_idle_one():
+        if len(self._clients) >= MAX_CLIENTS and not self._drop_idle_client():
             self.refused += 1
             writer.transport.abort()
             return None
         task = asyncio.create_task(self._serve(reader, writer), name="exporter client")
         self._clients[task] = writer
-        task.add_done_callback(self._gone)
+        task.add_done_callback(self._on_client_done)
         return None
 
-    def _gone(self, task: asyncio.Task[None]) -> None:
+    def _on_client_done(self, task: asyncio.Task[None]) -> None:
         self._clients.pop(task).transport.abort()
         self._idle.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.warning("exporter.client-failed", error=f"{type(error).__name__}: {error}")
 
-    def _drop_an_idle_one(self) -> bool:
+    def _drop_idle_client(self) -> bool:
         oldest = next(iter(self._idle), None)
         if oldest is None:
             return False
@@ -114,29 +111,29 @@ class HttpServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(TimeoutError, OSError, asyncio.IncompleteReadError):
             while True:
-                keep = await self._answer_one(reader, writer)
-                if not keep:
+                keep_alive = await self._answer_one(reader, writer)
+                if not keep_alive:
                     break
-            await _end(writer)
+            await _close_gracefully(writer)
 
     async def _answer_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         try:
             head = await self._read_head(reader)
-            method, request, keep = _parse(head)
+            method, request, keep_alive = _parse(head)
             response = self._respond(request)
         except _RefusedError as refusal:
             self.refused += 1
-            method, keep = "GET", False
+            method, keep_alive = "GET", False
             more = {"Allow": _ALLOWED} if refusal.status == http.HTTPStatus.METHOD_NOT_ALLOWED else {}
             response = HttpResponse(
                 f"{refusal.text}\n".encode(), "text/plain; charset=utf-8", refusal.status, more
             )
-        writer.write(_head_of(response, keep=keep))
+        writer.write(_head_of(response, keep_alive=keep_alive))
         if method != "HEAD":
             writer.write(response.body)
         async with asyncio.timeout(WRITE_SECONDS):
             await writer.drain()
-        return keep
+        return keep_alive
 
     async def _read_head(self, reader: asyncio.StreamReader) -> bytes:
         me = asyncio.current_task()
@@ -155,10 +152,10 @@ class HttpServer:
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
         if self._local_only and not _is_local(request.headers.get("host")):
-            raise _RefusedError(421, "ask by address, or as localhost")
+            raise _RefusedError(421, "the Host header must be an IP address or localhost")
         handler = self._pages.get(request.path)
         if handler is None:
-            raise _RefusedError(404, "there is " + ", ".join(self._pages))
+            raise _RefusedError(404, "not found; available: " + ", ".join(self._pages))
         try:
             return handler(request)
         except Exception:
@@ -167,33 +164,33 @@ class HttpServer:
 
 
 def _parse(head: bytes) -> tuple[str, HttpRequest, bool]:
-    """(method, request, whether the connection goes on) of a request's head. Raises ``_RefusedError``."""
+    """Returns (method, request, keep-alive). Raises ``_RefusedError``."""
     line, *lines = head[:-4].decode("latin-1").split("\r\n")
     parts = line.split(" ")
     if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
-        raise _RefusedError(400, "this is no HTTP/1 request")
+        raise _RefusedError(400, "not an HTTP/1 request")
     method, target, version = parts
     headers: dict[str, str] = {}
     for text in lines:
         name, colon, value = text.partition(":")
         if not colon or not name or name != name.strip():
-            raise _RefusedError(400, "a header line is none")
+            raise _RefusedError(400, "malformed header line")
         headers[name.lower()] = value.strip()
     if method not in {"GET", "HEAD"}:
         raise _RefusedError(405, "this is read-only")
     if "transfer-encoding" in headers or headers.get("content-length", "0") != "0":
-        raise _RefusedError(413, "a request has no body here")
-    wish = headers.get("connection", "").lower()
-    keep = "close" not in wish and (version != "HTTP/1.0" or "keep-alive" in wish)
-    return method, HttpRequest(target.partition("?")[0], headers), keep
+        raise _RefusedError(413, "request bodies are not accepted")
+    connection = headers.get("connection", "").lower()
+    keep_alive = "close" not in connection and (version != "HTTP/1.0" or "keep-alive" in connection)
+    return method, HttpRequest(target.partition("?")[0], headers), keep_alive
 
 
-def _head_of(response: HttpResponse, *, keep: bool) -> bytes:
+def _head_of(response: HttpResponse, *, keep_alive: bool) -> bytes:
     reason = http.HTTPStatus(response.status).phrase
     fields = {
         "Content-Type": response.content_type,
         "Content-Length": str(len(response.body)),
-        "Connection": "keep-alive" if keep else "close",
+        "Connection": "keep-alive" if keep_alive else "close",
         "Cache-Control": "no-store",
         "X-Content-Type-Options": "nosniff",
         **response.headers,
@@ -216,8 +213,8 @@ def _is_local(host: str | None) -> bool:
     return True
 
 
-async def _end(writer: asyncio.StreamWriter) -> None:
-    """Hangs up after what was written has gone out: an abort could overtake it."""
+async def _close_gracefully(writer: asyncio.StreamWriter) -> None:
+    """Closes after flushing; an abort could discard the response."""
     with contextlib.suppress(TimeoutError, OSError):
         async with asyncio.timeout(HEAD_SECONDS):
             writer.close()

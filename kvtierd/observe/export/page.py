@@ -1,6 +1,6 @@
 """The status page: one HTML document with its style and its script inside, and a policy that allows nothing else.
 
-Everything the script shows goes in as text (``textContent``), never as HTML: reasons and events carry words of engines.
+Everything the script shows goes in as text (``textContent``), never as HTML: reasons and events contain engine output.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class History:
         )
 
     def add(self, snapshot: Snapshot) -> None:
-        """Takes a point, if it is time for one."""
+        """Adds a point if one is due."""
         if self._points:
             since = snapshot.now_seconds - self._points[-1][0]
             if 0 <= since < HISTORY_SECONDS / HISTORY_POINTS:
@@ -41,7 +41,7 @@ class History:
         self._points.append((snapshot.now_seconds, figures))
 
     def as_dict(self, now_seconds: float) -> dict[str, list[float | None]]:
-        """Ages in seconds, oldest first, and beside them the figures."""
+        """Parallel lists of ages in seconds and values, oldest first."""
         points = [(at, figures) for at, figures in self._points if now_seconds - at <= HISTORY_SECONDS]
         found: dict[str, list[float | None]] = {
             "age_seconds": [round(now_seconds - at, 1) for at, _ in points]

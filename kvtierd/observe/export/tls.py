@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class ServerFiles(NamedTuple):
-    """Whose certificates are accepted, and what is shown."""
+    """Paths of the CA for client certificates, and of the server's certificate and key."""
 
     ca: str
     cert: str
@@ -16,7 +16,7 @@ class ServerFiles(NamedTuple):
 
 
 class ServerTls:
-    """The context for connections that come in; the other side must have a certificate too.
+    """A server TLS context that requires client certificates.
 
     ``problem`` says why renewed files could not be read; what was read before stays in use.
 
@@ -27,19 +27,19 @@ class ServerTls:
     def __init__(self, files: ServerFiles) -> None:
         self.problem = ""
         self._files = files
-        self._signature = self._sign()
+        self._file_stats = self._stat_files()
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_2
         self.context.verify_mode = ssl.CERT_REQUIRED
         self._load()
 
     def renew(self) -> None:
-        """Reads the files again if they have changed, for new connections. An authority that was there stays accepted."""
+        """Reloads changed files for new connections. Previously loaded CAs stay trusted."""
         try:
-            signature = self._sign()
-            if signature != self._signature:
+            file_stats = self._stat_files()
+            if file_stats != self._file_stats:
                 self._load()
-                self._signature = signature
+                self._file_stats = file_stats
         except OSError as error:  # SSLError is one
             self.problem = f"{error.filename or self._files.cert}: {error.strerror or error}"
         else:
@@ -50,6 +50,6 @@ class ServerTls:
         # A password would be asked for on the terminal.
         self.context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")
 
-    def _sign(self) -> list[tuple[int, int, int]]:
+    def _stat_files(self) -> list[tuple[int, int, int]]:
         found = (Path(path).stat() for path in self._files)
         return [(stat.st_mtime_ns, stat.st_size, stat.st_ino) for stat in found]

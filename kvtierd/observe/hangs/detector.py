@@ -1,4 +1,4 @@
-"""PURE: whether one run of an engine hangs, and when to send it a probe (a request for one token).
+"""PURE: whether an engine instance hangs, and when to send it a probe (a request for one token).
 
 An engine is stalled while work waits and nothing moves. A long prefill looks the same in the metrics, so a stall is a hang
 after the short limit only with evidence that nothing computes, and otherwise after the long limit. Idle processes are no
@@ -19,7 +19,7 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.quantities import format_duration
 
 MAX_GAP_SECONDS: Final = 30.0
-"""After a longer gap between two checks (kvtierd or the whole host was frozen) a stall is timed anew."""
+"""After a longer gap between two checks (kvtierd or the whole host was frozen) the stall timer restarts."""
 POOL_GRACE_SECONDS: Final = 60.0
 """A call into MemCache may stay blocked for this long after the MetaService is back."""
 
@@ -67,7 +67,7 @@ class HangDetector:
         return now_seconds - self._quiet_since >= wait_seconds
 
     def probe_sent(self) -> None:
-        """From now on work is known to wait."""
+        """Records that a request is now certainly pending."""
         self._probe_waits = True
 
     def probe_ended(self, now_seconds: float, *, answered: bool) -> None:
@@ -127,7 +127,7 @@ class HangDetector:
         idle = 2 * sum(a.busy for a in recent) < len(recent)  # answering a scrape makes it busy for a moment
         if stalled_seconds >= limits.short_seconds and idle and self._probe_waits:
             self._verdict = f"its processes are idle; {short}"
-        # Without a progress counter a long queue cannot be told from a deadlock that spins.
+        # Without a progress counter a long queue is indistinguishable from a deadlock that spins.
         elif stalled_seconds >= limits.long_seconds and seen is not None and seen.progress is not None:
             self._verdict = f"{what} and nothing has moved for over {format_duration(limits.long_seconds)}"
         return self._verdict

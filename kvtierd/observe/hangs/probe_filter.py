@@ -16,7 +16,7 @@ _TOKENS: Final = tuple(f"{tier}_{kind}_tokens" for tier in ("l1", "l2", "l3") fo
 
 
 class ProbeFilter:
-    """For one run of one engine; every observation passes through ``apply``."""
+    """The filter of one engine instance; every observation must pass through ``apply``."""
 
     def __init__(self) -> None:
         self._last = EngineObservation()
@@ -31,11 +31,11 @@ class ProbeFilter:
     def apply(self, seen: EngineObservation) -> EngineObservation:
         """The observation without the probes so far."""
         last, self._last = self._last, seen
-        grown = {name: (getattr(seen, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
-        if self._tokens_due and grown["l1_query_tokens"]:
+        increase = {name: (getattr(seen, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
+        if self._tokens_due and increase["l1_query_tokens"]:
             self._tokens_due = False
-            if 0 < grown["l1_query_tokens"] <= MAX_PROBE_TOKENS:
-                self._tokens.update(grown)
+            if 0 < increase["l1_query_tokens"] <= MAX_PROBE_TOKENS:
+                self._tokens.update(increase)
         if self._ttft_due and (requests := Counter(seen.ttft_buckets) - Counter(last.ttft_buckets)):
             self._ttft_due = False
             if max(requests.values()) == 1:

@@ -1,7 +1,7 @@
-"""Reading what engines say in their output, through their drivers: room of the cache, rates, fatal signs.
+"""Parses engine output with the engines' drivers: cache capacity, rates and fatal errors.
 
-A driver sees every line, some at a time in a thread of their own. It must be quick all the same: one that raises, is
-slow again and again, or hangs, is not asked any more and named.
+A driver gets every line, in batches and in its own thread. One that hangs, or repeatedly raises or is slow, is disabled
+for that output and reported.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.supervisor import Supervisor
 
-LINES_BEFORE = 400  # an adopted engine has said what room it has long ago
+LINES_BEFORE = 400  # an adopted engine logged its capacity long ago
 SLOW_SECONDS = 0.02
 MAX_SLOW = 20
 MAX_ERRORS = 5
-LINES_A_BATCH = 200
+MAX_BATCH_LINES = 200
 MAX_WAITING = 1000  # lines; the rest waits in the log
 DRIVER_SECONDS = 5.0  # for a batch
 MAX_LINE_CHARS = 64 * 1024
@@ -34,24 +34,24 @@ class Follow(Protocol):
     """A backend's ``follow``, for one run of a unit."""
 
     def __call__(self, unit_id: str, lines: int, *, instance: str) -> AsyncIterator[str]:
-        """Lines of the run that are there already, then new ones."""
+        """Yields the instance's existing lines, then new ones."""
         ...
 
 
 def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
-    """What is known now: the newer figure where there is one."""
+    """``older`` updated with every value that ``newer`` has."""
     return older.model_copy(update=newer.model_dump(exclude_none=True))
 
 
-def _told_too(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
-    """What lines told so far; failed loads are told one at a time, so they are added up."""
+def _accumulated(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
+    """Like ``merged``, but adds up failed loads, which are logged one at a time."""
     joined = merged(older, newer)
     counts = [o.failed_loads for o in (older, newer) if o.failed_loads is not None]
     return joined.model_copy(update={"failed_loads": sum(counts)}) if len(counts) > 1 else joined
 
 
 class LineObserver:
-    """Follows the output of running engines; ``readings`` holds what their lines said so far, of the current run."""
+    """Follows the output of running engines; ``readings`` holds the values parsed from each current instance."""
 
     def __init__(self, follow: Follow) -> None:
         self._follow = follow
@@ -61,7 +61,7 @@ class LineObserver:
         self.problems: dict[str, str] = {}
 
     def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
-        """Follows exactly these engines: unit id -> (instance of its run, driver). Returns at once."""
+        """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
         for unit_id, (instance, task) in list(self._tasks.items()):
             if engines.get(unit_id, ("", None))[0] != instance:
                 task.cancel()
@@ -75,7 +75,6 @@ class LineObserver:
                 self._tasks[unit_id] = (instance, task)
 
     async def close(self) -> None:
-        """Stops following."""
         tasks = [task for _, task in self._tasks.values()]
         for task in tasks:
             task.cancel()
@@ -87,28 +86,28 @@ class LineObserver:
         follower = asyncio.create_task(
             self._follow_into(lines, unit_id, instance), name=f"output of {unit_id}"
         )
-        record = _Record()
+        stats = _DriverStats()
         try:
-            while record.fault is None:
+            while stats.fault is None:
                 batch = await _next_batch(lines, follower)
                 if not batch:
                     return
                 try:
-                    said = await self._calls.ask(
+                    parsed = await self._calls.ask(
                         f"read_line() for {unit_id}",
-                        functools.partial(_read_batch, driver, batch, record),
+                        functools.partial(_read_batch, driver, batch, stats),
                         seconds=DRIVER_SECONDS,
                     )
                 except PluginError as error:
-                    record.fault = f"its driver is not asked any more to read its output: {error.message}"
+                    stats.fault = f"its driver is not asked any more to read its output: {error.message}"
                 else:
-                    if said is not None:
-                        self.readings[unit_id] = _told_too(
-                            self.readings.get(unit_id, EngineObservation()), said
+                    if parsed is not None:
+                        self.readings[unit_id] = _accumulated(
+                            self.readings.get(unit_id, EngineObservation()), parsed
                         )
-                told = record.fault or record.error
-                if told is not None:
-                    self.problems[unit_id] = told
+                problem = stats.fault or stats.error
+                if problem is not None:
+                    self.problems[unit_id] = problem
         finally:
             follower.cancel()
 
@@ -125,7 +124,7 @@ def watch_output(
     units: Iterable[UnitSpec],
     find_driver: Callable[[str], EngineDriver | None],
 ) -> None:
-    """Follows the engines among these units that run, and passes on why one cannot go on. To be called again and again."""
+    """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically."""
     followed = {}
     for unit in units:
         view = supervisor.view(unit.id)
@@ -139,8 +138,8 @@ def watch_output(
 
 
 @dataclasses.dataclass(slots=True)
-class _Record:
-    """How a driver has done on one run's output. ``fault``: why it is not asked any more."""
+class _DriverStats:
+    """A driver's errors and slow calls on one instance's output. ``fault`` is why it was disabled."""
 
     slow: int = 0
     errors: int = 0
@@ -149,7 +148,7 @@ class _Record:
 
 
 async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
-    """The lines that are there, at least one; none when no more will come."""
+    """Waits for at least one line; returns an empty list at the end of the output."""
     if lines.empty() and not follower.done():
         first = asyncio.create_task(lines.get())
         try:
@@ -159,29 +158,29 @@ async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -
             first.cancel()
     else:
         batch = []
-    while len(batch) < LINES_A_BATCH and not lines.empty():
+    while len(batch) < MAX_BATCH_LINES and not lines.empty():
         batch.append(lines.get_nowait())
     return batch
 
 
-def _read_batch(driver: EngineDriver, batch: list[str], record: _Record) -> EngineObservation | None:
-    """What these lines say together. Runs in a thread of its own."""
-    together: EngineObservation | None = None
+def _read_batch(driver: EngineDriver, batch: list[str], stats: _DriverStats) -> EngineObservation | None:
+    """Parses the lines into one observation. Runs in its own thread."""
+    combined: EngineObservation | None = None
     for line in batch:
-        started = time.thread_time()  # not the clock on the wall: a busy machine is not the driver's fault
+        started = time.thread_time()  # CPU time: a busy machine is not the driver's fault
         try:
-            said = driver.read_line(line[:MAX_LINE_CHARS])
-            if said is not None and not isinstance(said, EngineObservation):
-                raise TypeError(f"read_line() returned {type(said).__name__}")
-        except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
-            record.errors += 1
-            record.error = f"its driver cannot read a line of its output: {told_of(error)}"
+            parsed = driver.read_line(line[:MAX_LINE_CHARS])
+            if parsed is not None and not isinstance(parsed, EngineObservation):
+                raise TypeError(f"read_line() returned {type(parsed).__name__}")
+        except Exception as error:  # noqa: BLE001 - plugin code may raise anything
+            stats.errors += 1
+            stats.error = f"its driver cannot read a line of its output: {told_of(error)}"
         else:
-            if said is not None:
-                together = said if together is None else _told_too(together, said)
-        record.slow += time.thread_time() - started > SLOW_SECONDS
-        if record.errors >= MAX_ERRORS or record.slow >= MAX_SLOW:
-            fault = "fails" if record.errors >= MAX_ERRORS else "is too slow"
-            record.fault = f"its driver {fault} at reading its output and is not asked any more"
+            if parsed is not None:
+                combined = parsed if combined is None else _accumulated(combined, parsed)
+        stats.slow += time.thread_time() - started > SLOW_SECONDS
+        if stats.errors >= MAX_ERRORS or stats.slow >= MAX_SLOW:
+            fault = "fails" if stats.errors >= MAX_ERRORS else "is too slow"
+            stats.fault = f"its driver {fault} at reading its output and is not asked any more"
             break
-    return together
+    return combined

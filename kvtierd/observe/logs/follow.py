@@ -23,13 +23,13 @@ BLOCK_BYTES: Final = 256 * 1024
 MAX_ROTATED: Final = 100
 SAVE_SECONDS: Final = 5.0
 _MARK_BYTES: Final = 128
-_READS_A_CALL: Final = 8
+_MAX_READS_PER_CALL: Final = 8
 
 
 class Position(NamedTuple):
-    """How far a file was read. ``mark`` is the length and the checksum of its first bytes: inodes are used again.
+    """How far a file was read. ``mark`` is the length and checksum of its first bytes, because inodes are reused.
 
-    ``inside``: the offset is in the middle of a line that was too long, the rest of which is left out.
+    ``inside``: the offset is within an overlong line, the rest of which is skipped.
     """
 
     inode: int
@@ -39,7 +39,7 @@ class Position(NamedTuple):
 
     @classmethod
     def from_json(cls, value: Any) -> Self | None:
-        """From what ``to_json`` made; ``None`` for anything else."""
+        """The inverse of ``to_json``; ``None`` for invalid input."""
         try:
             inode, offset, length, checksum, inside = (int(value[name]) for name in _FIELDS)
         except (TypeError, KeyError, ValueError, OverflowError):
@@ -49,7 +49,6 @@ class Position(NamedTuple):
         return cls(inode, offset, (length, checksum), bool(inside))
 
     def to_json(self) -> dict[str, int]:
-        """For a file."""
         values = (self.inode, self.offset, *self.mark, int(self.inside))
         return dict(zip(_FIELDS, values, strict=True))
 
@@ -58,42 +57,41 @@ _FIELDS: Final = ("inode", "offset", "mark_bytes", "mark_crc", "inside")
 
 
 class LogFollower:
-    """Follows one file; one that does not exist yet is waited for.
+    """Follows one file, which need not exist yet.
 
     Args:
         path: The current file.
-        position: Where an earlier follower was; the file is found again where rotation has put it. What was rotated away
-            and removed meanwhile is lost, and counted in ``gaps``.
-        from_start: Without a position: what is there already comes first, rather than only what is new.
+        position: Where to resume, even if that file has been rotated since.
+        from_start: Without a position, read the existing lines too.
 
     Attributes:
-        cut_lines: Lines that were longer than 64 KiB; their beginnings were handed out.
-        truncations: How often the file was emptied in place.
-        gaps: How often the place where the reading had stopped was not found again.
-        problem: Why it cannot be read; "" when it can, also while it is not there.
+        cut_lines: Number of lines truncated to 64 KiB.
+        truncations: How often the file was truncated in place.
+        gaps: How often lines may have been lost because a rotated file was deleted.
+        problem: The read error, or ""; a missing file is not an error.
     """
 
     def __init__(self, path: Path, position: Position | None = None, *, from_start: bool = False) -> None:
         self.cut_lines = self.truncations = self.gaps = 0
         self.problem = ""
         self._path = path
-        self._open: _Open | None = None
-        self._later: list[_Open] = []  # newer files, the oldest last: read after this one
+        self._open: _OpenLog | None = None
+        self._later: list[_OpenLog] = []  # newer files, the oldest last: read after this one
         self._pending = b""
         self._inside = False
         if position is not None:
-            self._return_to(position)
+            self._resume_at(position)
         elif not from_start and (opened := self._try_open(path)) is not None:
             opened.offset = os.fstat(opened.descriptor).st_size
             self._open = opened
             self._inside = opened.offset > 0 and os.pread(opened.descriptor, 1, opened.offset - 1) != b"\n"
 
     def read(self) -> bytes:
-        """New complete lines, each with its end, about 256 KiB of them at most; empty when there is nothing new.
+        """New complete lines, each with its newline, about 256 KiB of them at most; empty when there is nothing new.
 
         Raises nothing: what is wrong is in ``problem``.
         """
-        for _ in range(_READS_A_CALL):
+        for _ in range(_MAX_READS_PER_CALL):
             try:
                 data = self._read_some()
             except OSError as error:
@@ -116,7 +114,6 @@ class LogFollower:
         )
 
     def close(self) -> None:
-        """Closes the files."""
         for opened in (self._open, *self._later):
             if opened is not None:
                 os.close(opened.descriptor)
@@ -134,14 +131,14 @@ class LogFollower:
         end_at = buffer.rfind(b"\n") + 1
         lines, self._pending = buffer[:end_at], buffer[end_at:]
         if len(lines) > MAX_LINE_BYTES:
-            lines = self._with_long_ones_cut(lines)
+            lines = self._truncate_long_lines(lines)
         if len(self._pending) > MAX_LINE_BYTES:
             lines += self._pending[:MAX_LINE_BYTES] + b"\n"
             self._pending, self._inside = b"", True
             self.cut_lines += 1
         return lines
 
-    def _with_long_ones_cut(self, lines: bytes) -> bytes:
+    def _truncate_long_lines(self, lines: bytes) -> bytes:
         parts: list[bytes] = []
         done = at = 0
         while at + MAX_LINE_BYTES < len(lines):
@@ -158,7 +155,7 @@ class LogFollower:
     # -- files
 
     def _read_some(self) -> bytes | None:
-        """The next bytes, ``None`` when there are none. An ended file's last line is ended."""
+        """The next bytes, or ``None`` if there are none."""
         opened = self._open
         if opened is None:
             opened = self._open = self._try_open(self._path)
@@ -167,7 +164,7 @@ class LogFollower:
         size = os.fstat(opened.descriptor).st_size
         if size < opened.offset or (size > opened.offset and not opened.is_same()):
             self.truncations += 1
-            opened.begin_again()
+            opened.rewind()
             self._pending, self._inside = b"", False
         data = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
         if data:
@@ -175,11 +172,11 @@ class LogFollower:
             self.problem = ""
             return data
         if self._later:
-            return self._ended(self._later.pop())
+            return self._switch_to(self._later.pop())
         if not self._is_current(opened):
             files = self._newer_than(opened)
             if files:
-                # What was written to the old file after our look at it comes first.
+                # What was written to the old file since our last read comes first.
                 rest = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
                 if rest:
                     for file in files:
@@ -187,32 +184,32 @@ class LogFollower:
                     opened.offset += len(rest)
                     return rest
                 self._later = files
-                return self._ended(self._later.pop())
+                return self._switch_to(self._later.pop())
         return None
 
-    def _ended(self, following: _Open) -> bytes:
-        """Goes on with the next file. The last line of the one before has its end, if it had none."""
+    def _switch_to(self, following: _OpenLog) -> bytes:
+        """Switches to the next file, terminating the previous file's last line if necessary."""
         assert self._open is not None
         os.close(self._open.descriptor)
         self._open = following
         return b"\n" if self._pending or self._inside else self._first_of(following)
 
     @staticmethod
-    def _first_of(opened: _Open) -> bytes:
+    def _first_of(opened: _OpenLog) -> bytes:
         data = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
         opened.offset += len(data)
         return data
 
-    def _is_current(self, opened: _Open) -> bool:
+    def _is_current(self, opened: _OpenLog) -> bool:
         try:
             found = self._path.stat()
         except FileNotFoundError:  # between the rename and the first byte of the next
             return True
         return (found.st_dev, found.st_ino) == (opened.device, opened.inode)
 
-    def _newer_than(self, opened: _Open) -> list[_Open]:
-        """The files that came after this one, the oldest last; all that is there when this one is gone."""
-        newer: list[_Open] = []
+    def _newer_than(self, opened: _OpenLog) -> list[_OpenLog]:
+        """The files newer than this one, oldest last; only the current file if this one was deleted."""
+        newer: list[_OpenLog] = []
         for path in (self._path, *_rotated(self._path)):
             file = self._try_open(path)
             if file is None:
@@ -221,20 +218,20 @@ class LogFollower:
                 os.close(file.descriptor)
                 return newer
             newer.append(file)
-        # Rotated out of reach. Of the older files nobody knows what was read: only the current one is new for sure.
+        # Deleted after rotation. Rotated files may have been read already; only the current one is certainly new.
         self.gaps += len(newer) > 1
         for file in newer[1:]:
             os.close(file.descriptor)
         return newer[:1]
 
-    def _return_to(self, position: Position) -> None:
-        newer: list[_Open] = []
+    def _resume_at(self, position: Position) -> None:
+        newer: list[_OpenLog] = []
         for path in (self._path, *_rotated(self._path)):
             file = self._try_open(path)
             if file is None:
                 continue
             size = os.fstat(file.descriptor).st_size
-            if file.inode == position.inode and file.begins_as(position.mark):
+            if file.inode == position.inode and file.matches(position.mark):
                 if size < position.offset:
                     self.truncations += 1
                 else:
@@ -242,15 +239,15 @@ class LogFollower:
                 self._open, self._later = file, newer
                 return
             newer.append(file)
-        # Not there any more: the current file began after it, if its beginning is another.
+        # The file is gone: continue with the current one.
         self.gaps += 1
         for file in newer[1:]:
             os.close(file.descriptor)
         self._open = newer[0] if newer else None
 
-    def _try_open(self, path: Path) -> _Open | None:
+    def _try_open(self, path: Path) -> _OpenLog | None:
         try:
-            return _Open(opener(str(path), os.O_RDONLY | os.O_CLOEXEC))
+            return _OpenLog(opener(str(path), os.O_RDONLY | os.O_CLOEXEC))
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -258,8 +255,8 @@ class LogFollower:
             return None
 
 
-class _Open:
-    """An open file, how far it was read, and how it begins."""
+class _OpenLog:
+    """An open file with its read offset and fingerprint (``mark``)."""
 
     def __init__(self, descriptor: int) -> None:
         found = os.fstat(descriptor)
@@ -268,19 +265,19 @@ class _Open:
         self.mark = (0, 0)
         self._take_mark()
 
-    def begins_as(self, mark: tuple[int, int]) -> bool:
+    def matches(self, mark: tuple[int, int]) -> bool:
         head = os.pread(self.descriptor, mark[0], 0)
         return (len(head), zlib.crc32(head)) == mark
 
     def is_same(self) -> bool:
-        """Whether it still begins as it did; learns more of its beginning as it grows."""
-        if not self.begins_as(self.mark):
+        """Whether the fingerprint still matches; extends it as the file grows."""
+        if not self.matches(self.mark):
             return False
         if self.mark[0] < _MARK_BYTES:
             self._take_mark()
         return True
 
-    def begin_again(self) -> None:
+    def rewind(self) -> None:
         self.offset = 0
         self._take_mark()
 
@@ -303,9 +300,9 @@ def _rotated(path: Path) -> list[Path]:
 
 
 class PositionStore:
-    """Positions of several files in one file of ours, written atomically and not more often than every 5 s.
+    """Saves log positions in a state file, atomically and at most every 5 s.
 
-    ``problem`` says why it could not be read or written the last time; a damaged file counts as none.
+    ``problem`` is the last read or write error; a damaged file is treated as empty.
     """
 
     def __init__(self, path: Path) -> None:

@@ -1,8 +1,8 @@
-"""PURE: what mmc-meta.log says: evictions and errors, counted.
+"""PURE: counts evictions and errors in mmc-meta.log.
 
-The file's lines and those of stdout have different shapes, and the eviction line has had three forms since 2025. A key
-can hold any text, so only what stands behind a line's own header counts. How many keys were evicted, the line says
-before it has happened: the metrics are better where they are there.
+The file and stdout use different line formats, and the eviction line has had three forms since 2025. A key can contain
+any text, so a match must directly follow the line's header. Evictions are logged before they happen, so the metrics are
+more accurate where available.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ _MAX_KEYS: Final = 2**40
 
 @dataclasses.dataclass(slots=True)
 class MetaLogCounts:
-    """What was counted, since its making.
+    """Running counts of log lines.
 
     Attributes:
         evictions: Eviction lines.
-        evicted_keys: Keys that they tell of, as planned.
-        odd_evictions: Lines of an empty list, whose count wrapped around; they add no keys.
-        thresholds: High and low in percent as it took them over last while it ran; ``None``: it has not said so.
-        errors: Kind (``ERROR_KINDS``) -> lines. One miss of a get is two lines of the level error.
+        evicted_keys: Keys that those lines planned to evict.
+        odd_evictions: Eviction lines whose count underflowed on an empty list; they add no keys.
+        thresholds: High and low percentage of the last hot reload, if any.
+        errors: Lines by ``ERROR_KINDS``. A missed get logs two error lines.
     """
 
     evictions: int = 0
@@ -65,16 +65,16 @@ class MetaLogCounts:
     def add(self, lines: bytes) -> None:
         """Counts whole lines, in any encoding."""
         for word in _EVICTIONS:
-            for text in _from(lines, word, _INFO):
+            for text in _matching_lines(lines, word, _INFO):
                 if match := _EVICTED.match(text):
                     self._add_evicted(match)
                 elif match := _TOUCHED.match(text):
                     self._count(int(match[2]))
-        for text in _from(lines, _RELOADED, _ANY_LEVEL):
+        for text in _matching_lines(lines, _RELOADED, _ANY_LEVEL):
             if match := _THRESHOLDS.search(text):
                 self.thresholds = (int(match[1]), int(match[2]))
         for word in _ERRORS:
-            for text in _from(lines, word, _BEFORE_LEVEL):
+            for text in _matching_lines(lines, word, _BEFORE_LEVEL):
                 self.errors[_kind(text)] += 1
 
     def _add_evicted(self, match: re.Match[bytes]) -> None:
@@ -92,7 +92,7 @@ class MetaLogCounts:
             self.odd_evictions += 1
 
 
-def _from(lines: bytes, word: bytes, header: re.Pattern[bytes]) -> Iterator[bytes]:
+def _matching_lines(lines: bytes, word: bytes, header: re.Pattern[bytes]) -> Iterator[bytes]:
     """The text from ``word`` to the line's end, for each line that has nothing but this header in front of it."""
     at = 0
     while (at := lines.find(word, at)) >= 0:

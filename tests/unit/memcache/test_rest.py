@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.http_get import MAX_BODY_BYTES, HttpError, http_get
-from kvtierd.memcache.rest import MetaClient, fetch_text
+from kvtierd.http_get import MAX_BODY_BYTES, HttpError, fetch_text, http_get
+from kvtierd.memcache.rest import MetaClient
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 

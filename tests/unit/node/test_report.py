@@ -12,7 +12,7 @@ from kvtierd.decide.rules.hits import zero_hits
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.report import tier_messages
-from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
+from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.export.families import Exported
 from kvtierd.observe.export.status import History, status_json
 from kvtierd.observe.observer import Observer, Sources
@@ -43,12 +43,12 @@ def status(snapshot, tier=WELL):
 def lines(*observations, tier=WELL, seen=pool(), now=105.0):
     engines = tuple(engine(f"e{i}", 100.0 + i, o) for i, o in enumerate(observations))
     meta = PoolSample("1", seen, 103.0 if seen else None)
-    return status(Derivation().take(NodeSample(now, "a", engines=engines, pool=meta)), tier)
+    return status(SnapshotBuilder().take(NodeSample(now, "a", engines=engines, pool=meta)), tier)
 
 
 def test_status_page_and_rules_show_the_same_hit_rates():
     """The engine had no hits before kvtierd started and 25 % since. A second one reports only lookups."""
-    derivation = Derivation()
+    builder = SnapshotBuilder()
     for second in range(0, 4001, 20):
         first = EngineObservation(
             l1_query_tokens=1000 * (4000 + second),
@@ -60,7 +60,7 @@ def test_status_page_and_rules_show_the_same_hit_rates():
             engine("a", second, first),
             engine("b", second, EngineObservation(l1_query_tokens=900 * second)),
         )
-        snapshot = derivation.take(NodeSample(second, "a", engines=engines))
+        snapshot = builder.take(NodeSample(second, "a", engines=engines))
     shown = status(snapshot)["L1"]
     page = json.loads(status_json(Exported(4000, 0, snapshot=snapshot), History()))["tiers"][0]
     finding = next(zero_hits(snapshot, policy_from(Settings(pool={"dram": 2**30}).policy), Memory()))
@@ -93,9 +93,9 @@ def test_missing_or_impossible_counts_give_no_rate(reported, shown):
 
 
 def test_the_size_of_a_pool_that_stopped_answering_is_unknown():
-    derivation = Derivation()
-    derivation.take(NodeSample(1.0, "a", pool=PoolSample("1", pool(), 1.0)))
-    tier = status(derivation.take(NodeSample(9.0, "a", pool=PoolSample("1"))))["L3"]
+    builder = SnapshotBuilder()
+    builder.take(NodeSample(1.0, "a", pool=PoolSample("1", pool(), 1.0)))
+    tier = status(builder.take(NodeSample(9.0, "a", pool=PoolSample("1"))))["L3"]
     assert (tier.capacity_bytes, tier.used_bytes, tier.age_seconds) == (None, None, 8.0)
 
 

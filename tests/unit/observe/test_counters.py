@@ -136,15 +136,15 @@ def test_a_counter_that_is_born_with_its_first_count_counts_from_zero():
     counters = Counters((60,))
     for second in range(100):
         values = {"n": second} | ({"fails": 3} if second > 40 else {})
-        counters.take(second, "a", values, born_late={"fails"})
+        counters.take(second, "a", values, lazy={"fails"})
     assert counters.total("fails") == 3
     assert counters.over(60, 99).whole("fails") == 3
 
 
 def test_one_that_is_there_nearly_from_the_beginning_was_there_before():
     counters = Counters((60,))
-    counters.take(0, "a", {"n": 1}, born_late={"fails"})
-    counters.take(5, "a", {"n": 1, "fails": 3}, born_late={"fails"})
+    counters.take(0, "a", {"n": 1}, lazy={"fails"})
+    counters.take(5, "a", {"n": 1, "fails": 3}, lazy={"fails"})
     assert counters.total("fails") == 0
 
 
@@ -198,4 +198,4 @@ def test_whatever_comes_totals_never_fall_below_zero_and_stay_finite(values):
         total = counters.total("n")
         assert total is None or total >= 0
         change = counters.over(60, second)
-        assert change is None or all(math.isfinite(g) and g >= 0 for g in change.grown.values())
+        assert change is None or all(math.isfinite(g) and g >= 0 for g in change.increase.values())

@@ -5,9 +5,9 @@ import pytest
 
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
+from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.logs.meta_log import MetaLogCounts
-from kvtierd.observe.meta_metrics import MetaMetrics, Room
+from kvtierd.observe.meta_metrics import MemoryUsage, MetaMetrics
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
 
@@ -28,7 +28,7 @@ def pool_state(total=1000, used=400, ranks=(0,)):
 
 
 def metrics(stored=10, allocated=400, capacity=1000, **counters):
-    return MetaMetrics(counters, stored, {}, {"dram": Room(capacity, allocated)})
+    return MetaMetrics(counters, stored, {"dram": MemoryUsage(capacity, allocated)})
 
 
 def engine(at, instance="run-1", unit="e", group="", **figures):
@@ -37,18 +37,18 @@ def engine(at, instance="run-1", unit="e", group="", **figures):
     )
 
 
-def look(now, *engines, pool=None):
+def node_sample(now, *engines, pool=None):
     return NodeSample(now, "host-a", "host-a", is_master=True, engines=engines, pool=pool)
 
 
-def run(derivation, seconds, make, pool=None, start=0):
+def run(builder, seconds, make, pool=None, start=0):
     """One look a second; ``make(second)`` gives the engines' figures."""
     snapshot = None
     for second in range(start, start + seconds):
         at = float(second)
         made = make(second)
         engines = made if isinstance(made, tuple) else (engine(at, **made),)
-        snapshot = derivation.take(look(at, *engines, pool=pool(second) if pool else None))
+        snapshot = builder.take(node_sample(at, *engines, pool=pool(second) if pool else None))
     return snapshot
 
 
@@ -60,7 +60,7 @@ def steady(second):
 
 
 def test_hit_rates_by_window_tier_and_over_the_node():
-    snapshot = run(Derivation(), 400, steady)
+    snapshot = run(SnapshotBuilder(), 400, steady)
     (one,) = snapshot.engines
     assert set(one.windows) == {60, 300}
     assert one.windows[60]["L1"].hit_rate == pytest.approx(0.25)
@@ -76,13 +76,13 @@ def test_the_window_and_not_the_past_decides():
         hits = min(second, 100) * 600
         return {"l3_query_tokens": 750 * second, "l3_hit_tokens": hits}
 
-    snapshot = run(Derivation(), 400, fading)
+    snapshot = run(SnapshotBuilder(), 400, fading)
     assert snapshot.engines[0].windows[60]["L3"].hit_rate == 0.0
     assert snapshot.engines[0].since_hit_seconds["L3"] == 299
 
 
 def test_nothing_known_is_nothing_and_never_zero():
-    snapshot = run(Derivation(), 100, lambda _: {})
+    snapshot = run(SnapshotBuilder(), 100, lambda _: {})
     (one,) = snapshot.engines
     assert one.windows == {}
     assert one.ttft_p50_seconds is None
@@ -94,33 +94,33 @@ def test_nothing_known_is_nothing_and_never_zero():
 
 
 def test_a_restart_of_an_engine_goes_on():
-    derivation = Derivation()
-    run(derivation, 100, steady)
+    builder = SnapshotBuilder()
+    run(builder, 100, steady)
 
     def again(second):
         return (engine(float(second), instance="run-2", **steady(second - 100)),)
 
-    snapshot = run(derivation, 100, again, start=100)
+    snapshot = run(builder, 100, again, start=100)
     assert snapshot.engines[0].windows[60]["L3"].hit_rate == pytest.approx(0.8)
     assert snapshot.saved_tokens == 99 * 850 + 99 * 850
     assert snapshot.engines[0].instance == "run-2"
 
 
 def test_an_old_observation_given_again_is_not_counted_and_ages():
-    derivation = Derivation()
-    run(derivation, 100, steady)
+    builder = SnapshotBuilder()
+    run(builder, 100, steady)
     stale = engine(99.0, **steady(99))
     for second in range(100, 140):
-        snapshot = derivation.take(look(float(second), stale))
+        snapshot = builder.take(node_sample(float(second), stale))
     assert snapshot.engines[0].at_seconds == 99.0
     assert 60 not in snapshot.engines[0].windows
 
 
 def test_a_new_run_that_was_not_read_yet_has_no_gauges():
-    derivation = Derivation()
-    run(derivation, 5, lambda s: {"waiting": 3, "running": 1, "l1_used_ratio": 0.5})
+    builder = SnapshotBuilder()
+    run(builder, 5, lambda s: {"waiting": 3, "running": 1, "l1_used_ratio": 0.5})
     old = engine(4.0, instance="run-2", waiting=3)
-    snapshot = derivation.take(look(5.0, old))
+    snapshot = builder.take(node_sample(5.0, old))
     assert snapshot.engines[0].at_seconds is None
     assert snapshot.engines[0].waiting is None
 
@@ -134,17 +134,17 @@ def test_several_engines_are_added_and_one_that_knows_half_is_left_out():
             engine(at, unit="c", l3_query_tokens=5000 * second),
         )
 
-    snapshot = run(Derivation(), 70, make)
+    snapshot = run(SnapshotBuilder(), 70, make)
     assert snapshot.tiers[60]["L3"].query_tokens == 60 * 1750
     assert snapshot.tiers[60]["L3"].hit_tokens == 60 * 600
     assert snapshot.engines[2].windows[60]["L3"].hit_rate is None
 
 
 def test_more_hits_than_lookups_are_a_lie():
-    snapshot = run(Derivation(), 70, lambda s: {"l3_query_tokens": 10 * s, "l3_hit_tokens": 50 * s})
+    snapshot = run(SnapshotBuilder(), 70, lambda s: {"l3_query_tokens": 10 * s, "l3_hit_tokens": 50 * s})
     assert snapshot.engines[0].windows[60]["L3"].hit_rate is None
     assert any("looked up: left out" in p for p in snapshot.problems)
-    close = run(Derivation(), 70, lambda s: {"l3_query_tokens": 100 * s, "l3_hit_tokens": 101 * s})
+    close = run(SnapshotBuilder(), 70, lambda s: {"l3_query_tokens": 100 * s, "l3_hit_tokens": 101 * s})
     assert close.engines[0].windows[60]["L3"].hit_rate == 1.0
 
 
@@ -153,18 +153,18 @@ def test_time_to_first_token_of_the_last_five_minutes():
         slow = max(0, second - 400)
         return {"ttft_buckets": {0.1: second, 1.0: second + slow, math.inf: second + slow}}
 
-    derivation = Derivation()
-    assert run(derivation, 200, make).engines[0].ttft_p50_seconds is None, "not five minutes yet"
-    snapshot = run(derivation, 201, make, start=200)
+    builder = SnapshotBuilder()
+    assert run(builder, 200, make).engines[0].ttft_p50_seconds is None, "not five minutes yet"
+    snapshot = run(builder, 201, make, start=200)
     assert snapshot.engines[0].ttft_p95_seconds == pytest.approx(0.095)
-    snapshot = run(derivation, 300, make, start=401)
+    snapshot = run(builder, 300, make, start=401)
     assert snapshot.engines[0].ttft_p50_seconds == pytest.approx(0.1)
     assert snapshot.engines[0].ttft_p95_seconds == pytest.approx(0.91)
 
 
 def test_the_time_and_the_keys_of_loads_from_l3():
     snapshot = run(
-        Derivation(),
+        SnapshotBuilder(),
         310,
         lambda s: {"l3_load_buckets": {0.5: s, math.inf: s}, "l3_load_keys": 8 * s, "l3_saving_requests": 3},
     )
@@ -178,21 +178,21 @@ def test_the_first_failed_load_is_seen_although_its_counter_is_born_with_it():
     def make(second):
         return steady(second) | ({"failed_loads": 1} if second >= 80 else {})
 
-    snapshot = run(Derivation(), 100, make)
+    snapshot = run(SnapshotBuilder(), 100, make)
     assert snapshot.engines[0].failed_loads == 1
     assert snapshot.engines[0].failed_loads_windows[60] == 1
 
 
 def test_engines_that_are_gone_are_forgotten_and_their_savings_are_not():
-    derivation = Derivation()
-    run(derivation, 10, steady)
-    snapshot = derivation.take(look(10.0))
+    builder = SnapshotBuilder()
+    run(builder, 10, steady)
+    snapshot = builder.take(node_sample(10.0))
     assert snapshot.engines == ()
     assert snapshot.saved_tokens == 9 * 850
-    assert derivation._engines == {}
+    assert builder._engines == {}
 
 
-def pool_look(second, instance="meta-1", **counters):
+def pool_sample(second, instance="meta-1", **counters):
     at = float(second)
     return PoolSample(
         instance, pool_state(used=500), at, metrics(stored=10, allocated=500, **counters), at,
@@ -202,12 +202,12 @@ def pool_look(second, instance="meta-1", **counters):
 
 def test_eviction_in_keys_bytes_and_turnovers():
     def pool(second):
-        return pool_look(
+        return pool_sample(
             second, evicted_keys=2 * second, allocations=10 * second, failed_allocations=second,
             looked_up_keys=40 * second, found_keys=30 * second,
         )  # fmt: skip
 
-    snapshot = run(Derivation(), 70, steady, pool)
+    snapshot = run(SnapshotBuilder(), 70, steady, pool)
     seen = snapshot.pool
     assert (seen.capacity_bytes, seen.used_bytes, seen.stored_keys) == (1000, 500, 10)
     assert seen.mean_value_bytes == 50
@@ -225,47 +225,49 @@ def test_eviction_in_keys_bytes_and_turnovers():
 
 def test_an_empty_pool_that_evicts_nothing_turns_over_zero_times():
     def pool(second):
-        return dataclasses.replace(pool_look(second), metrics=metrics(stored=0, allocated=0, evicted_keys=0))
+        return dataclasses.replace(
+            pool_sample(second), metrics=metrics(stored=0, allocated=0, evicted_keys=0)
+        )
 
-    minute = run(Derivation(), 70, steady, pool).pool.windows[60]
+    minute = run(SnapshotBuilder(), 70, steady, pool).pool.windows[60]
     assert minute.turnovers_per_hour == 0
     assert minute.query_keys is None
 
 
 def test_a_restarted_metaservice_goes_on():
-    derivation = Derivation()
-    run(derivation, 50, steady, lambda s: pool_look(s, evicted_keys=10 * s))
+    builder = SnapshotBuilder()
+    run(builder, 50, steady, lambda s: pool_sample(s, evicted_keys=10 * s))
     snapshot = run(
-        derivation, 50, steady, lambda s: pool_look(s, "meta-2", evicted_keys=10 * (s - 50)), start=50
+        builder, 50, steady, lambda s: pool_sample(s, "meta-2", evicted_keys=10 * (s - 50)), start=50
     )
     assert snapshot.pool.windows[60].evicted_keys_per_second == pytest.approx(10, rel=0.05)
     assert snapshot.pool.instance == "meta-2"
 
 
 def test_a_hung_metaservice_keeps_its_last_figures_and_their_age():
-    derivation = Derivation()
-    run(derivation, 70, steady, lambda s: pool_look(s, evicted_keys=s))
-    snapshot = run(derivation, 20, steady, lambda _: PoolSample("meta-1"), start=70)
+    builder = SnapshotBuilder()
+    run(builder, 70, steady, lambda s: pool_sample(s, evicted_keys=s))
+    snapshot = run(builder, 20, steady, lambda _: PoolSample("meta-1"), start=70)
     assert snapshot.pool.hung_seconds == 20
     assert snapshot.pool.at_seconds == 69
     assert snapshot.pool.capacity_bytes == 1000
 
 
 def test_a_metaservice_that_never_answers_is_hung_from_its_start():
-    snapshot = run(Derivation(), 30, steady, lambda _: PoolSample("meta-1"))
+    snapshot = run(SnapshotBuilder(), 30, steady, lambda _: PoolSample("meta-1"))
     assert snapshot.pool.hung_seconds == 29
     assert snapshot.pool.capacity_bytes is None
     assert snapshot.pool.windows == {}
 
 
 def test_none_that_runs_is_no_pool():
-    assert run(Derivation(), 3, steady, lambda _: PoolSample(None)).pool is None
+    assert run(SnapshotBuilder(), 3, steady, lambda _: PoolSample(None)).pool is None
 
 
 def test_a_lying_metaservice_is_flagged_and_not_believed():
-    derivation = Derivation()
-    run(derivation, 70, steady, lambda s: pool_look(s, evicted_keys=s))
-    snapshot = run(derivation, 5, steady, lambda s: pool_look(s, evicted_keys=math.nan), start=70)
+    builder = SnapshotBuilder()
+    run(builder, 70, steady, lambda s: pool_sample(s, evicted_keys=s))
+    snapshot = run(builder, 5, steady, lambda s: pool_sample(s, evicted_keys=math.nan), start=70)
     assert snapshot.pool.flagged == 5
     assert any("evicted_keys: is NaN" in p for p in snapshot.problems)
     assert snapshot.pool.windows[60].evicted_keys_per_second is None
@@ -279,7 +281,7 @@ def test_without_metrics_the_log_tells_of_evictions():
         log.evicted_keys, log.evictions = 3 * second, second
         return PoolSample("meta-1", pool_state(), float(second), metrics_problem="a web page", log=log)
 
-    snapshot = run(Derivation(), 70, steady, pool)
+    snapshot = run(SnapshotBuilder(), 70, steady, pool)
     assert snapshot.pool.windows[60].evicted_keys_per_second == pytest.approx(3)
     assert snapshot.pool.windows[60].failed_allocations is None
     assert snapshot.pool.problem == "a web page"
@@ -290,4 +292,4 @@ def test_problems_are_bounded():
     def make(second):
         return tuple(engine(float(second), unit=f"e{n}", l1_query_tokens=-5) for n in range(100))
 
-    assert len(run(Derivation(), 3, make).problems) == 32
+    assert len(run(SnapshotBuilder(), 3, make).problems) == 32

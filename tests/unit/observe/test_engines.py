@@ -27,7 +27,7 @@ async def test_a_broken_driver_or_engine_costs_only_itself():
 
     observer = EngineObserver(fetch)
     good = EngineObservation(l1_query_tokens=5)
-    await observer.look(
+    await observer.scrape(
         {
             "good": target("good", good),
             "raises": target("raises", ZeroDivisionError("x")),
@@ -63,7 +63,7 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
         "good": target("good", EngineObservation(running=1)),
     }
     for _ in range(5):
-        await observer.look(targets)
+        await observer.scrape(targets)
     assert _reading("hangs") == 1
     assert "hangs" in observer.problems["hangs"]
     assert "good" in observer.samples
@@ -73,7 +73,7 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
         if _reading("hangs") == 0:
             break
     targets["hangs"] = target("hangs", EngineObservation(running=2))
-    await observer.look(targets)
+    await observer.scrape(targets)
     assert observer.samples["hangs"].observation.running == 2
 
 
@@ -87,12 +87,12 @@ async def test_an_old_sample_is_kept_while_an_engine_does_not_answer_and_forgott
 
     observer = EngineObserver(fetch)
     targets = {"e": target("e", EngineObservation(running=1))}
-    await observer.look(targets)
+    await observer.scrape(targets)
     answers["up"] = False
-    await observer.look(targets)
+    await observer.scrape(targets)
     assert "e" in observer.samples
     assert "e" in observer.problems
-    await observer.look({})
+    await observer.scrape({})
     assert observer.samples == observer.problems == {}
 
 

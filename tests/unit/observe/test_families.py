@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import MAX_LABEL_CHARS, MOST, Exported, metric_families
+from kvtierd.observe.export.families import MAX_ITEMS, MAX_LABEL_CHARS, Exported, metric_families
 from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.units.unit_state import UnitState
 
@@ -126,8 +126,8 @@ def test_cardinality_is_bounded_and_what_is_left_out_is_counted():
         ),
     )
     found = samples(state)
-    assert len([1 for name, _ in found if name == "kvtierd_pool_segment_used_bytes"]) == MOST["segments"]
-    assert len([1 for name, _ in found if name == "kvtierd_unit_restarts_total"]) == MOST["units"]
+    assert len([1 for name, _ in found if name == "kvtierd_pool_segment_used_bytes"]) == MAX_ITEMS["segments"]
+    assert len([1 for name, _ in found if name == "kvtierd_unit_restarts_total"]) == MAX_ITEMS["units"]
     assert value(state, "kvtierd_exporter_left_out") == (1000 - 128) + (1000 - 64) + (5000 - 1024) + (
         1000 - 256
     )
@@ -170,7 +170,7 @@ def test_every_metric_is_documented_with_its_type_and_labels_and_no_other():
 def test_the_bounds_are_documented():
     text = DOCS.read_text()
     words = {"numa": "NUMA nodes", "npus": "dies"}
-    for what, most in MOST.items():
+    for what, most in MAX_ITEMS.items():
         assert f"{most} {words.get(what, what)}" in text, what
 
 

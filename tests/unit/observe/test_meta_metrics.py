@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvtierd.errors import MemcacheError
 from kvtierd.observe.counters import Counters
-from kvtierd.observe.meta_metrics import COUNTERS, MAX_CHARS, MAX_SEGMENTS, read_meta_metrics
+from kvtierd.observe.meta_metrics import COUNTERS, MAX_CHARS, MAX_MEDIA, read_meta_metrics
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 FRESH = (FIXTURES / "metrics.txt").read_text()
@@ -20,7 +20,6 @@ def test_a_real_scrape_of_a_fresh_pool():
     assert set(read.counters.values()) == {0.0}
     assert read.stored_keys == 0
     assert read.media["dram"].capacity_bytes == 64 * 1024**2
-    assert read.segments["rank-0-dram"].capacity_bytes == 64 * 1024**2
     assert read.problems == ()
 
 
@@ -33,8 +32,6 @@ def test_a_real_scrape_after_evictions_and_values_that_did_not_fit():
     assert (read.counters["looked_up_keys"], read.counters["found_keys"]) == (7, 3)
     assert (read.counters["get_keys"], read.counters["missed_get_keys"]) == (7, 4)
     assert read.stored_keys == 178
-    assert read.segments["rank-0-dram"].allocated_bytes == 46661632
-    assert read.segments["rank-0-dram"].fragmentation_bytes == 0
 
 
 @pytest.mark.parametrize(
@@ -72,13 +69,13 @@ def test_lies_are_named_and_unknown():
     text = (
         'memcache_stored_keys NaN\nmemcache_allocated_bytes{medium="dram"} -5\n'
         'memcache_total_capacity_bytes{medium="dram"} +Inf\nmemcache_evict_operations_total NaN\n'
-        'memcache_segment_capacity_bytes{wrong="x"} 5\n'
+        'memcache_total_capacity_bytes{wrong="x"} 5\n'
     )
     read = read_meta_metrics(text)
     assert read.stored_keys is None
     assert read.media["dram"].allocated_bytes is None
     assert read.media["dram"].capacity_bytes is None
-    assert read.segments == {}
+    assert set(read.media) == {"dram"}
     assert len(read.problems) == 4
     counters = Counters((60,))
     counters.take(0, "a", {"evicted_keys": 3})
@@ -96,12 +93,10 @@ def test_unknown_families_and_labels_do_no_harm():
     assert read_meta_metrics(split).counters["evicted_keys"] == 7
 
 
-def test_segments_and_problems_are_bounded():
-    text = "".join(
-        f'memcache_segment_capacity_bytes{{segment="rank-{n}-dram"}} 5\n' for n in range(MAX_SEGMENTS + 50)
-    )
+def test_media_and_problems_are_bounded():
+    text = "".join(f'memcache_total_capacity_bytes{{medium="m{n}"}} 5\n' for n in range(MAX_MEDIA + 50))
     read = read_meta_metrics(text)
-    assert len(read.segments) == MAX_SEGMENTS
+    assert len(read.media) == MAX_MEDIA
     assert len(read.problems) <= 8
 
 
