@@ -116,6 +116,7 @@ class NodeDaemon:
         self._clients = ClientWatcher(self.node)
         self._sources = NodeSources(self.node)
         self.node.observer.adjust = self._sources.hangs.without_probes
+        self.node.current_snapshot = self._sources.observer.current
         self._actions = NodeActions(self.node, self._applier, self._verbs)
         self._controller: PolicyController | None = None
         self._metrics_server: MetricsServer | None = None
@@ -361,7 +362,7 @@ class NodeDaemon:
             driver = self.node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.state in {"ready", "degraded"}:
                 targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
-        self._observing = asyncio.create_task(self.node.observer.look(targets))
+        self._observing = asyncio.create_task(self.node.observer.scrape(targets))
         watch_output(self.node.lines, self.node.supervisor, units, self._driver)
 
     # -- what the supervisor asks

@@ -40,7 +40,8 @@ def status(
     """Show tiers, units and problems of this node. Exit 1 when something is not as it should be.
 
     JSON: node, series, emulated, epoch, master, backend, version, memcache_version, tier_state, tier_reasons;
-    tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, age_seconds, ...}];
+    tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, hit_rate_5m,
+    age_seconds, ...}];
     units [{id, kind, name, state, reason, remark, pid, since, restarts, last_lines, ...}]; clients of the endpoint;
     hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master itself said so), paused; started and at (unix seconds); last_decision {rule, what,
@@ -155,8 +156,8 @@ def _state(word: str) -> Any:
 
 def _tiers(reply: pb.StatusReply) -> Any:
     table = _table(
-        "TIER", "WHERE", "STATE", "CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "AGE",
-        right=("CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "AGE"),
+        "TIER", "WHERE", "STATE", "CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE",
+        right=("CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE"),
     )  # fmt: skip
     for tier in reply.tiers:
         capacity = "-"
@@ -175,6 +176,7 @@ def _tiers(reply: pb.StatusReply) -> Any:
             format_size(tier.used_bytes) if tier.HasField("used_bytes") else "-",
             f"{tier.hit_rate:.1%}" if tier.HasField("hit_rate") else "-",
             tokens,
+            f"{tier.hit_rate_5m:.1%}" if tier.HasField("hit_rate_5m") else "-",
             format_duration(max(0.0, tier.age_seconds)) if tier.HasField("age_seconds") else "-",
         )
     return table

@@ -14,7 +14,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.policy.controller import PolicyController
 from kvtierd.node.state import Node
 from kvtierd.observe.export.exporter import Exporter, ListenAddress
-from kvtierd.observe.export.families import ClusterFacts, Exported
+from kvtierd.observe.export.families import Exported
 from kvtierd.observe.export.tls import ServerFiles
 
 log = structlog.get_logger(__name__)
@@ -90,13 +90,7 @@ class MetricsServer:
             snapshot=self._controller.observer.snapshot,
             units=state.views,
             tier=state.tier,
-            cluster=ClusterFacts(
-                node.role,  # type: ignore[arg-type]  # one of them
-                node.master,
-                node.epoch,
-                node.view_age_seconds,
-                node.paused is not None,
-            ),
+            cluster=state.cluster,
             problems=state.problems,
             events=node.events.last(SHOWN_EVENTS),
             actions=dict(self._controller.counts),

@@ -13,10 +13,10 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.events import EventLog
-from kvtierd.node.report import ClusterState, NodeState, unit_problems
+from kvtierd.node.report import NodeState, tier_messages, unit_problems
 from kvtierd.observe.engines import EngineObserver
-from kvtierd.observe.logs.engine_lines import LineObserver, merged
-from kvtierd.observe.tiers import TimedObservation, tier_lines
+from kvtierd.observe.logs.engine_lines import LineObserver
+from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.plan.adjustments import NOTHING, Adjustments
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import resolve_unit
@@ -86,6 +86,7 @@ class Node:
     restarts: RestartQueue = dataclasses.field(init=False)
     recovery: ClientRecovery = dataclasses.field(default_factory=ClientRecovery)
     start_problems: Callable[[], list[str]] = list
+    current_snapshot: Callable[[], Snapshot] = lambda: Snapshot(0.0, "")
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def __post_init__(self) -> None:
@@ -181,34 +182,18 @@ class Node:
             return TierView(reasons=(f"looked after by {self.plan.master}",))
         return TierView()
 
-    def _samples(self) -> list[TimedObservation]:
-        """The engines' newest figures; what only their output says fills what their metrics do not."""
-        return [
-            dataclasses.replace(sample, observation=merged(self.lines.readings[unit], sample.observation))
-            if unit in self.lines.readings
-            else sample
-            for unit, sample in self.observer.samples.items()
-        ]
-
     def snapshot(self) -> NodeState:
         """Everything the status is made of, at this moment."""
         now = time.time()
         views = self.supervisor.views()
-        keeper = self.keeper
-        lines = tier_lines(
-            self._samples(),
-            keeper.pool if keeper and self.master_tier is None else None,
-            keeper.pool_seen_unix_seconds if keeper and self.master_tier is None else None,
-            self.tier,
-            now,
-            fresh_seconds=3 * self.settings.observe.interval + 2,
-        )
+        fresh_seconds = 3 * self.settings.observe.interval + 2
+        tiers = tier_messages(self.current_snapshot(), self.tier, fresh_seconds=fresh_seconds)
         return NodeState(
             plan=self.plan,
             views=views,
             remarks={view.id: self.remark(view) for view in views},
             tier=self.tier,
-            tiers=lines if self.plan else (),
+            tiers=tiers if self.plan else (),
             endpoint=self.endpoint_status,
             hugepages=self.hugepages,
             problems=self._problems(views),

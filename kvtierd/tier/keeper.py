@@ -68,7 +68,6 @@ class TierKeeper:
         if plan.meta is None:
             raise MemcacheError("the plan has no MetaService address")
         self.pool: PoolState | None = None
-        self.pool_seen_unix_seconds: float | None = None
         self._machine = machine
         self._state_file = StateFile(
             state_file, TIER, lambda text: events.add("warning", "tier.state-damaged", text)
@@ -104,7 +103,6 @@ class TierKeeper:
         """The pool as the MetaService describes it now; ``None`` when it does not answer in time."""
         try:
             self.pool = await self._client.pool_state()
-            self.pool_seen_unix_seconds = time.time()
         except KvtierError:
             self.pool = None
         return self.pool

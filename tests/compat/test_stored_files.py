@@ -81,7 +81,7 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     there: Any = SimpleNamespace(
         state=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
     )
-    sources: Any = SimpleNamespace(sources=lambda: None)
+    sources: Any = SimpleNamespace(observer=None)
     flown = controller.PolicyController(there, sources, FakeActions())  # type: ignore[arg-type]
     assert flown.decider.limits.done == [
         Done(453.064845121, "thresholds", "pool", disruptive=False, direction="lower"),

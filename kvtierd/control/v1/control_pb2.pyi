@@ -230,7 +230,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class Tier(_message.Message):
-    __slots__ = ("name", "where", "state", "capacity_bytes", "used_bytes", "query_tokens", "hit_tokens", "hit_rate", "age_seconds", "capacity_tokens", "reason")
+    __slots__ = ("name", "where", "state", "capacity_bytes", "used_bytes", "query_tokens", "hit_tokens", "hit_rate", "age_seconds", "capacity_tokens", "reason", "hit_rate_5m")
     NAME_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -242,6 +242,7 @@ class Tier(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_TOKENS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_5M_FIELD_NUMBER: _ClassVar[int]
     name: str
     where: str
     state: str
@@ -253,7 +254,8 @@ class Tier(_message.Message):
     age_seconds: float
     capacity_tokens: int
     reason: str
-    def __init__(self, name: _Optional[str] = ..., where: _Optional[str] = ..., state: _Optional[str] = ..., capacity_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ..., age_seconds: _Optional[float] = ..., capacity_tokens: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    hit_rate_5m: float
+    def __init__(self, name: _Optional[str] = ..., where: _Optional[str] = ..., state: _Optional[str] = ..., capacity_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ..., age_seconds: _Optional[float] = ..., capacity_tokens: _Optional[int] = ..., reason: _Optional[str] = ..., hit_rate_5m: _Optional[float] = ...) -> None: ...
 
 class Unit(_message.Message):
     __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark")

@@ -32,7 +32,6 @@ from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.policy.actions import NodeActions, restart_of
 from kvtierd.node.policy.sources import NodeSources
 from kvtierd.node.state import Node
-from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import pool_id
 from kvtierd.quantities import format_size
@@ -69,7 +68,7 @@ class PolicyController:
         )
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
-        self.observer = Observer(sources.sources(), state_dir=node.state)
+        self.observer = sources.observer
         self.decider = Decider(policy_from(node.settings.policy))
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_says)
         self._holders = Holders(actions)

@@ -23,7 +23,6 @@ from kvtierd.errors import ActionError
 from kvtierd.events import EventLog
 from kvtierd.node.policy import controller as controller_module
 from kvtierd.node.policy.controller import PolicyController
-from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 from kvtierd.settings import Settings
@@ -70,7 +69,7 @@ class World:
             view=lambda unit: SimpleNamespace(id=unit) if unit.startswith("kvtier-engine") else None,
         )  # fmt: skip
         self.sources: Any = SimpleNamespace(
-            sources=lambda: Sources(node=lambda: "a", cluster=lambda: ("a", True)), mastership=None,
+            observer=self.sight, mastership=None,
             tell=self._tell,
         )  # fmt: skip
         self.controller = self.begin()
