@@ -20,15 +20,15 @@ from bench.report import Row, print_table
 from kvtierd.decide.decider import Decider
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.derive import Derivation, EngineSample, NodeSample, PoolSample
+from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.export.encode import encode
 from kvtierd.observe.export.families import metric_families
 from kvtierd.observe.export.status import History, status_json
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import read_meta_metrics
-from kvtierd.observe.observer import Observer, PoolSource, Sources
-from kvtierd.observe.snapshot import HostSnapshot
+from kvtierd.observe.observer import Observer, Sources
+from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.settings.policy import PolicySettings
 
@@ -72,18 +72,13 @@ def _engine(number: int, second: int) -> EngineSample:
         l3_query_tokens=tokens, l3_hit_tokens=tokens // 2, failed_loads=0, waiting=1, running=1,
         ttft_buckets={bound / 10: second * bound for bound in range(1, 24)},
     )  # fmt: skip
-    return EngineSample(
-        f"kvtier-engine-e{number}",
-        instance="1",
-        ready=True,
-        observation=observation,
-        at_seconds=float(second),
-    )
+    engine = EngineSnapshot(f"kvtier-engine-e{number}", instance="1", ready=True, at_seconds=float(second))
+    return EngineSample(engine, observation)
 
 
 def snapshot() -> list[Row]:
     """From answers that are there to a snapshot, with an hour of history behind it."""
-    text, state, derivation = _metrics_text(), _pool_state(), Derivation()
+    text, state, builder = _metrics_text(), _pool_state(), SnapshotBuilder()
     log = MetaLogCounts()
     taken: list[float] = []
     for second in range(3700):
@@ -95,7 +90,7 @@ def snapshot() -> list[Row]:
         metrics = read_meta_metrics(text)
         at = float(second)
         pool = PoolSample("1", state, at, metrics, at, log=log)
-        derivation.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
+        builder.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
         if measured:
             taken.append(time.process_time() - started)
     median = 1000 * statistics.median(taken)
@@ -153,9 +148,9 @@ async def _cycles(url: str) -> list[float]:
         log = Path(folder) / "mmc-meta.log"
         log.touch()
 
-        def pool() -> PoolSource:
+        def pool() -> PoolSample:
             fresh = dataclasses.replace(state)  # another answer, with the same in it
-            return PoolSource("1", fresh, url, None, log, 90, 80, owners)
+            return PoolSample("1", fresh, metrics_base_url=url, log_file=str(log), owners=owners)
 
         def peers() -> list[HostSnapshot]:
             seen = float(second)

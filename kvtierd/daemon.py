@@ -86,6 +86,7 @@ class NodeDaemon:
         self._restarter = Restarter(node, self._verbs)
         self._sources = NodeSources(node)
         node.observer.adjust = self._sources.hangs.without_probes
+        node.current_snapshot = self._sources.observer.current
         self._actions = NodeActions(node, self._applier, self._verbs)
         # These two need the node's name, so they are made after the first plan.
         self._controller: PolicyController | None = None

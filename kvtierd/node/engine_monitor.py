@@ -32,7 +32,7 @@ class EngineMonitor:
             driver = node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.state in {"ready", "degraded"}:
                 targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
-        self._scraping = asyncio.create_task(node.observer.look(targets))
+        self._scraping = asyncio.create_task(node.observer.scrape(targets))
         watch_output(node.lines, node.supervisor, units, node.plugins.drivers.get)
 
     async def close(self) -> None:

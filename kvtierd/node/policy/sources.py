@@ -1,4 +1,4 @@
-"""What the observer and the other nodes are told of this node: engines, pool, memory, whose ranks are whose."""
+"""Connects the running node to its observer, and adds its memory, ranks and engines to the facts sent to peers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnR
 from kvtierd.node.cluster.coordination import HASH_SEED
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.state import Node
-from kvtierd.observe.derive import EngineSample
-from kvtierd.observe.observer import PoolSource, Sources, engine_sample
-from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
+from kvtierd.observe.derive import EngineSample, PoolSample
+from kvtierd.observe.logs.engine_lines import merged
+from kvtierd.observe.observer import Observer, Sources
+from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, HostSnapshot, Snapshot
 from kvtierd.plan.adjustments import ADDED, room_for_holder
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id
@@ -21,7 +22,7 @@ from kvtierd.tier.meta_check import tls_files
 
 
 class NodeSources:
-    """Over a running node.
+    """Reads the node's state for ``observer``, which the policy and the status share.
 
     Attributes:
         hangs: Which engines hang; the daemon calls its ``round``.
@@ -30,23 +31,24 @@ class NodeSources:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.hangs = HangWatch(node, lambda: node.tier.state == "down" or not node.recovery.meta.open)
+        self.observer = Observer(self.sources(), state_dir=node.state)
 
     def sources(self) -> Sources:
-        """For the observer."""
         return Sources(
             node=lambda: self._node.plan.node if self._node.plan is not None else "",
             cluster=self._cluster,
             engines=self._engines,
             pool=self._pool,
+            meta_tls=lambda: tls_files(self._node.plan.tls) if self._node.plan is not None else None,
             headroom_bytes=lambda: self._node.settings.pool.host_free,
             holders=self._holders,
-            room_bytes=self._room,
+            room_bytes=self._holder_capacity,
             peers=self._peers,
             engines_elsewhere=self._engines_elsewhere,
         )
 
     def tell(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
-        """What this node says of itself to the others, with memory, ranks and engines."""
+        """Returns ``facts`` with this node's memory, ranks and engines added."""
         host = snapshot.host if snapshot is not None else None
         memory = None
         if host is not None and host.available_bytes is not None:
@@ -55,7 +57,7 @@ class NodeSources:
             )  # fmt: skip
         engines = tuple(
             EngineFacts(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
-            for e in self._engines()
+            for e in (sample.engine for sample in self._engines())
             if e.uses_pool
         )
         ranks = tuple(OwnRank(rank, unit) for rank, (_, unit) in sorted(self._own_ranks().items()))
@@ -68,45 +70,46 @@ class NodeSources:
 
     def _engines(self) -> list[EngineSample]:
         node = self._node
-        looks = []
+        samples = []
         for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
             view = node.view(unit.id)
             if unit.kind != "engine" or view is None:
                 continue
-            look = engine_sample(
-                view,
-                node.observer.samples.get(unit.id),
-                node.lines.readings.get(unit.id),
+            observation, at_seconds = node.observer.samples.get(unit.id, (None, None))
+            if (
+                observation is not None and unit.id in node.lines.readings
+            ):  # the log fills gaps in the metrics
+                observation = merged(node.lines.readings[unit.id], observation)
+            engine = EngineSnapshot(
+                unit.id,
+                instance=view.instance if view.pid is not None else None,
+                ready=view.ready,
+                at_seconds=at_seconds,
                 problem=node.observer.problems.get(unit.id, ""),
+                group=unit.group or "",
+                uses_pool=unit.uses_pool,
+                registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
+                can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
+                l3_detached=node.detached.is_off(view.id, view.instance),
+                hash_seed=unit.env.get(HASH_SEED),
+                l2_capacity_bytes=unit.l2_bytes,
+                hung=self.hangs.reason(unit.id),
             )
-            looks.append(
-                dataclasses.replace(
-                    look,
-                    group=unit.group or "",
-                    uses_pool=unit.uses_pool,
-                    registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
-                    can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
-                    l3_detached=node.detached.is_off(view.id, view.instance),
-                    hash_seed=unit.env.get(HASH_SEED),
-                    l2_capacity_bytes=unit.l2_bytes,
-                    hung=self.hangs.reason(unit.id),
-                )
-            )
-        return looks
+            samples.append(EngineSample(engine, observation))
+        return samples
 
-    def _pool(self) -> PoolSource | None:
+    def _pool(self) -> PoolSample | None:
         node, plan = self._node, self._node.plan
         _, is_master = self._cluster()
         if plan is None or plan.meta is None or node.keeper is None or not is_master:
             return None
         meta = node.view(META_ID)
         high, low = self._thresholds()
-        return PoolSource(
+        return PoolSample(
             instance=meta.instance if meta is not None and meta.pid is not None else None,
             state=node.keeper.pool,
             metrics_base_url=plan.meta.metrics_url,
-            tls=tls_files(plan.tls),
-            log_file=Path(node.settings.paths.logs) / "memcache" / "logs" / "mmc-meta.log",
+            log_file=str(Path(node.settings.paths.logs) / "memcache" / "logs" / "mmc-meta.log"),
             evict_high_percent=high,
             evict_low_percent=low,
             owners=self._owners(plan.node),
@@ -131,7 +134,7 @@ class NodeSources:
         prefix = pool_id(ADDED)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
-    def _room(self, host: HostSnapshot) -> int | None:
+    def _holder_capacity(self, host: HostSnapshot) -> int | None:
         plan, pool = self._node.plan, self._node.settings.pool
         if plan is None or host.available_bytes is None:
             return None
@@ -143,8 +146,7 @@ class NodeSources:
             devices=None if plan.emulated else plan.dies,
             added=len(host.holders),
             available_bytes=host.available_bytes,
-            keep_free_bytes=2
-            * pool.host_free,  # or the rule for a host that is short would take it away again
+            keep_free_bytes=2 * pool.host_free,  # or the low-memory rule would remove the holder again
             shm_free_bytes=host.shm_free_bytes if in_shm else None,
         )
 
@@ -178,7 +180,7 @@ class NodeSources:
         ]
 
     def _fresh_facts(self) -> Iterator[tuple[str, NodeFacts]]:
-        """What the other nodes say of themselves; of one that is long silent neither ranks nor engines are known."""
+        """The facts that peers reported, except those older than ``[policy] stale``."""
         oldest = boottime_seconds() - self._node.settings.policy.stale
         for name, link in self._node.mastership.network.links.items():
             if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest:

@@ -24,6 +24,7 @@ def node(**more: Any) -> Any:
             "endpoint_status": None,
             "keeper": None,
             "master": "",
+            "incompatible_members": lambda _: [],
             "plan": SimpleNamespace(pool=SimpleNamespace(placement="standalone")),
             **more,
         }
@@ -31,7 +32,7 @@ def node(**more: Any) -> Any:
 
 
 def unit(kind: str, **more: Any) -> Any:
-    return SimpleNamespace(**{"kind": kind, "blocked": None, "after": (), **more})
+    return SimpleNamespace(**{"kind": kind, "blocked": None, "after": (), "uses_pool": False, **more})
 
 
 def mastership(**more: Any) -> Any:

@@ -23,7 +23,6 @@ from kvtierd.errors import ActionError
 from kvtierd.events import EventLog
 from kvtierd.node.policy import controller as controller_module
 from kvtierd.node.policy.controller import PolicyController
-from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
 from kvtierd.settings import Settings
@@ -76,7 +75,7 @@ class World:
             remote_clients=SimpleNamespace(send_heartbeats=lambda: None),
         )
         self.sources: Any = SimpleNamespace(
-            sources=lambda: Sources(node=lambda: "a", cluster=lambda: ("a", True)),
+            observer=self.sight,
             tell=self._tell,
         )  # fmt: skip
         self.controller = self.begin()

@@ -10,8 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import MAX_LABEL_CHARS, MOST, ClusterFacts, Exported, metric_families
-from kvtierd.observe.snapshot import Snapshot
+from kvtierd.observe.export.families import MAX_ITEMS, MAX_LABEL_CHARS, Exported, metric_families
+from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.units.unit_state import UnitState
 
 from ..hostile_text import FEW, HOSTILE
@@ -94,7 +94,7 @@ def test_unknown_is_not_exported_and_zero_is():
     bare = Snapshot(
         NOW, "host-0", engines=(engine(0, failed_loads=0, waiting=None, windows={}, ttft_p50_seconds=None),)
     )
-    state = full(snapshot=bare, cluster=ClusterFacts())
+    state = full(snapshot=bare, cluster=ClusterState())
     names = {name for name, _ in samples(state)}
     assert value(state, "kvtierd_engine_failed_loads_total", engine="kvtier-engine-e0") == 0
     assert "kvtierd_engine_waiting_requests" not in names
@@ -126,8 +126,8 @@ def test_cardinality_is_bounded_and_what_is_left_out_is_counted():
         ),
     )
     found = samples(state)
-    assert len([1 for name, _ in found if name == "kvtierd_pool_segment_used_bytes"]) == MOST["segments"]
-    assert len([1 for name, _ in found if name == "kvtierd_unit_restarts_total"]) == MOST["units"]
+    assert len([1 for name, _ in found if name == "kvtierd_pool_segment_used_bytes"]) == MAX_ITEMS["segments"]
+    assert len([1 for name, _ in found if name == "kvtierd_unit_restarts_total"]) == MAX_ITEMS["units"]
     assert value(state, "kvtierd_exporter_left_out") == (1000 - 128) + (1000 - 64) + (5000 - 1024) + (
         1000 - 256
     )
@@ -170,7 +170,7 @@ def test_every_metric_is_documented_with_its_type_and_labels_and_no_other():
 def test_the_bounds_are_documented():
     text = DOCS.read_text()
     words = {"numa": "NUMA nodes", "npus": "dies"}
-    for what, most in MOST.items():
+    for what, most in MAX_ITEMS.items():
         assert f"{most} {words.get(what, what)}" in text, what
 
 
