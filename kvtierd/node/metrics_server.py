@@ -41,6 +41,7 @@ class MetricsServer:
         if self._exporter is not None and time.monotonic() >= self._next_history_seconds:
             self._next_history_seconds = time.monotonic() + HISTORY_SECONDS
             self._exporter.note()
+            self._node.exporter_problem = self._exporter.tls_problem
         observe = self._node.settings.observe
         wanted = (observe.exporter, observe.tls)
         retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds

@@ -51,7 +51,7 @@ class Node:
         recovery: Which of the pool's clients here are connected.
         joined_bytes: By unit and instance id, the provider size with which members joined the pool under an earlier plan.
         clean_stop_instance: The MetaService instance that was quiesced before its stop.
-        master, role, master_why, epoch, view_age_seconds: Of the cluster, as this node sees it; "" and 0 without one.
+        cluster: Role, master and epoch as this node sees them.
         master_tier: The tier state published by the master; ``None`` on the master itself.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
         start_problems: What doctor's checks before a start have found.
@@ -78,11 +78,7 @@ class Node:
     endpoint_status: Mapping[str, Any] | None = None
     joined_bytes: dict[tuple[str, str | None], int] = dataclasses.field(default_factory=dict)
     clean_stop_instance: str | None = None
-    master: str = ""
-    role: str = ""
-    master_why: str = ""
-    epoch: int = 0
-    view_age_seconds: float | None = None
+    cluster: ClusterState = dataclasses.field(default_factory=ClusterState)
     master_tier: TierView | None = None
     cluster_problems: list[str] = dataclasses.field(default_factory=list)
     paused: str | None = None
@@ -220,14 +216,7 @@ class Node:
             hugepages=self.hugepages,
             problems=self._problems(views),
             backend=self.backend.name,
-            cluster=ClusterState(
-                self.role,
-                self.epoch,
-                self.master,
-                self.master_why,
-                self.view_age_seconds,
-                self.paused is not None,
-            ),
+            cluster=dataclasses.replace(self.cluster, paused=self.paused is not None),
             started_unix_seconds=self.started_unix_seconds,
             now_unix_seconds=now,
         )

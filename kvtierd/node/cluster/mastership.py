@@ -45,6 +45,7 @@ from kvtierd.node.cluster.coordination import (
 )
 from kvtierd.node.cluster.direct import DirectClients, pool_ranks
 from kvtierd.node.cluster.remote_clients import RemoteClients, missing_survivors
+from kvtierd.observe.snapshot import ClusterState
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.provision.witness import peer_name
 from kvtierd.tier.machine import TierView
@@ -340,12 +341,16 @@ class Mastership:
     def update_status(self) -> None:
         """Copies role, master, epoch and cluster problems to the node's status."""
         node, leadership, view = self._node, self.coordinator.leadership, self.leader_cache.newest
-        node.role, node.master, node.master_why = leadership.role, self.master, leadership.why
-        node.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
-        node.view_age_seconds = None if view is None else self.leader_cache.age_seconds()
+        node.cluster = ClusterState(
+            role=leadership.role,
+            epoch=max(leadership.epoch, view.epoch if view is not None else 0),
+            master=self.master,
+            why=leadership.why,
+            view_age_seconds=None if view is None else self.leader_cache.age_seconds(),
+        )
         if self.is_master:
             node.master_tier = None
-        elif view is None or not node.master:
+        elif view is None or not self.master:
             node.master_tier = TierView(reasons=(leadership.why or "no master is known",))
         else:
             reasons = () if view.tier_state == "joinable" else (f"reported by the master {view.master}",)

@@ -34,7 +34,9 @@ class World:
         self.views: list[Any] = []
         self.running: dict[str, str] = {}
         supervisor: Any = SimpleNamespace(
-            views=lambda: self.views or [SimpleNamespace(id=u, pid=1, instance='1', kind='pool') for u in self.running],
+            views=lambda: (
+                self.views or [SimpleNamespace(id=u, pid=1, instance="1", kind="pool") for u in self.running]
+            ),
             running_digests=lambda: self.running,
             wake=lambda: None,
             request_restart=lambda *_: None,

@@ -23,7 +23,6 @@ def node(**more: Any) -> Any:
             "endpoint": None,
             "endpoint_status": None,
             "keeper": None,
-            "master": "",
             "incompatible_members": lambda _: [],
             "plan": SimpleNamespace(pool=SimpleNamespace(placement="standalone")),
             **more,

@@ -186,7 +186,7 @@ async def test_a_follower_s_endpoint_goes_to_the_master_and_is_opened_by_its_wor
     world.told.newest = ClusterView(6, "b", tier_state="joinable", served_life="2f")
     await world.mastership.round()
     assert world.told.kinds()[-2:] == ["serve", "admit"]
-    assert world.node.master == "b"
+    assert world.node.cluster.master == "b"
     assert world.node.master_tier.state == "joinable"
 
 
@@ -443,7 +443,7 @@ async def test_a_standalone_node_is_its_own_master_and_shows_no_cluster(tmp_path
     await mastership.round()
     await mastership.extend_lease()
     assert (mastership.master, mastership.may_run_meta, mastership.client_gate()) == ("a", True, None)
-    assert (started, event_kinds(node), node.role, node.master) == ([], [], "", "")
+    assert (started, event_kinds(node), node.cluster.role, node.cluster.master) == ([], [], "", "")
     await mastership.close()
 
 

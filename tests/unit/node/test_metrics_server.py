@@ -14,6 +14,7 @@ import pytest
 from kvtierd.events import EventLog
 from kvtierd.node import metrics_server as server_module
 from kvtierd.node.metrics_server import MetricsServer
+from kvtierd.observe.snapshot import ClusterState
 from kvtierd.settings import Settings
 
 GIB = 1024**3
@@ -146,7 +147,7 @@ async def test_a_fault_of_ours_is_said_too(world: World, monkeypatch: pytest.Mon
 
 
 async def test_what_is_shown_is_the_node_now(world: World) -> None:
-    world.node.master, world.node.epoch, world.node.paused = "b", 4, ""
+    world.node.cluster, world.node.paused = ClusterState(master="b", epoch=4), ""
     for number in range(60):
         world.events.add("info", "x", f"{number}")
     shown = world.metrics_server.collect()

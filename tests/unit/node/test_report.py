@@ -4,10 +4,10 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from kvtierd.decide.policy import policy_from
 
 from kvtierd.control.messages import message_dict
 from kvtierd.decide.finding import Memory
-from kvtierd.decide.policy import policy_from
 from kvtierd.decide.rules.hits import zero_hits
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
