@@ -1,4 +1,4 @@
-"""Who is the master: what a coordinator is, the ways of naming one, and how the nodes talk to each other."""
+"""Leader election (the leader is called the master) and communication between nodes."""
 
 import os
 

@@ -1,8 +1,8 @@
-"""PURE: whether this node's clients are connected to the present MetaService, and which are overdue.
+"""Tracks whether this node's clients are connected to the current MetaService, and which are overdue. Pure.
 
-Clients reconnect by themselves within seconds, or not at all: a link that does not break, a file that was not read, a lost
-role report, memory that the others have let go of. A pool holder is expected at all times. An engine is expected after each
-change of MetaService until it was back once; one that is lost later is left to the rule ``engine-unregistered``.
+Clients reconnect within seconds or never (a connection that does not break, a file that was not read, a lost role
+report, memory that other ranks have released). A pool holder is expected at all times. An engine is expected after
+each change of MetaService until it has reconnected once; a later loss is left to the rule ``engine-unregistered``.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class PoolClient:
     Attributes:
         instance: Its run.
         holder: It is a pool holder, not an engine.
-        follows: It can be led to another master; if not, it is not waited for.
+        follows: It can be redirected to another master; if not, it is not waited for.
         linked: It has its links with the MetaService; ``None``: that cannot be seen.
-        fenced: The endpoint keeps it out for good.
-        ranks: Its ranks as far as they are known, each with whether it brings memory.
+        fenced: The endpoint refuses it permanently.
+        ranks: Its ranks as far as they are known, each with whether it provides memory.
     """
 
     unit: str

@@ -1,4 +1,4 @@
-"""The clocks of the cluster: leases go by one that no time service moves and that counts while the host sleeps."""
+"""The clock for leases: it is never stepped and keeps counting during suspend."""
 
 from __future__ import annotations
 
@@ -6,5 +6,4 @@ import time
 
 
 def boottime_seconds() -> float:
-    """Seconds of ``CLOCK_BOOTTIME``."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)

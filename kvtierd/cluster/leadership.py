@@ -1,7 +1,6 @@
-"""PURE: what a node knows of its cluster, and what every way of naming a master looks like to the daemon.
+"""The leadership state, the master's published view and the ``Coordinator`` interface. Pure.
 
-There are four ways (``[cluster] mode``): standalone, static, lease, etcd. Each is a ``Coordinator``; the daemon and the
-tests know nothing else of them.
+The daemon uses every ``[cluster] mode`` through that interface.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ class ClusterView:
         since_unix_seconds: When this master began.
         why: How it became the master, in words.
         tier_state: What the master says of the tier: "down", "meta_up", "pool_ready", "joinable".
-        served_life: The MetaService process that everybody may use: survivors are back, and what had to be purged is. An
-            endpoint that sees another life of the MetaService holds its clients back until this says the same number.
+        served_life: Instance id of the MetaService that is open to all clients, after reconnects and any purge. An
+            endpoint that sees another instance of the MetaService holds its clients back until this says the same number.
             Without endpoints any text says that.
         pool_ranks: Members of the pool, by rank, as its MetaService sees them.
     """
@@ -57,7 +56,7 @@ class ClusterView:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeadershipState:
-    """Where this node stands, as its coordinator sees it. Seconds are of CLOCK_BOOTTIME.
+    """This node's role according to its coordinator. Times are seconds of CLOCK_BOOTTIME.
 
     Attributes:
         role: "unknown": the coordinator cannot tell at present; what runs goes on, nothing new starts.
@@ -87,19 +86,19 @@ class PeerContact:
 
 
 class Coordinator(Protocol):
-    """One way of naming a master. All calls come from one asyncio loop."""
+    """Determines the master, for one cluster mode. All calls come from one asyncio loop."""
 
     mode: str
 
     @property
     def leadership(self) -> LeadershipState:
-        """Where this node stands now."""
+        """This node's current role, epoch and master."""
         ...
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Works until it is cancelled; ``changed`` is called with every new standing, a renewed lease included.
+        """Runs until cancelled; ``changed`` is called with every new leadership state, a renewed lease included.
 
-        Losing what it depends on (peers, etcd) is not an error: the standing says so.
+        Losing what it depends on (peers, etcd) is not an error: the leadership state says so.
 
         Raises:
             KvtierError: it can never work as configured.
@@ -115,7 +114,7 @@ class Coordinator(Protocol):
         ...
 
     async def hand_over(self, to: str) -> None:
-        """Gives mastership to this node. Called on the master, when its MetaService *has been stopped*.
+        """Transfers leadership to ``to``. Call it on the master, after its MetaService *has been stopped*.
 
         Raises:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``.
@@ -123,7 +122,7 @@ class Coordinator(Protocol):
         ...
 
     async def promote(self) -> None:
-        """Makes this node the master by an operator's word. Only for ways that do not elect.
+        """Makes this node the master on an operator's request. Only for modes without elections.
 
         Raises:
             ClusterError: ``cluster.elects``: this mode elects its master itself.
@@ -131,5 +130,5 @@ class Coordinator(Protocol):
         ...
 
     async def close(self) -> None:
-        """Lets go of connections; does not give mastership up."""
+        """Closes connections without giving up leadership."""
         ...

@@ -1,7 +1,7 @@
-"""PURE: what a node has to do, given where it stands, what the master says and what runs here. No I/O, no clock.
+"""Computes a node's actions from its leadership state, the master's view and its local units. Pure.
 
 The daemon calls ``reconcile`` in every round of its loop and whenever something changed, and carries out the answer in
-order. Nothing is remembered in here: the same values give the same duties.
+order. It is stateless: the same input gives the same actions.
 
 The rules, and why:
 
@@ -52,7 +52,7 @@ class EndpointSample:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClientsTarget:
-    """Where clients without an endpoint were led last on this node: to ``master``, under this epoch; "" for nowhere."""
+    """Where clients without an endpoint were directed last on this node: to ``master``, under this epoch; "" for nowhere."""
 
     epoch: int = 0
     master: str = ""
@@ -60,7 +60,7 @@ class ClientsTarget:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ReconcileInput:
-    """Everything that counts, at one moment.
+    """A snapshot of everything that ``reconcile`` depends on.
 
     Attributes:
         now_seconds: CLOCK_BOOTTIME.
@@ -69,8 +69,8 @@ class ReconcileInput:
         view: The newest view that another master has published; ``None`` for none.
         meta: The MetaService here.
         endpoint: The endpoint here; ``None`` when there is none or it does not answer.
-        clients: Where clients here were led; ``None`` where they have an endpoint.
-        tier_state: What this node's own tier keeper says.
+        clients: Where clients here were directed; ``None`` where they have an endpoint.
+        tier_state: What this node reports about its tier.
         tier_serving: It has opened the tier to everybody.
         armed_until_seconds: The guard's present deadline.
         handing_over: This node is about to give mastership up: its MetaService has been stopped and stays so.
@@ -101,7 +101,7 @@ class ArmGuard:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KillMeta:
-    """SIGKILL, now."""
+    """Kill the MetaService with SIGKILL."""
 
     why: str
 
@@ -113,7 +113,7 @@ class WantMeta:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SuspendMeta:
-    """It is not, and why."""
+    """Keep the MetaService stopped on this node."""
 
     why: str
 
@@ -128,7 +128,7 @@ class PointEndpoint:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PointClients:
-    """Clients without an endpoint are led to this node's MetaService: by their files, by the host name."""
+    """Clients without an endpoint are redirected to this node's MetaService: by their files, by the host name."""
 
     epoch: int
     node: str
@@ -141,7 +141,7 @@ class OpenEndpoint:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Publish:
-    """Tell the others."""
+    """Publish the master's view to the peers."""
 
     epoch: int
     tier_state: str
@@ -178,8 +178,8 @@ def _of_the_master(seen: ReconcileInput) -> list[ReconcileAction]:
     elif early > 0:
         found.append(SuspendMeta(f"the master before must have ended first: {early:.1f}s more"))
     if endpoint is not None and early <= 0 and not seen.handing_over:
-        # Not before the MetaService of the master before has ended: it would tell those that stay with it that the
-        # others have left. Under the same epoch: the endpoint has been started anew.
+        # Not before the MetaService of the previous master has ended: it would tell those that stay with it that the
+        # others have left. Under the same epoch: the endpoint has been restarted.
         later = leadership.epoch > endpoint.epoch
         if later or (leadership.epoch == endpoint.epoch and endpoint.target != seen.node):
             found.append(PointEndpoint(leadership.epoch, seen.node))
@@ -190,7 +190,7 @@ def _of_the_master(seen: ReconcileInput) -> list[ReconcileAction]:
 
 
 def _lead(seen: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
-    """Forward only. At once: a client leaves its MetaService when that ends and not before, whatever it is told."""
+    """Redirects clients, never to a lower epoch. No delay is needed: a client stays until its MetaService ends."""
     clients = seen.clients
     if clients is None or epoch < clients.epoch or (epoch, master) == (clients.epoch, clients.master):
         return []
@@ -201,7 +201,7 @@ def _tier_state(seen: ReconcileInput) -> str:
     """For the others a MetaService that answers is up: they may come back to it while it still has to prove itself."""
     endpoint = seen.endpoint
     if seen.now_seconds < seen.leadership.serve_after_seconds and not seen.meta.running:
-        return "down"  # the keeper's state may be left from an earlier term of this node
+        return "down"  # the tier state may be left from an earlier term of this node
     if seen.clients is not None:
         up = seen.meta.ready and seen.tier_state == "down" and not seen.handing_over
         return "meta_up" if up else seen.tier_state
@@ -211,7 +211,7 @@ def _tier_state(seen: ReconcileInput) -> str:
 
 
 def _served_life(seen: ReconcileInput) -> str:
-    """The MetaService process that the keeper has opened; the keeper looks through the endpoint's eyes too."""
+    """The instance id of the MetaService that is open to all clients, or ""."""
     endpoint = seen.endpoint
     if seen.clients is not None:
         return f"epoch {seen.leadership.epoch}" if seen.tier_serving and seen.meta.running else ""

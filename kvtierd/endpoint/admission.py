@@ -1,11 +1,11 @@
-"""What happens to a connection before it is relayed: who is it, may it come in, is there anyone to talk to.
+"""Admission of client connections: identifies the process, waits until it may join, and connects it.
 
-A client that must wait is kept waiting with its connection accepted and its handshake unanswered. Measured with
-real clients: ``init`` then simply takes longer (held for 250 s and more) and completes within 40 ms of the release.
-Refused instead, ``init`` fails at once on the meta port (-1) and hangs in retries on the config-store port.
+A waiting client's connection is accepted and its handshake left unanswered. Measured with real clients: ``init``
+just takes longer (held for 250 s and more) and completes within 40 ms of the release. If refused instead, ``init``
+fails at once on the meta port (-1) and hangs in retries on the config-store port.
 
-To another node's MetaService the way leads through the door of that node's endpoint as well: it may keep a newcomer
-waiting, and it tells a provider that is back alone that it cannot be taken back (see ``hop``).
+A connection to another node's MetaService also passes that node's admission, which may delay a new client or fence
+a memory provider that reconnects alone (see ``peers.hop``).
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class AdmissionControl:
         self._finder.shutdown(wait=False, cancel_futures=True)
 
     async def let_in(self, connection: ClientConnection) -> None:
-        """The whole way in. Raises ``NotAdmitted``; the caller closes the connection then."""
+        """Admits and connects a client. Raises ``NotAdmitted``; the caller then closes the connection."""
         client = await self._identify(connection)
         connection.client = client
         client.links += 1
@@ -144,7 +144,7 @@ class AdmissionControl:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if generation != self._state.generation or not self._open_for(client):
-                server.abort()  # the master has changed meanwhile, or the door was closed
+                server.abort()  # the master changed or admission closed meanwhile
                 continue
             if not greeting.startswith(framing.HANDSHAKE_ACCEPTED):
                 connection.transport.write(greeting)
@@ -191,7 +191,7 @@ class AdmissionControl:
         may_deliver: bool = False,
         plain: bool = False,
     ) -> bool:
-        """Until the client may be connected. False: it should be shaken hands with by us, to deliver answers."""
+        """Waits for admission. False: complete the handshake locally instead, to deliver carried answers."""
         if self._open_for(client, plain=plain):
             return True
         with self._counted(client):
@@ -214,7 +214,7 @@ class AdmissionControl:
 
     @contextlib.contextmanager
     def _counted(self, client: ClientProcess) -> Iterator[None]:
-        """A place in the waiting room. Raises ``NotAdmitted`` when there is none."""
+        """Holds a slot in the wait queue. Raises ``NotAdmitted`` when it is full."""
         if self.waiting >= self._config.waiting_room:
             raise NotAdmitted(f"the waiting room is full ({self._config.waiting_room} connections)")
         self.waiting += 1
@@ -241,7 +241,7 @@ class AdmissionControl:
     async def _dial(
         self, connection: ClientConnection, client: ClientProcess, port: Port
     ) -> tuple[ServerConnection, HopReply | None] | None:
-        """A connection for this client. ``None``: not now, look again whether it may be connected."""
+        """Connects to the backend for this client. ``None``: check admission again and retry."""
         server: ServerConnection | None = None
 
         def opener() -> ServerConnection:
@@ -268,7 +268,7 @@ class AdmissionControl:
             server.abort()
             return None
         if answer is not None and answer.life != self._state.backend.life:
-            server.abort()  # another MetaService than the one known here: that is to be noticed first
+            server.abort()  # a new MetaService instance: the watcher must see it first
             self._watcher.doubt()
             await asyncio.sleep(RETRY_SECONDS)
             return None
@@ -314,7 +314,7 @@ async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
 
 
 def _era_of(client: ClientProcess) -> int:
-    """The era in which it joined with both its links. Only a process that brings memory is missed when one breaks."""
+    """The connection generation of both of a memory provider's links; 0 for other clients, which are never fenced."""
     era = client.eras.get(Port.META, 0)
     return era if client.provider and client.joined and client.eras.get(Port.CONFIG_STORE) == era else 0
 

@@ -1,7 +1,7 @@
-"""Client processes as the endpoint knows them: identity, counters, bounded table. Pure.
+"""The endpoint's bounded table of client processes, with their identities and counters. Pure.
 
-MemCache numbers requests per process and not per connection, a process has one client at most, and only a
-process that already has a rank may come back before the others: so the process is what is remembered.
+State is kept per process, not per connection: MemCache numbers requests per process, a process has at most one
+client, and only a process that already has a rank may reconnect ahead of the others.
 """
 
 from __future__ import annotations
@@ -50,19 +50,17 @@ class ClientCounters:
     lookup_hits: int = 0
     reads: int = 0
     read_hits: int = 0
-    writes: int = 0  # keys that were given room
+    writes: int = 0  # keys that were allocated space
     requests: int = 0
     synthetic_answers: int = 0
     bytes_from_client: int = 0
     bytes_to_client: int = 0
 
     def add(self, other: ClientCounters) -> None:
-        """Adds ``other`` to this."""
         for field in dataclasses.fields(ClientCounters):
             setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
 
     def as_dict(self) -> dict[str, int]:
-        """The counters by name."""
         return dataclasses.asdict(self)
 
 
@@ -115,14 +113,15 @@ class Numbers:
 class ClientProcess:
     """One client process.
 
-    ``joined``: the MetaService once shook hands with it on the meta port, so it has (or, for S clients, needs
-    no) rank: such a process is a survivor when the MetaService comes back. ``deliver`` is set while one of its
-    links can take answers; answers to requests that crossed a close wait in ``carried`` until then.
-
-    ``rank``: its rank in the pool, as it says when it connects; ``None`` for S clients and before that. ``provider``: it
-    brings memory into the pool. ``eras`` says, for each port, in which era (see ``hop``) of a master's
-    endpoint it was connected last. ``stranded``: a provider whose link broke while those of others did not. The others
-    have let go of its memory and never take the same process back: it has to be restarted.
+    - ``joined``: it has completed a handshake on the meta port, so it has a rank (S clients need none) and is a
+      survivor when the MetaService restarts.
+    - ``deliver``: set while one of its links can take answers. Until then, answers to requests that crossed a close
+      wait in ``carried``.
+    - ``rank``: from its handshake; ``None`` for S clients and before the handshake.
+    - ``provider``: it contributes memory to the pool.
+    - ``connection_generations``: that of its last connection to each port (see ``peers.hop``).
+    - ``fenced``: a provider whose link broke while the others' did not. They have released its memory and never
+      accept the same process again, so it must be restarted.
     """
 
     identity: Identity
@@ -136,7 +135,7 @@ class ClientProcess:
     rank: int | None = None
     provider: bool = False
     stranded: bool = False
-    eras: dict[int, int] = dataclasses.field(default_factory=dict)  # port -> era
+    eras: dict[int, int] = dataclasses.field(default_factory=dict)  # by port
     seen_data_request: bool = False
     counters: ClientCounters = dataclasses.field(default_factory=ClientCounters)
     carried: collections.deque[bytes] = dataclasses.field(
@@ -176,14 +175,12 @@ class ClientProcess:
             self.carried_since = now
 
     def take_carried(self) -> bytes:
-        """All waiting answers, once."""
         answers = b"".join(self.carried)
         self.carried.clear()
         self.carried_since = None
         return answers
 
     def as_dict(self) -> dict[str, Any]:
-        """One row of ``status``."""
         return {
             "pid": self.identity.pid,
             "address": self.identity.address,
@@ -220,7 +217,6 @@ class ClientTable:
         return len(self._clients)
 
     def get(self, identity: Identity) -> ClientProcess | None:
-        """The entry, if known."""
         return self._clients.get(identity)
 
     def obtain(self, identity: Identity, name: str, unix_seconds: float) -> ClientProcess:

@@ -1,4 +1,4 @@
-"""The daemon's commands, checked and carried out. ``control`` says what they are."""
+"""Validates and executes the daemon's commands, which ``control`` documents."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ class Commands:
         }
 
     async def handle(self, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        """One command."""
         if command not in self._table:
             known = ", ".join(self._table)
             raise EndpointError(

@@ -66,7 +66,6 @@ class EndpointConfig:
     hop_seconds: float = 30.0
 
     def as_dict(self) -> dict[str, Any]:
-        """The JSON form, complete."""
         values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
         return values | {
             "listen": self.listen.as_dict(),

@@ -10,12 +10,12 @@ command        arguments                                     result
 status                                                       the object described at ``status.status``
 set_target     target: {meta, config_store} ``"host:port"``  ``{"target", "epoch"}``; see below
                or {peer} or null; epoch
-serve                                                        ``{"mode"}``: requests on data pass
+serve                                                        ``{"mode"}``: data requests pass
 recover                                                      ``{"mode"}``: they are answered as misses
 quiesce        timeout_seconds; quiet_seconds (default 0.5)  ``{"mode", "took_seconds"}`` once quiet; else the error
                                                              ``endpoint.not-quiet`` and the mode is serve again
 admit          who: ``"survivors"`` or ``"all"``             ``{"admission", "waiting"}``
-cut                                                          ``{"cut"}``: how many links were told to connect anew
+cut                                                          ``{"cut"}``: how many links were told to reconnect
 drop_peer      name                                          ``{"dropped"}``: how many links of that node were ended
 reload                                                       ``{"peers"}``: their names, read from the file again
 =============  ============================================  =====================================================
@@ -23,11 +23,11 @@ reload                                                       ``{"peers"}``: thei
 What a daemon does in a cluster:
 
 - On every node, whenever it learns who is master: ``set_target`` with the election's epoch. On the master the target is
-  its own MetaService, elsewhere ``{"peer": name}``. Told again it does nothing, so it may be told again and again. The
+  its own MetaService, elsewhere ``{"peer": name}``. It is idempotent. The
   answer comes when the epoch is on disk and links to the old master are cut. Refused: ``endpoint.stale-epoch`` (a higher
   epoch is known: ask the election), ``endpoint.epoch-conflict`` (two masters in one epoch), ``endpoint.state-file``.
 - The old master's MetaService must have ended before anybody is told of the new one: as long as it runs it tells those
-  who stay that the others have left, and they never take each other's memory back (see ``hop``).
+  who stay that the others have left, and they never take each other's memory back (see ``peers.hop``).
 - ``null`` while nobody is known to be master: requests are answered as misses and links stay, in case the next master is
   the same. An endpoint does that by itself when it sees a higher epoch than it was told (``epoch_seen``, ``deposed``).
 - After a change of master, as after a death, every endpoint is in ``recover`` and admits only ``survivors``. The master's
@@ -35,7 +35,7 @@ What a daemon does in a cluster:
   ``survivors.back == survivors.expected`` and ``backend.life`` is the master's on all nodes that can be reached (or give up
   waiting); purge; ``serve`` and ``admit all`` on the master, then on the others.
 - ``quiesce`` and ``cut`` on the master only: they reach the clients of all nodes.
-- ``stranded`` above 0: start those processes (``clients[].stranded``) anew, pool holders at once.
+- ``stranded`` above 0: restart those fenced processes (``clients[].stranded``), pool holders at once.
 - ``drop_peer`` on the master when a node is known to be dead, so that its memory leaves the pool before ``hop_seconds``
   are over. Never for a node that is only out of reach: its memory cannot come back after that.
 - ``reload`` when the configuration file has other ``peers``; anything else in it needs a restart. ``state_file`` should be
@@ -180,11 +180,11 @@ class EndpointControl:
         await self._call("set_target", target=None if target is None else dict(target), **epoch_too)
 
     async def serve(self) -> None:
-        """Requests on data pass again: after a start, a purge, or an aborted stop."""
+        """Data requests pass again: after a start, a purge, or an aborted stop."""
         await self._call("serve")
 
     async def recover(self) -> None:
-        """Requests on data are answered as misses until ``serve``."""
+        """Data requests are answered as misses until ``serve``."""
         await self._call("recover")
 
     async def quiesce(self, timeout_seconds: float, *, quiet_seconds: float = 0.5) -> float:
@@ -203,11 +203,10 @@ class EndpointControl:
         return float(result["took_seconds"])
 
     async def admit(self, who: str) -> None:
-        """``"all"`` or ``"survivors"``."""
         await self._call("admit", who=who)
 
     async def cut(self) -> int:
-        """Has every client connect and report its role anew. Returns how many links."""
+        """Has every client connect and report its role again. Returns how many links."""
         return int((await self._call("cut"))["cut"])
 
     async def drop_peer(self, name: str) -> int:
@@ -219,7 +218,6 @@ class EndpointControl:
         return list((await self._call("reload"))["peers"])
 
     async def close(self) -> None:
-        """Closes the connection."""
         async with self._lock:
             self._hang_up()
 

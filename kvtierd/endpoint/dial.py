@@ -1,8 +1,8 @@
-"""Opens connections to where the MetaService is: on this host, or through the endpoint of the node that is master.
+"""Connects to the MetaService, directly or through the master's endpoint.
 
-Between nodes: mutual TLS, then hello and answer (see ``hop``), then the bytes as they are. Whether the other side is
-still there is the kernel's business: ``TCP_USER_TIMEOUT`` and keep-alive give a hop up after ``hop_seconds``. That is
-long on purpose. A network that is away for some seconds costs misses and no connection.
+A hop starts with mutual TLS and a hello (see ``peers.hop``), then relays bytes unchanged. ``TCP_USER_TIMEOUT`` and
+keep-alive close a dead hop after ``hop_seconds``. That timeout is deliberately long, so that a short network outage
+costs cache misses but no connections.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvtierd.endpoint.targets import Address, Peer, PeerTarget, Target
 from kvtierd.errors import EndpointError
 
 SHUTDOWN_SECONDS = 1.0
-_TCP_RTO_MAX_MS = 44  # Linux 6.15; without it a link speaks again up to as long after a cut as the cut was
+_TCP_RTO_MAX_MS = 44  # Linux 6.15; without it, recovery from an outage can take as long as the outage
 _RTO_MAX_MS = 1000
 _ANY_NAME = "kvtierd"  # asyncio wants one; names are checked here and not by ssl
 
@@ -50,7 +50,7 @@ class MetaGoneError(ConnectionRefusedError):
 
 
 def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
-    """Makes a silent hop break after that time. What the kernel does not know is left out."""
+    """Sets the TCP timeouts of a hop, skipping options that the kernel lacks."""
     keep_alives = max(1, int(hop_seconds))
     for level, option, value in (
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -66,7 +66,7 @@ def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
 
 
 class _Asker(Receiver):
-    """The asking side until the answer is there."""
+    """The connecting side of a hop, until the reply to its hello arrives."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -164,7 +164,7 @@ class Dialer:
         return answer
 
     async def _reach(self, peer: Peer) -> _Asker:
-        """A connection to the peer's endpoint, which is who it should be."""
+        """Connects to the peer's endpoint and verifies its certificate."""
         asker = _Asker()
         extra: dict[str, Any] = {}
         try:
@@ -200,7 +200,7 @@ class Dialer:
         except TimeoutError:
             raise
         except OSError as error:
-            # With TLS 1.3 the other side looks at our certificate when our side of the handshake is over already.
+            # With TLS 1.3 the other side verifies our certificate when our side of the handshake is over already.
             why = (
                 refusal_of(error)
                 if isinstance(error, ssl.SSLError)

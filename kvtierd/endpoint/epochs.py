@@ -1,8 +1,8 @@
-"""Which master counts: the rules of epochs. Pure.
+"""Epoch fencing in the endpoint. Pure.
 
-An epoch is a number that an election gives to a master; a higher one always wins. This endpoint is *told* a target
-with its epoch by the daemon, and may *see* a higher one in what another endpoint says. From then on what it was told
-is out of date, and it relays for nobody until it is told anew. The highest epoch is kept over restarts and reboots.
+Each master has an epoch, and the higher one wins. The daemon *assigns* the endpoint a target with its epoch. If the
+endpoint *sees* a higher epoch from a peer, it stops relaying until the next assignment. The highest epoch persists
+across restarts and reboots.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from kvtierd.errors import EndpointError
 
 @dataclasses.dataclass(slots=True)
 class Epochs:
-    """``told``: the epoch of the target that was set, 0 before the first. ``seen``: the highest known from anywhere.
+    """``assigned``: the current target's epoch, 0 before the first. ``seen``: the highest from any source.
 
-    ``master`` is the target that was set under ``told``; ``None`` when none was, or when the configuration has changed
-    since, so that it may be set once more.
+    ``master`` is the target of the assigned epoch. It is ``None``, and may be set again, if there was none or the
+    configuration has changed since.
     """
 
     cluster: str = ""
@@ -30,7 +30,7 @@ class Epochs:
 
     @property
     def outdated(self) -> bool:
-        """Somebody has a higher epoch than the one this endpoint was told."""
+        """Whether a higher epoch than the assigned one has been seen."""
         return self.seen > self.told
 
     def told_target(self, epoch: int | None, target: AnyTarget | None) -> Epochs:
@@ -72,7 +72,6 @@ class Epochs:
         return dataclasses.replace(self, seen=max(self.seen, min(epoch, MAX_EPOCH)))
 
     def to_save(self) -> dict[str, Any]:
-        """For the state file."""
         return {
             "cluster": self.cluster,
             "told": self.told,

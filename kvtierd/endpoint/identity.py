@@ -120,7 +120,7 @@ def find_client(remote: HostPort, local: HostPort, known: Iterable[int] = ()) ->
 
 
 def port_owner(port: int) -> str:
-    """Who listens on this port, for an error message: ``python3 (pid 42)``, or empty if it cannot be told."""
+    """Who listens on this port, for an error message: ``python3 (pid 42)``, or empty if it is unknown."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(OSError, ValueError, IndexError):
             for line in Path(table).read_text().splitlines()[1:]:

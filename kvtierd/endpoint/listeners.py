@@ -1,4 +1,4 @@
-"""Listening sockets, and what is said when a port is taken."""
+"""Binds listening sockets, and names the owner of a port that is in use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Keeps the state file in step with the state: soon after a change, or at once when a change must not be forgotten."""
+"""Saves and restores the endpoint's state file.
+
+Epochs are saved before they take effect, other changes shortly afterwards. Only the epochs stay valid across a
+reboot.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class StateSaver:
         self._saved: object = None
 
     def restore(self) -> None:
-        """What an earlier endpoint wrote. A damaged file costs its survivors, but not its epochs."""
+        """Restores the saved state. From a damaged file or an earlier boot, only the epochs."""
         saved = self._file.load(as_stored, None)
         if saved is None:
             return
@@ -44,7 +48,6 @@ class StateSaver:
         self._state.restore_epochs(saved)
 
     async def run(self) -> None:
-        """For ever."""
         while True:
             await asyncio.sleep(SAVE_EVERY_SECONDS)
             async with self._lock:
@@ -52,12 +55,12 @@ class StateSaver:
                     await asyncio.to_thread(self._save, value)
 
     def save_now(self) -> None:
-        """At the end, on the loop."""
+        """Saves synchronously, at shutdown."""
         if (value := self._unsaved()) is not None:
             self._save(value)
 
     async def save_epochs(self, epochs: Epochs, target: AnyTarget | None) -> None:
-        """Has the file say this already. Only when this has returned may it be acted upon.
+        """Persists new epochs. They may take effect only after this returns.
 
         Raises:
             EndpointError: (``endpoint.state-file``) it could not be written; nothing has changed.
@@ -71,7 +74,7 @@ class StateSaver:
             await asyncio.to_thread(save_state, self._file, value)
 
     def _unsaved(self) -> dict[str, Any] | None:
-        """What has to be saved, taken on the loop: beside it, clients could come and go while it is collected."""
+        """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
         state = self._state
         mark = state.revision, sum(client.provider for client in state.clients)
         if mark == self._saved:

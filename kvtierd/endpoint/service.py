@@ -72,7 +72,7 @@ class EndpointService:
         self._refusal_logged_at = 0.0
         self._applied_mode = Mode.SERVE
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def start(
         self, listeners: tuple[socket.socket, socket.socket], control: CommandServer | None = None
@@ -95,7 +95,7 @@ class EndpointService:
             )
 
     async def run(self) -> None:
-        """Serves until ``stop``, then winds up every link."""
+        """Serves until ``stop``, then closes every link."""
         tasks = [
             asyncio.create_task(self._watcher.run(), name="watcher"),
             asyncio.create_task(self._tick_for_ever(), name="ticker"),
@@ -122,7 +122,6 @@ class EndpointService:
             self.admission_control.close()
 
     def stop(self) -> None:
-        """Asks ``run`` to end."""
         self._stopping.set()
 
     async def _wind_up(self) -> None:
@@ -141,7 +140,6 @@ class EndpointService:
     # -- connections -----------------------------------------------------------------------------
 
     def opened(self, connection: ClientConnection) -> None:
-        """A client was accepted."""
         if len(self._connections) >= self.config.max_connections:
             self._refuse(connection, f"{self.config.max_connections} connections are open already")
             return
@@ -202,7 +200,7 @@ class EndpointService:
         return self.links() + self.gate.meta_links()
 
     def _backend_changed(self) -> None:
-        """The watcher asked, and this is how it is now."""
+        """Applies the result of a health check."""
         if self.state.backend.reachable:
             for connection, link in self.links():
                 if link.state is LinkState.ORPHAN:
@@ -211,7 +209,7 @@ class EndpointService:
         self.mode_changed()
 
     def mode_changed(self) -> None:
-        """Mode or admission may have changed: links are told, and everyone who waits looks again."""
+        """Propagates the mode to all links and wakes the connections that wait for admission."""
         mode = self.state.link_mode
         if mode is not self._applied_mode:
             self._applied_mode = mode
@@ -224,10 +222,10 @@ class EndpointService:
         self.changed.notify()
 
     def is_quiet(self, now: float, started: float, quiet_seconds: float) -> bool:
-        """Nothing is on its way to or from the MetaService, and nobody is in the middle of a put or a get.
+        """Whether no request is in flight and no client is in the middle of a put or get.
 
-        Of who was given room or blobs and has not said that it is done only time tells whether it still copies:
-        ``quiet_seconds``, from ``started`` at the earliest. Where everybody is done ``SETTLED_SECONDS`` are enough.
+        A client with an uncompleted put or get may still be copying, so it must be idle for ``quiet_seconds``,
+        counted from ``started`` at the earliest. For the others ``SETTLED_SECONDS`` is enough.
         """
         for _, link in self.all_links():
             if link.in_flight or link.state is LinkState.PLAIN:
@@ -238,7 +236,7 @@ class EndpointService:
         return now - started >= min(quiet_seconds, SETTLED_SECONDS)
 
     def cut(self) -> int:
-        """Has every client connect anew, those of peers too and all together (see ``hop``). How many links."""
+        """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
         connected = [c for c in self._connections if c not in self._doors]
         for connection in connected:
             connection.cut()
@@ -282,7 +280,7 @@ class EndpointService:
         task.add_done_callback(self._background.discard)
 
     def _leave_master(self) -> None:
-        """Drops every link to the MetaService of before, at once; what was in flight is answered with errors."""
+        """Drops every link to the previous MetaService, at once; what was in flight is answered with errors."""
         self.gate.drop()
         now = time.monotonic()
         for connection in list(self._connections):

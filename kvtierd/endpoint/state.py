@@ -5,14 +5,14 @@ MetaService died without a quiesced stop, so that keys may point at other keys' 
 the daemon has purged the pool and says ``serve``).
 
 Admission: ``all``; ``survivors`` (only processes that had joined before). It closes by itself whenever the
-MetaService goes away, because a newcomer that joins before the survivors are back is given a survivor's rank.
+MetaService goes away, because a new client that joins before the survivors are back is given a survivor's rank.
 Only the daemon opens it again.
 
 The target is the MetaService of this host, the endpoint of the node that is master, or ``None``: no master at present.
 Under a target with an epoch the rules of ``epochs`` hold: a higher epoch with another target is a change of master, and
 counts like a death, because what the new MetaService knows is not what the old one knew. No target, or a higher epoch
-that was seen and not told, only *suspends*: requests on data are answered as misses, nobody is let in, and links stay.
-Perhaps the next target is the same, and a link that is dropped cannot always be had back (see ``hop``).
+that was seen but not assigned, only *suspends*: data requests are answered as misses, nobody is let in, and links stay.
+Perhaps the next target is the same, and a link that is dropped cannot always be had back (see ``peers.hop``).
 """
 
 from __future__ import annotations
@@ -38,10 +38,11 @@ class Admission(enum.StrEnum):
 
 @dataclasses.dataclass(slots=True)
 class Backend:
-    """What is known of the MetaService. Times are unix seconds. ``deaths`` counts how often it was found gone.
+    """The known state of the MetaService. Times are Unix seconds; ``deaths`` counts how often it was found gone.
 
-    ``since`` is set from when it was found until it is known to be gone. ``gone`` says that nobody listened when it was
-    asked last. ``process`` is the process that answered, if it could be found; for ``life`` and ``era`` see ``hop``.
+    ``since`` is set from its first reply until it is known to be gone. ``gone``: nothing listened at the last
+    health check. ``process``: the one that replied, if found. For the instance id and connection generation see
+    ``peers.hop``.
     """
 
     reachable: bool = False
@@ -114,11 +115,10 @@ class EndpointState:
     def backend_found(
         self, unix_seconds: float, *, process: Identity | None = None, life: int = 0, era: int = 0
     ) -> bool:
-        """It answered. True when it had not done so before.
+        """Records a successful health check. Returns whether the MetaService was unreachable before.
 
-        Behind a hop ``life`` and ``era`` are what the master's endpoint says; for a MetaService of this host they are
-        fresh random numbers, used when it is another one than before. One that was replaced while nobody looked has
-        died.
+        Behind a hop the two ids come from the master's endpoint. For a local MetaService they are fresh random
+        numbers, used only if the process has changed. A replacement between two checks counts as a death.
         """
         backend = self.backend
         if backend.since is not None and self._is_another(process, life):
@@ -146,7 +146,7 @@ class EndpointState:
         return process is not None and self.backend.process not in (None, process)
 
     def backend_silent(self, why: str) -> None:
-        """It does not answer, but it was not seen to be gone: no purge, no closed door."""
+        """Records a timeout. The MetaService may be alive, so there is no purge and admission stays open."""
         self.backend.reachable, self.backend.gone, self.backend.last_error = False, False, why
 
     def backend_gone(self, why: str) -> None:
@@ -161,7 +161,7 @@ class EndpointState:
         self._lost_sight("the MetaService went away")
 
     def _lost_sight(self, what: str) -> None:
-        """The MetaService that comes next may know other things than the last one did."""
+        """Closes admission and sets the mode: the next MetaService may have different metadata."""
         self.admission = Admission.SURVIVORS
         if self.mode is Mode.QUIESCE and self.quiesced:
             self.mode_reason = "stopped as planned"
@@ -174,7 +174,6 @@ class EndpointState:
     # -- commands --------------------------------------------------------------------------------
 
     def serve(self) -> None:
-        """Data requests pass again."""
         self._set_mode(Mode.SERVE, "command")
 
     def recover(self) -> None:
@@ -192,7 +191,7 @@ class EndpointState:
         self.revision += 1
 
     def admit(self, who: Admission) -> None:
-        """Opens or closes the door for newcomers."""
+        """Sets which clients may connect."""
         self.admission = who
         self.revision += 1
 
@@ -201,7 +200,7 @@ class EndpointState:
         self.backend.era = era
 
     def set_target(self, target: AnyTarget | None, epochs: Epochs | None = None) -> bool:
-        """New links go there. True when the links of before must be dropped now: the master is another one.
+        """New links go there. True when the existing links must be dropped now: the master is another one.
 
         Args:
             target: the new one; ``None`` suspends.
@@ -226,7 +225,7 @@ class EndpointState:
         return True
 
     def see_epoch(self, epochs: Epochs) -> None:
-        """Another endpoint knows a higher epoch (``Epochs.saw``): what was told is not to be relied upon any more."""
+        """Records an epoch seen from a peer; a higher one invalidates the assigned target."""
         self.epochs = epochs
         self.revision += 1
         if epochs.outdated:
@@ -252,13 +251,13 @@ class EndpointState:
         return (self.admission is Admission.ALL or client.joined) and not client.stranded
 
     def joined(self, client: ClientProcess) -> None:
-        """The MetaService shook hands with it."""
+        """Records the client's completed handshake."""
         if not client.joined:
             client.joined = True
             self.revision += 1
 
     def strand(self, client: ClientProcess) -> bool:
-        """The pool does not take this process back. True when that was not known."""
+        """Bars the process from rejoining the pool. Returns whether that is new."""
         if client.stranded:
             return False
         client.stranded = True
@@ -302,20 +301,17 @@ class EndpointState:
         }
 
     def restore_epochs(self, saved: dict[str, Any]) -> None:
-        """Takes over only the epochs: from a state file of before a reboot, or a damaged one.
-
-        Which master an epoch has is then for the daemon to say: there is no target until it does.
-        """
+        """Restores only the epochs, from a damaged file or an earlier boot. The daemon must assign the target again."""
         same = saved.get("configured_target") == target_dict(self.configured_target)
         self.epochs = Epochs.restore(saved.get("epochs"), self.epochs.cluster, same_configuration=same)
         if self.epochs.told:
             self.target = None
 
     def restore(self, saved: dict[str, Any], now: float, unix_seconds: float) -> None:
-        """Takes over what ``to_save`` gave. Raises ``KeyError``, ``ValueError`` or ``TypeError`` if it is damaged.
+        """Restores the output of ``to_save``. Raises ``KeyError``, ``ValueError`` or ``TypeError`` if it is damaged.
 
-        The restart has broken every connection, so with survivors to come back the door is closed; and if no
-        MetaService is there now, it died while nobody looked.
+        The restart broke every connection, so only survivors are admitted, if there are any. A MetaService that is
+        missing now counts as having died.
         """
         mode, admission = Mode(saved["mode"]), Admission(saved["admission"])
         saved_target = parse_target(saved["target"])
@@ -343,7 +339,7 @@ class EndpointState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Survivor:
-    """A client as the state file has it. Files from before clusters lack the later fields."""
+    """A client's entry in the state file."""
 
     identity: Identity
     name: str

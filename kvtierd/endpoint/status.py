@@ -1,4 +1,4 @@
-"""The answer to the command ``status``."""
+"""Builds the reply to the ``status`` command."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from kvtierd.endpoint.targets import PeerTarget, target_dict
 if TYPE_CHECKING:
     from kvtierd.endpoint.service import EndpointService
 
-PROTOCOL = 2  # 1: before epochs and peers
+PROTOCOL = 2  # the version of the control protocol
 
 
 def lets_everybody_in(status: Mapping[str, Any]) -> bool:
-    """Whether requests pass and newcomers may join, by the answer to ``status``."""
+    """Whether requests pass and new clients may join, by the answer to ``status``."""
     return bool(status["mode"] == "serve" and status["admission"] == "all")
 
 
 def status(service: EndpointService) -> dict[str, Any]:
     """What a daemon or an operator may want to know.
 
-    - ``protocol``: 2; absent before epochs and peers.
+    - ``protocol``: 2.
     - ``mode``, ``mode_reason``, ``quiesced``, ``admission``.
-    - ``target``: as in the configuration, null without a master; ``epoch``: the one that was told, 0 before the first;
+    - ``target``: as in the configuration, null without a master; ``epoch``: the assigned one, 0 before the first;
       ``epoch_seen``: the highest known; ``deposed``: this host's MetaService was master and a higher epoch has begun;
-      ``suspended``: there is no master, and links of before are kept.
+      ``suspended``: there is no master, and existing links are kept.
     - ``backend`` {reachable, reachable_since_unix_seconds, last_error, deaths, life}: the same ``life`` on two nodes means
       the same MetaService process.
     - ``survivors`` {expected, back}: processes that had joined, still run and can come back, and how many of them have a
-      link to the present MetaService; ``stranded``: those that cannot be taken back and have to be started anew.
+      link to the present MetaService; ``stranded``: fenced ones, which have to be restarted.
     - ``connections``, ``waiting``, ``orphans`` (links without a MetaService), ``silent`` (links whose MetaService says
       nothing), ``plain_relay`` {count, reasons}, ``refused``, ``started_unix_seconds``.
     - ``outbound`` {peer, address, refused}: the hop this endpoint takes, and why the other side said no the last time; null
@@ -77,7 +77,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         "outbound": _outbound(service),
         "inbound": service.gate.as_dict(),
         "tls": None if service.certificates is None else service.certificates.as_dict(),
-        # A dead process's config-store connection stays until the MetaService lets go of it.
+        # A dead process's config-store connection stays until the MetaService releases it.
         "clients": [
             row | {"connected": row["connected"] and is_alive(client.identity), "back": id(client) in back}
             for client, row in ((client, client.as_dict()) for client in rows)

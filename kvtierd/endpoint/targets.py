@@ -1,4 +1,4 @@
-"""Where a MetaService can be: addresses, the MetaService of this host, another node's endpoint. Pure."""
+"""Addresses and relay targets: the local MetaService or another node's endpoint. Pure."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Knows whether the MetaService is there: asks once when a connection breaks, then often until it is back.
+"""Health-checks the MetaService: once when a connection breaks, then repeatedly until it is back.
 
-An open port is not an answer: a MetaService whose metrics port is taken opens its ports and then gives up, a
-frozen one lets the kernel accept. So the question is a whole handshake, as a client without a rank. It takes the
-way that a client's connection takes: to another node it goes through that node's endpoint, which says whether its
-MetaService is gone; that the endpoint cannot be reached says nothing about the MetaService.
+An open port proves nothing: a MetaService whose metrics port is taken opens its ports and then exits, and the
+kernel accepts for a frozen one. So the check is a full handshake, as a client without a rank, along the clients'
+route. Across a hop the master's endpoint reports whether its MetaService is gone; an unreachable endpoint implies
+nothing about it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 FAST_SECONDS = 0.03
 SLOW_SECONDS = 0.25
 FAST_TRIES = 300
-# Every node asks the master's endpoint, and each question is a TLS handshake there.
+# Every node checks the master's endpoint, and each check costs it a TLS handshake.
 HOP_FAST_SECONDS = 0.25
 HOP_SLOW_SECONDS = 1.0
 HOP_FAST_TRIES = 20
@@ -57,12 +57,12 @@ class _Probe(Receiver):
 
 
 class BackendWatcher:
-    """Keeps ``state.backend`` true.
+    """Keeps ``state.backend`` up to date.
 
     Args:
         state: told of what is found.
         dialer: opens the connections.
-        timeout_seconds: how long one question may take.
+        timeout_seconds: how long one health check may take.
         on_change: called after the MetaService was found or found missing.
     """
 
@@ -77,11 +77,9 @@ class BackendWatcher:
         self._doubt.set()
 
     def doubt(self) -> None:
-        """Something broke: ask now."""
         self._doubt.set()
 
     async def run(self) -> None:
-        """For ever."""
         while True:
             await self._doubt.wait()
             self._doubt.clear()

@@ -1,7 +1,7 @@
-"""A small certificate authority for the nodes of a cluster: makes it, issues node certificates, reads certificates.
+"""A small certificate authority: creates the CA, issues node certificates and describes certificates.
 
-Only kvtierctl imports this: the daemon looks at its own certificate with ``identity``, which needs the standard library
-alone. RSA of 3072 bits everywhere, since MemCache's own TLS takes nothing else for granted.
+Only kvtierctl imports this; the daemon checks its certificate with ``identity``, which does not need
+``cryptography``. All keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def refuse_existing(files: Iterable[Path], *, force: bool) -> None:
 
 
 def write_pair(certificate_file: Path, certificate_pem: bytes, key_file: Path, key_pem: bytes) -> None:
-    """Writes both, the key first: whoever reads in between finds two that do not belong together and keeps the old.
+    """Writes the key, then the certificate. A reader in between sees a mismatch and keeps its old pair.
 
     Raises:
         StateError: they cannot be written.

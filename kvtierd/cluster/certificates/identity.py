@@ -1,7 +1,7 @@
-"""What is wrong with this node's own certificate, found before another node finds it.
+"""Validates this node's certificate before a peer rejects it.
 
-The node shakes hands with itself in memory, once in each role: what OpenSSL says there is what the other nodes' OpenSSL
-would say. Only the standard library is needed, so the daemon can afford to look every hour.
+An in-memory TLS handshake, as both client and server, gives the result that a peer's OpenSSL would give. It needs
+only the standard library, so the daemon can run it every hour.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _DAY_SECONDS = 86400.0
 _IGNORE_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which ssl has no name for
 _MAX_FLIGHTS = 20
 _RENEW = "issue a new one with kvtierctl certs issue, and put it in place; no restart is needed"
-# OpenSSL's numbers for "no way from this certificate to one that is trusted".
+# OpenSSL verify codes for "no chain to a trusted CA".
 _WRONG_CA = frozenset({2, 18, 19, 20, 21})
 _WRONG_PURPOSE = 26
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class IdentityProblem:
-    """One thing that is wrong. ``fatal``: other nodes refuse this one because of it, or anybody could be this one."""
+    """A certificate problem. ``fatal``: peers reject this node, or it can be impersonated."""
 
     code: str
     message: str
@@ -101,7 +101,7 @@ def check_identity(
 
 
 def read_identity(tls: TlsSettings) -> OwnCertificate:
-    """Shakes hands with itself. Whether the certificate is valid at this time is not looked at.
+    """Loads the certificate through an in-memory handshake, ignoring its validity period.
 
     Raises:
         ClusterError: ``certs.missing``, ``certs.unreadable``, ``certs.key-mismatch``, ``certs.wrong-ca``,
@@ -217,7 +217,7 @@ def _times(path: str, certificate: dict[str, Any], now: float) -> list[IdentityP
 
 
 def _authority_times(path: str, own: OwnCertificate, now: float) -> list[IdentityProblem]:
-    """The authority that signed ours; others in the file may be on their way in or out."""
+    """Checks the expiry of the issuing CA only; others in the bundle may be part of a rotation."""
     issuers = [a for a in own.authorities if a.get("subject") == own.certificate.get("issuer")]
     if not issuers:
         return []

@@ -1,8 +1,8 @@
-"""gRPC between nodes over mutual TLS: this node's credentials, and whose call it is that comes in.
+"""Mutual TLS for gRPC between nodes: credentials and caller authentication.
 
-Who a node is, its certificate says, not its message: a caller must be one of the peers of the settings, by the names
-in its certificate (``kvtierd.endpoint.peers.names``). Certificate files that change are read again without a restart. With
-``[cluster] insecure = true`` there is no TLS, and a caller is who it claims to be.
+The names in a caller's certificate (``kvtierd.endpoint.peers.names``) must match a configured peer. Changed
+certificate files are reloaded without a restart. With ``[cluster] insecure = true`` there is no TLS and the claimed
+name is trusted.
 """
 
 from __future__ import annotations
@@ -27,11 +27,10 @@ OURS = ".kvtierd"
 
 
 class PeerTls:
-    """What this node shows the others and what it asks of them.
+    """This node's TLS credentials, and the authentication of peers.
 
-    ``generation`` grows when other files have been read. A channel keeps the certificate that it began with, so whoever
-    holds one makes a new one then. ``problem`` says why files could not be read the last time, "" when they could; what
-    was read before stays in use.
+    ``generation`` increases with each reload. A channel keeps its original certificate, so its owner must then
+    recreate it. ``problem`` is the last reload error, or ""; after an error the previous files stay in use.
     """
 
     def __init__(self, cluster: ClusterSettings) -> None:
@@ -50,7 +49,7 @@ class PeerTls:
 
     @property
     def generation(self) -> int:
-        """Looks at the files, once a second at most."""
+        """The number of reloads. Checks the files at most once a second."""
         if not self.cluster.insecure:
             self._look()
         return self._generation
@@ -59,7 +58,7 @@ class PeerTls:
         """Lets the server listen at ``host:port``; the port, when that was 0.
 
         Raises:
-            ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port cannot be had.
+            ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port is unavailable.
         """
         try:
             if self.cluster.insecure:
@@ -75,7 +74,7 @@ class PeerTls:
     def channel(
         self, peer: str, *, port: int | None = None, options: Sequence[tuple[str, Any]] = ()
     ) -> grpc.aio.Channel:
-        """A channel to a listed peer, which nobody else can answer on.
+        """An authenticated channel to a configured peer.
 
         Args:
             peer: Its name.
@@ -119,13 +118,13 @@ class PeerTls:
                 )  # fmt: skip
             return claimed
         names = _texts(auth_context.get("peer_dns", ()))
-        # A resumed session is one whose certificate was looked at some other time.
+        # A resumed session does not verify the certificate again.
         if not _texts(auth_context.get("x509_pem_cert", ())) or "true" in _texts(
             auth_context.get("ssl_session_reused", ())
         ):
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
         if claimed and speaks_for(names, claimed, self.cluster.name):
-            return claimed  # without a look at the others: it is asked with every call
+            return claimed  # fast path: this runs for every call
         known_by = [name for name in listed if speaks_for(names, name, self.cluster.name)]
         shown = ", ".join(names) or "no names"
         if claimed:
@@ -138,13 +137,13 @@ class PeerTls:
             raise _not_listed(shown)
         return known_by[0]
 
-    # -- inside
+    # -- internals
 
     def _server_credentials(self) -> grpc.ServerCredentials:
         served = self._usable()
 
         def renewed() -> grpc.ServerCertificateConfiguration | None:
-            """Asked with every handshake; ``None``: as before."""
+            """Called for every handshake; ``None`` keeps the current certificate."""
             nonlocal served
             self.handshakes += 1
             try:
@@ -197,7 +196,7 @@ class PeerTls:
 
 
 class _Files:
-    """Three files that belong together, as they were at one time."""
+    """A consistent snapshot of the CA, certificate and key files."""
 
     def __init__(
         self, stamp: object, ca: bytes, certificate: bytes, key: bytes, dns: tuple[str, ...]
@@ -222,7 +221,6 @@ class _Files:
         return cls(stamp, ca, certificate, key, own.dns_names)
 
     def configuration(self) -> grpc.ServerCertificateConfiguration:
-        """For a server."""
         return grpc.ssl_server_certificate_configuration(
             [(self.key, self.certificate)], root_certificates=self.ca
         )

@@ -1,4 +1,4 @@
-"""Whom a node follows: the newest view that its fence lets through, and the standing that comes of it."""
+"""Tracks the master that this node follows: the newest view that passes the epoch fence."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RETRY_SECONDS = 2.0
 
 
 class Following:
-    """Admits the board's views one by one, each later epoch on disk before it counts.
+    """Accepts views from the leader cache. A higher epoch is persisted before it takes effect.
 
     Args:
         store: The fence. A file that is damaged is a ``problem`` until it can be read.
@@ -36,7 +36,7 @@ class Following:
         leader_cache.listeners.append(self._wake.set)
 
     async def run(self, changed: Callable[[], None]) -> None:
-        """Works until it is cancelled; ``changed`` is called when ``view`` or ``problem`` is another."""
+        """Runs until cancelled; calls ``changed`` when ``view`` or ``problem`` changes."""
         loaded = False
         while True:
             self._wake.clear()

@@ -1,9 +1,8 @@
-"""Drives the elector: real time, a real disk, real peers.
+"""Mode lease: runs the election state machine against the clock, the disk and the network.
 
-One task does everything in order: it takes a message or the time, asks the elector, and carries the effects out before
-it looks at anything else. What must be on disk is there before anything that follows it. When the disk fails the
-elector is thrown away, since it already counts on what was not written; this node then does not vote, says why, and
-begins anew as a voter that has just started when the disk works again.
+One task feeds the elector a message or a tick and executes all effects before the next input, so state is persisted
+before anything that depends on it. After a failed write the elector is discarded, because it assumes that the write
+succeeded. The node then reports why it does not vote, and rejoins as a restarted voter when the disk works again.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.settings import ClusterSettings
 
 MAX_MAIL = 256  # messages that wait for the disk; more are refused
-LONGEST_WAIT_SECONDS = 0.5  # a host that slept must not be found out later than this
+LONGEST_WAIT_SECONDS = 0.5  # bounds the delay in noticing that the host was suspended
 RETRY_SECONDS = 2.0
 HAND_OVER_SECONDS = 2.0
 SLOW_DISK_SECONDS = 1.0
@@ -137,7 +136,7 @@ class LeaseCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """Where this node stands now: a lease that has run out is none, even before the elector has noticed."""
+        """The current state. An expired lease counts as lost even before the elector notices."""
         term, problem = self._term, self._problem
         if term is not None and self._now() < term.until_seconds:
             if self._elector is None:
@@ -150,7 +149,7 @@ class LeaseCoordinator:
                 term.until_seconds,
                 term.serve_after_seconds,
             )
-        if term is not None:  # whoever held a lease must know that it is over, whatever else is wrong
+        if term is not None:  # always report the expiry, whatever else is wrong
             why = "the lease has run out" + (f"; {problem}" if problem else "")
             return LeadershipState("follower", term.epoch, "", why)
         problem = problem or self._following.problem
@@ -165,7 +164,7 @@ class LeaseCoordinator:
         return LeadershipState("follower", view.epoch if view is not None else 0, "", why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Works until it is cancelled."""
+        """Runs until cancelled."""
         self._changed = changed
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -180,7 +179,7 @@ class LeaseCoordinator:
                 greeting.cancel()
 
     def set_fit(self, fit: bool, why: str = "") -> None:
-        """Whether this node may become the master; a witness never may. A lease it holds it keeps."""
+        """Sets whether this node may become the master (a witness never may). A held lease is kept."""
         if self._witness:
             return
         self._fit, self._why_unfit = fit, why
@@ -188,7 +187,6 @@ class LeaseCoordinator:
             self._elector.set_fit(fit, why)
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """The other voters."""
         refusals: dict[str, str] = {}
         if (
             self._elector is not None and not self.leadership.master
@@ -201,7 +199,7 @@ class LeaseCoordinator:
         )
 
     async def hand_over(self, to: str) -> None:
-        """Gives the lease back in favour of another voter; returns when the voters have been told.
+        """Releases the lease in favour of another voter; returns when the voters have been told.
 
         Raises:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``; nothing was given up.
@@ -218,7 +216,7 @@ class LeaseCoordinator:
         await self._outbox.settle(HAND_OVER_SECONDS)
 
     def extend_lease(self) -> None:
-        """Asks for the longest lease, before a planned stop; the standing shows when a majority has granted it."""
+        """Asks for the longest lease, before a planned stop; the leadership state shows when a majority has granted it."""
         self._extension_due = True
 
     async def promote(self) -> None:
@@ -226,12 +224,12 @@ class LeaseCoordinator:
         raise elects()
 
     async def close(self) -> None:
-        """Lets go of the disk; ``run`` has been cancelled before."""
+        """Stops the disk thread. Cancel ``run`` first."""
         self._disk.shutdown(wait=False, cancel_futures=True)
         await asyncio.sleep(0)
 
     async def receive(self, message: AnyMessage) -> Sequence[AnyMessage]:
-        """A message that a peer sent; the answers to it.
+        """Handles a peer's message and returns the replies.
 
         Raises:
             ClusterError: This node does not vote at present.
@@ -243,7 +241,7 @@ class LeaseCoordinator:
     # -- the task
 
     async def _drive(self) -> None:
-        """Ends only when it is cancelled: whatever keeps this node from voting is in the standing."""
+        """Ends only when it is cancelled: whatever keeps this node from voting is in the leadership state."""
         while True:
             if self._elector is None:
                 await self._begin()
@@ -256,14 +254,14 @@ class LeaseCoordinator:
             except asyncio.CancelledError:
                 self._drop(
                     "it has been stopped"
-                )  # in the middle of its effects; run again, it makes another one
+                )  # effects may be partially applied; the next run creates a new elector
                 raise
             except Exception as error:
                 self._throw_away(ClusterError(f"internal error: {type(error).__name__}: {error}"))
                 raise
 
     async def _begin(self) -> None:
-        """A new elector from what is on disk; when that cannot be had, after a while again."""
+        """Creates an elector from the persisted state, or waits before the next attempt."""
         try:
             state = await self._on_disk(self._read_back if self._failed else self._store.load)
         except KvtierError as error:
@@ -287,14 +285,14 @@ class LeaseCoordinator:
         self._tell()
 
     def _read_back(self) -> EpochState | None:
-        """What is on disk, written once more: a disk that can be read may still not be writable."""
+        """Loads and rewrites the state: a readable disk may still not be writable."""
         state = self._store.load()
         if state is not None:
             self._store.save(state)
         return state
 
     async def _next(self, elector: Elector) -> _Mail | _Resign | None:
-        """A message, or ``None`` when something may be due; in turns, so that neither keeps the other waiting."""
+        """The next message, or ``None`` for a tick. They alternate so that neither starves."""
         wait_seconds = min(elector.next_wake_seconds() - self._now(), LONGEST_WAIT_SECONDS)
         if not self._mail.empty() and (wait_seconds > 0 or self._ticked):
             self._ticked = False
@@ -336,7 +334,7 @@ class LeaseCoordinator:
     async def _carry_out(
         self, effects: Sequence[Effect], sender: str = "", answers: list[AnyMessage] | None = None
     ) -> None:
-        """In order. What is for ``sender``, who waits for it, goes to ``answers``."""
+        """Executes the effects in order. Messages to the waiting ``sender`` are appended to ``answers``."""
         for effect in effects:
             if isinstance(effect, Send):
                 if answers is not None and effect.to == sender:
@@ -359,7 +357,7 @@ class LeaseCoordinator:
             self._term = _Term(effect.epoch, effect.until_seconds, serve_after)
         self._why_lost = ""
         self._arm()
-        # The guard first, the others after it.
+        # Arm the guard before notifying peers.
         self._tell()
         if not isinstance(effect, LeaseRenewed) and self._now() < effect.until_seconds:
             raised = isinstance(effect, EpochRaised)
@@ -372,7 +370,7 @@ class LeaseCoordinator:
         self._tell()
 
     def _arm(self) -> None:
-        """Sets an alarm for the lease's end as it is now, and bounds by it what the board says in this node's name."""
+        """Sets the lease expiry timer, and limits the validity of this node's published view to the lease."""
         if self._term is not None:
             self._network.leader_cache.mine_until_seconds = self._term.until_seconds
         if self._alarm is None and self._term is not None:
@@ -380,7 +378,7 @@ class LeaseCoordinator:
             self._alarm = asyncio.get_running_loop().call_later(left_seconds, self._ring)
 
     def _ring(self) -> None:
-        """Notices the end even while the task waits for the disk; sets itself again after a renewal."""
+        """Detects expiry even while the main task waits for the disk; re-arms after a renewal."""
         self._alarm = None
         if self._term is None:
             return
@@ -391,7 +389,7 @@ class LeaseCoordinator:
         self._tell()
 
     def _throw_away(self, error: KvtierError) -> None:
-        """The elector counts on something that is not on disk. A lease lasts until its end, but is not renewed."""
+        """Discards an elector whose state was not persisted. A held lease runs out without renewal."""
         _log.error("this voter stops voting", why=str(error))
         self._drop(str(error))
         self._failed = True
@@ -405,7 +403,7 @@ class LeaseCoordinator:
         if self._term is not None:
             self._held = HeldLease(self._term.epoch, self._term.until_seconds)
 
-    # -- its means
+    # -- helpers
 
     def _post(self, item: _Mail | _Resign) -> None:
         if self._elector is None:
@@ -416,7 +414,7 @@ class LeaseCoordinator:
             raise _no_vote("its disk is too slow for what it is asked") from None
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
-        """In the disk's own thread, one after the other."""
+        """Runs ``work`` in the single disk thread."""
         working = asyncio.get_running_loop().run_in_executor(self._disk, work)
         started = self._now()
         while not working.done():
@@ -429,7 +427,7 @@ class LeaseCoordinator:
         return working.result()
 
     def _publish(self, why: str) -> None:
-        """Tells everybody at once what matters most; the daemon publishes the rest when it serves."""
+        """Announces epoch and master at once; the daemon publishes the full view when it serves."""
         term, network = self._term, self._network
         assert term is not None
         view = ClusterView(term.epoch, self._config.node, since_unix_seconds=time.time(), why=why)
@@ -454,7 +452,6 @@ class LeaseCoordinator:
 
 
 def _settle(future: asyncio.Future[Any] | None, result: object) -> None:
-    """Answers whoever still waits."""
     if future is None or future.done():
         return
     if isinstance(result, Exception):

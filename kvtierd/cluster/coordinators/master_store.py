@@ -1,4 +1,4 @@
-"""Mode static: who the master is, in a file that survives. What it holds outlives the settings' word for epoch 1."""
+"""Mode static: persists the current master. The record overrides the settings, which name the master of epoch 1."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class MasterRecord:
 
     Attributes:
         master: Its node; "" when the settings name another one now that has not been heard of as the master yet.
-        named: Whom the settings named when this was written; another name there later is an operator's word.
+        named: Whom the settings named when this was written; another name there later counts as a promotion.
     """
 
     epoch: int
@@ -26,7 +26,7 @@ class MasterRecord:
 
 
 class MasterStore:
-    """A node's file.
+    """Reads and writes this node's ``MasterRecord``.
 
     Args:
         path: The file; its directory is made when needed.

@@ -1,4 +1,4 @@
-"""A node that takes no part in naming the master: it follows whatever view the others have."""
+"""Mode lease on a non-voting node: follows the view that its peers report."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ObserverCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Works until it is cancelled."""
+        """Runs until cancelled."""
 
         def tell() -> None:
             self._network.leadership = self.leadership
@@ -56,7 +56,6 @@ class ObserverCoordinator:
         """It never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """The voters."""
         voters = self._network.settings.voters
         return tuple(self._network.contact(name) for name in voters if name != self._network.node)
 
@@ -72,7 +71,6 @@ class ObserverCoordinator:
         raise elects()
 
     async def close(self) -> None:
-        """Nothing is held."""
         await asyncio.sleep(0)
 
 

@@ -1,4 +1,4 @@
-"""Election messages on their way to voters: each in a task of its own, a bounded number to each voter."""
+"""Sends election messages, one task each, with a bounded number in flight per voter."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
-MAX_SENDS = (
-    8  # to one voter that have not been answered; one too many gets lost, as the network might lose it
-)
+MAX_SENDS = 8  # unanswered, per voter; further messages are dropped, which the protocol tolerates
 REACH_SECONDS = 2.0
 
 
@@ -39,7 +37,7 @@ class Outbox:
         task.add_done_callback(lambda done: self._sends.pop(done, None))
 
     async def settle(self, seconds: float) -> None:
-        """Waits until what is on its way has been answered, or the time is up."""
+        """Waits for the messages in flight, for at most ``seconds``."""
         if self._sends:
             await asyncio.wait(list(self._sends), timeout=seconds)
 
@@ -59,7 +57,7 @@ class Outbox:
 async def check_successor(
     network: PeerNetwork, others: tuple[str, ...], to: str, promise_seconds: float
 ) -> None:
-    """Whether a voter can take mastership over now; better known before anything is given up.
+    """Checks that a voter can become the master now, before the lease is released.
 
     Args:
         network: This node's.

@@ -1,9 +1,8 @@
-"""Mode static: the settings name the master, and an operator names another one by ``promote --force``.
+"""Mode static: the settings name the master, and an operator replaces it with ``promote --force``.
 
-Nobody is elected, so nobody can tell a dead master from one that cannot be reached: that judgement is the operator's.
-What is done here is that the word once given holds: every word has an epoch higher than all before it, on disk before
-it counts; the latest is told to everybody, and whoever hears of a later one than its own follows at once. A master
-that starts asks the others first whether it has been replaced.
+Without an election a dead master cannot be distinguished from an unreachable one, so the operator decides. Each
+promotion gets a higher epoch, is persisted before it takes effect and is announced to all peers. A node that sees a
+higher epoch follows it at once. A starting master first asks its peers whether it has been replaced.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ class StaticCoordinator:
         self._why = ""
         self._problem = "it has not begun yet"
         self._wake = asyncio.Event()
-        self._lock = asyncio.Lock()  # one word at a time
+        self._lock = asyncio.Lock()  # serializes changes of master
         self._telling: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
@@ -77,7 +76,7 @@ class StaticCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """Where this node stands now."""
+        """This node's current role, epoch and master."""
         record = self._record
         if record is None:
             return LeadershipState("unknown", why=self._problem)
@@ -103,7 +102,7 @@ class StaticCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Works until it is cancelled."""
+        """Runs until cancelled."""
         self._changed = changed
         try:
             await self._load()
@@ -125,7 +124,6 @@ class StaticCoordinator:
         self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """All other nodes."""
         return tuple(self._network.contact(name) for name in self._network.links)
 
     async def hand_over(self, to: str) -> None:
@@ -170,7 +168,8 @@ class StaticCoordinator:
             reached = await self._network.greet(self._network.links, self._ask_seconds)
             assert self._record is not None
             epoch = max(self._record.epoch, self._network.leader_cache.posted.order[0]) + 1
-            # Who was reached stops what it runs when it hears of this; who was not is the operator's concern.
+            # A reachable old master stops its MetaService when notified; an unreachable one is left to the
+            # operator.
             stops = replaced is not None and replaced.master in reached
             unreached = sorted(set(self._network.links) - reached)
             why = "promoted by an operator"
@@ -179,13 +178,12 @@ class StaticCoordinator:
             await self._become(epoch, why, REPLACED_STOPS_SECONDS if stops else 0.0)
 
     async def close(self) -> None:
-        """Nothing is held."""
         await asyncio.sleep(0)
 
     async def apply_plan(self, sender: str, epoch: int) -> int:
-        """The present master wants this node to be the next one. The epoch that is on disk now.
+        """Accepts a leadership transfer from the current master and returns the new, persisted epoch.
 
-        Asked twice, it answers the same: the first answer may have been lost.
+        Idempotent, because the first reply may have been lost.
 
         Raises:
             ClusterError: ``cluster.not-master``: it is not the master as far as is known here; ``cluster.unfit``.
@@ -205,10 +203,10 @@ class StaticCoordinator:
             await self._become(epoch + 1, f"{sender} handed over to it", 0.0)
             return epoch + 1
 
-    # -- inside
+    # -- internals
 
     async def _load(self) -> None:
-        """The record, or what the settings say. While the file cannot be read this node is nobody's master."""
+        """Loads the record, or creates it from the settings. Retries, without serving, while the file is unreadable."""
         while True:
             try:
                 record = await asyncio.to_thread(self._store.load)
@@ -229,7 +227,7 @@ class StaticCoordinator:
             self._network.leader_cache.seed(record.epoch, record.master, "as last known before a restart")
 
     async def _consider(self) -> None:
-        """What the record, the settings and the board say, and what follows from it."""
+        """Reconciles the record with the settings and the leader cache."""
         async with self._lock:
             assert self._record is not None
             if self._unsaved:
@@ -249,7 +247,7 @@ class StaticCoordinator:
                 await self._begin()
 
     async def _begin(self) -> None:
-        """Serves by the record, unless one of the others knows better."""
+        """Resumes as the master unless a peer knows of a later one."""
         assert self._record is not None
         self._problem = "asks the other nodes whether there is a later master"
         self._tell()
@@ -265,7 +263,7 @@ class StaticCoordinator:
         self._serve(0.0)
 
     async def _renamed(self) -> None:
-        """The settings name another master than when the record was written: that is an operator's word too."""
+        """Treats a changed ``master`` in the settings as a promotion."""
         record = self._record
         assert record is not None
         if self._named != self._node:
@@ -284,7 +282,7 @@ class StaticCoordinator:
             self._problem = str(error)
 
     async def _become(self, epoch: int, why: str, wait_seconds: float) -> None:
-        """On disk first; then it counts, and everybody is told."""
+        """Persists the new epoch, then serves and announces it."""
         record = MasterRecord(epoch, self._node, self._named)
         await asyncio.to_thread(self._store.save, record)
         self._record, self._unsaved, self._problem, self._why = record, False, "", why
@@ -312,7 +310,7 @@ class StaticCoordinator:
             self._wake.set()
 
     async def _tell_everybody(self, epoch: int) -> None:
-        """Until each of the others has heard of this epoch: a replaced master above all, whenever it comes back."""
+        """Announces the epoch until every peer has received it, including a replaced master that returns later."""
         untold = set(self._network.links)
         pause = FIRST_TELL_SECONDS
         while untold and self._serving and self._record is not None and self._record.epoch == epoch:
@@ -321,7 +319,7 @@ class StaticCoordinator:
             pause = min(2 * pause, LONGEST_TELL_SECONDS)
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
-        """The call may have done its work and its answer be lost, so it is asked twice, and looked at in the end."""
+        """Requests the transfer. The reply may be lost, so it retries once and checks the peer's view."""
         network = self._network
         for last in (False, True):
             try:
@@ -338,7 +336,7 @@ class StaticCoordinator:
         raise AssertionError
 
     async def _note(self, record: MasterRecord) -> None:
-        """Follows at once; that it cannot be written down is no reason to go on serving."""
+        """Applies the record before persisting it: a replaced master must step down even if the write fails."""
         self._record, self._unsaved = record, True
         self._tell()
         try:
@@ -359,9 +357,9 @@ class StaticCoordinator:
             )
 
     def _on_conflict(self, view: ClusterView, source: str) -> None:
-        """Two nodes were promoted while they could not see each other, and both took the same epoch.
+        """Resolves two promotions that took the same epoch during a partition.
 
-        The one whose name sorts first goes on, by a new word; the other one hears of that.
+        The node whose name sorts first continues under a new epoch, which the other then follows.
         """
         record = self._record
         if record is None or not self._serving or view.epoch != record.epoch or view.master < self._node:

@@ -1,8 +1,8 @@
-"""PURE: the candidate's side of the election: how a node becomes the master, stays it and stops being it.
+"""The candidate side of the election: acquires, renews and releases the lease. Pure.
 
-What makes it safe: the lease is counted from when the request was *sent*, answers count only for the request whose
-number they carry, and a lease that has run out has run out, whatever comes in later. Probing first and waiting as the
-refusals say only make it quick.
+Safety rests on three rules: the lease counts from when the request was *sent*, a reply counts only for the request
+whose number it carries, and no reply revives an expired lease. The pre-vote (``Probe``) and the back-off affect
+only speed.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from kvtierd.cluster.election.messages import (
 from kvtierd.cluster.election.view import Role, in_words
 from kvtierd.cluster.election.voter import Voter
 
-MAX_ROUNDS = 8  # a master remembers so many requests that are still without a majority
-LONGEST_BACKOFF = 4  # failed attempts after which waiting gets no longer
-PROBING = -1  # instead of the epoch of a round that asks for no lease
+MAX_ROUNDS = 8  # pending renewal rounds that a master tracks
+LONGEST_BACKOFF = 4  # failed attempts after which the back-off stops growing
+PROBING = -1  # the epoch of a pre-vote round
 
 
 class Round:
-    """One question to all voters, and who has said what."""
+    """One request to all voters, and their replies."""
 
     __slots__ = ("epoch", "idle_seconds", "lease_seconds", "no", "sent_at_seconds", "yes")
 
@@ -53,7 +53,7 @@ class Round:
 
 
 class Candidate:
-    """One node's way to the lease and with it.
+    """This node's state as follower, candidate or master.
 
     Attributes:
         epoch: The term of the lease that is held or asked for; 0 when neither.
@@ -69,16 +69,16 @@ class Candidate:
         self.voter = voter
         self.role: Role = "follower"
         self.epoch = 0
-        # An answer to a request of an earlier process must not pass for one to a request of this one: its lease would
-        # be counted from too late. So the numbers start somewhere else each time.
+        # Request numbers start at random: a reply to an earlier process, mistaken for a current one, would start
+        # the lease too late.
         self.number = int(next(random_source) * 2**31) << 32
         self.until_seconds = 0.0
         self.refusals: dict[str, LeaseRefusal] = {}
         self._random_source = random_source
         self._asking_epoch = 0
         self._extending = False
-        self._highest = 0  # the highest epoch any voter has spoken of
-        # Something may run, or may still have to be killed, under epochs up to this one: they are never given back.
+        self._highest = 0  # the highest epoch reported by any voter
+        # Something may run, or may still have to be killed, under epochs up to this one: they are never released.
         self._may_run = voter.state.epoch if voter.state is not None else 0
         self._rounds: dict[int, Round] = {}
         self._due_at_seconds = 0.0  # the next renewal, or when a candidate stops waiting
@@ -87,12 +87,12 @@ class Candidate:
         self.campaign_at_seconds = booted_at_seconds + self._jitter * config.spread_seconds
         self._chosen_until_seconds = booted_at_seconds
         self._deferred = False
-        self._waits_for: set[str] = set()  # to whom promises stood in the way of the last attempt
+        self._waits_for: set[str] = set()  # holders of the promises that blocked the last attempt
 
     def resume(self, held: HeldLease, now_seconds: float) -> bool:
-        """Goes on with the lease of the process before this one, so that a restarted daemon costs no failover.
+        """Resumes the previous process's lease, so that a daemon restart causes no failover.
 
-        It is safe since the file says that this node got the epoch that the lease is for, and nobody a later one.
+        This is safe because the epoch file shows that this node was granted that epoch, and no node a later one.
         """
         state = self.voter.state
         if state is None or now_seconds >= held.until_seconds:
@@ -109,13 +109,13 @@ class Candidate:
     # -- time
 
     def next_wake_seconds(self) -> float:
-        """When ``tick`` has something to do; a follower's campaign is the elector's business."""
+        """When ``tick`` has something to do; a follower's campaign is handled by the elector."""
         return (
             min(self.until_seconds, self._due_at_seconds) if self.role == "master" else self._due_at_seconds
         )
 
     def expire(self, now_seconds: float, effects: list[Effect]) -> None:
-        """Comes before everything else: a process that was frozen finds mail that its lease has not lived to see."""
+        """Expires the lease. Runs before any input: a frozen process may wake to replies for an expired lease."""
         if self.role != "master" or now_seconds < self.until_seconds:
             return
         effects.append(LeaseLost(self.epoch, self._why_lost(now_seconds)))
@@ -158,10 +158,10 @@ class Candidate:
         )
 
     def let_pass(self, sender: str, now_seconds: float) -> None:
-        """Somebody else probes: it may try first, but only once, or one that can never win would keep us waiting.
+        """Defers to another candidate's pre-vote, but only once, so that one that cannot win does not block this node.
 
-        Of two that probe at the same time the one whose name sorts first goes on: with the third voter gone both would
-        otherwise get their own vote only.
+        Of two simultaneous candidates the one whose name sorts first continues; with the third voter down they
+        would otherwise split the vote.
         """
         if self._deferred or self.role not in {"follower", "probing"}:
             return
@@ -174,7 +174,7 @@ class Candidate:
         self.campaign_at_seconds = max(self.campaign_at_seconds, first_seconds)
 
     def vacancy(self, successor: str, now_seconds: float) -> None:
-        """This node's voter has been given a promise back."""
+        """Schedules a campaign after this node's voter was released from its promise."""
         if self.role == "probing":
             self.become_follower()
         if self.role != "follower":
@@ -187,14 +187,14 @@ class Candidate:
             self.campaign_at_seconds += self.config.head_start_seconds
 
     def rival_gave_up(self, rival: str, now_seconds: float) -> None:
-        """Another candidate gives its promises back: there is no point in waiting until they would have ended."""
+        """Campaigns early when the rival that blocked the last attempt releases its votes."""
         if self.role == "follower" and rival in self._waits_for:
             self._campaign_soon(now_seconds)
 
     # -- becoming the master
 
     def campaign(self, now_seconds: float, effects: list[Effect]) -> None:
-        """Asks first whether asking has a point, so that a candidate without a chance costs nobody an epoch."""
+        """Starts a pre-vote, so that a candidate that cannot win does not raise the epoch."""
         config, state = self.config, self.voter.state
         assert state is not None
         free_at_seconds = self.voter.free_at_seconds()
@@ -218,7 +218,7 @@ class Candidate:
         )
 
     def on_willing(self, answer: Willing, now_seconds: float, effects: list[Effect]) -> None:
-        """With a majority that would say yes the real request follows at once."""
+        """Counts a pre-vote; with a majority, requests the lease."""
         asked = self._rounds.get(answer.number)
         if self.role != "probing" or asked is None or answer.sender not in self.config.others:
             return
@@ -234,7 +234,7 @@ class Candidate:
         self._ask_for_lease(now_seconds, effects)
 
     def _ask_for_lease(self, now_seconds: float, effects: list[Effect]) -> None:
-        """A new term or a renewal. The node's own vote comes first, and is written down like any other."""
+        """Requests a new term or a renewal. The node's own vote comes first and is persisted like any other."""
         config, state = self.config, self.voter.state
         assert state is not None
         request = LeaseRequest(
@@ -307,7 +307,7 @@ class Candidate:
         effects.append(LeaseGained(self.epoch, until_seconds, now_seconds + wait_seconds))
 
     def on_refusal(self, refusal: LeaseRefusal, now_seconds: float, effects: list[Effect]) -> None:
-        """Remembers why; gives up when a majority is out of reach."""
+        """Records the refusal; gives up when a majority is no longer possible."""
         asked = self._rounds.get(refusal.number)
         if asked is None or refusal.sender not in self.config.others:
             return
@@ -318,11 +318,11 @@ class Candidate:
             if len(asked.no) > len(self.config.voters) - self.config.quorum:
                 self._give_up(now_seconds, effects)
         elif refusal.reason == "stale-epoch" and refusal.epoch >= self._asking_epoch:
-            # It took part in an attempt that came to nothing. Asking under a later epoch wins its vote back.
+            # The voter took part in a failed campaign. Only a higher epoch can get its vote again.
             self._asking_epoch = refusal.epoch + 1
 
     def _give_up(self, now_seconds: float, effects: list[Effect]) -> None:
-        """No majority: gives back what was promised, and waits until one may say yes, a little longer each time."""
+        """Ends a failed campaign: releases the votes and backs off until a majority is possible."""
         config, epoch, role = self.config, self.epoch, self.role
         (asked,) = self._rounds.values()
         self.become_follower()
@@ -345,7 +345,7 @@ class Candidate:
     # -- being the master, and no longer
 
     def _renewed(self, number: int, asked: Round, until_seconds: float, effects: list[Effect]) -> None:
-        """A majority promised anew, to the same node: a later epoch than before goes on without a gap."""
+        """Extends the lease. If the round used a higher epoch, moves to it without a gap."""
         for earlier in [n for n in self._rounds if n < number]:
             del self._rounds[earlier]
         self.until_seconds = max(self.until_seconds, until_seconds)
@@ -358,7 +358,7 @@ class Candidate:
             effects.append(LeaseRenewed(self.epoch, self.until_seconds))
 
     def resign(self, successor: str, now_seconds: float, effects: list[Effect]) -> None:
-        """Gives the lease back; this node stays away until everybody else has had a chance."""
+        """Releases the lease, and delays this node's next campaign so that the others go first."""
         epoch, asking_epoch = self.epoch, self._asking_epoch
         self.become_follower()
         effects.append(LeaseLost(epoch, f"handed over to {successor}" if successor else "given up"))
@@ -367,14 +367,14 @@ class Candidate:
         self.campaign_at_seconds = now_seconds + self.config.head_start_seconds + self.config.lease_seconds
 
     def become_follower(self) -> None:
-        """Whatever was asked before, answers to it no longer count."""
+        """Steps down and discards all pending rounds."""
         self.role = "follower"
         self.epoch = self._asking_epoch = 0
         self._extending = False
         self._rounds.clear()
 
     def learned(self, epoch: int, now_seconds: float) -> None:
-        """The voter without a memory has one again."""
+        """Schedules a campaign after the voter has recovered its epoch."""
         self._may_run = max(self._may_run, epoch)
         self._campaign_soon(now_seconds)
 

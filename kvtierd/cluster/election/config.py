@@ -1,7 +1,7 @@
-"""PURE: the numbers an election runs with, how they follow from each other, and what is refused.
+"""Election parameters, their validation and the timings derived from them. Pure.
 
-Three numbers are chosen (lease, clock drift, kill margin); everything else follows. All seconds are of
-``CLOCK_BOOTTIME``, which no step of the wall clock moves.
+Lease, clock drift and kill margin are chosen; the rest is derived. Times use ``CLOCK_BOOTTIME``, which wall clock
+steps do not affect.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class ElectorConfig:
         node: This node, one of ``voters``.
         voters: All voters, 3 or 5. The list is fixed: it changes only while every voter is stopped.
         lease_seconds: How long a master may serve after the request that a majority granted.
-        drift: How far a clock's rate may be off, as a part of 1. The kernel lets a time service run the clock up to
+        drift: How far a clock's rate may be off, as a fraction. The kernel lets a time service run the clock up to
             10 % fast or slow, and chrony uses 8.3 % of that by default while it takes out an offset.
         kill_margin_seconds: By then after the end of its lease the guard has killed the MetaService.
 
@@ -39,7 +39,7 @@ class ElectorConfig:
     lease_seconds: float = 6.0
     drift: float = 0.1
     kill_margin_seconds: float = 1.0
-    # The ones below follow from those above; they are kept because they are used with every message.
+    # Derived values, cached because every message needs them.
     others: tuple[str, ...] = dataclasses.field(init=False)
     quorum: int = dataclasses.field(init=False)
     digest: str = dataclasses.field(init=False)
@@ -47,7 +47,6 @@ class ElectorConfig:
     promise_seconds: float = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        """Works out what follows and refuses what cannot be safe."""
         self.check()
         follows = {
             "others": tuple(voter for voter in self.voters if voter != self.node),
@@ -60,7 +59,7 @@ class ElectorConfig:
             object.__setattr__(self, name, value)
 
     def majority(self) -> int:
-        """How many voters any two of which have one in common."""
+        """The quorum size: any two quorums share a voter."""
         return len(self.voters) // 2 + 1
 
     def check(self) -> None:
@@ -123,11 +122,11 @@ class ElectorConfig:
             )
 
     def _digest(self) -> str:
-        """Stands for all that must be the same on every voter; the order of the voters and the lease need not be."""
+        """A hash of the settings that all voters must share. Voter order and lease length may differ."""
         agreed = [self.cluster, f"{self.drift:g}", f"{self.kill_margin_seconds:g}", *sorted(self.voters)]
         return hashlib.sha256("\0".join(agreed).encode()).hexdigest()[:16]
 
-    # -- times that only decide how soon, never whether it is safe
+    # -- timings that affect liveness, not safety
 
     @property
     def renew_seconds(self) -> float:
@@ -146,10 +145,10 @@ class ElectorConfig:
 
     @property
     def spread_seconds(self) -> float:
-        """Candidates start within this time of each other, each at a place of its own."""
+        """The window over which campaign starts are randomized."""
         return self.lease_seconds / 12
 
     @property
     def head_start_seconds(self) -> float:
-        """After a switchover only its target may campaign for so long."""
+        """After a switchover only its target may campaign for this long."""
         return self.lease_seconds / 3

@@ -1,12 +1,12 @@
-"""PURE: one voter's part in electing the master. Values in, effects out; no I/O, no clock, no random numbers of its own.
+"""One voter's election state machine: messages in, effects out. No I/O, clock or random source of its own.
 
-The lease in short. A candidate asks every voter for a promise; with the promises of a majority it is the master for
-one lease, counted from when it *sent* the request, and it renews well before the end (``candidate``). Voters promise
-for longer than the lease, by what clocks may be apart (``voter``). A guard outside this process kills the MetaService
-when the lease is not renewed, within the kill margin, and a new master starts its own only after that margin.
+A candidate asks every voter for a promise. With a majority it is the master for one lease, counted from when it
+*sent* the request, and renews well before expiry (``candidate``). A promise outlasts the lease by the possible
+clock drift (``voter``). When the lease expires, a guard process kills the MetaService within the kill margin; a new
+master starts its own only after that margin.
 
-The driver calls ``step`` with every message, ``tick`` when ``next_wake_seconds`` has come, and carries out the effects
-in order before it calls again. All times are seconds of ``CLOCK_BOOTTIME``.
+The driver calls ``step`` for every message and ``tick`` at ``next_wake_seconds``, and executes the effects in order
+before the next call. Times are seconds of ``CLOCK_BOOTTIME``.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from kvtierd.cluster.election.view import ElectorView, in_words
 from kvtierd.cluster.election.voter import Voter
 from kvtierd.errors import ClusterError
 
-QUERY_SECONDS = 1.0  # a voter without a memory asks the others this often
+QUERY_SECONDS = 1.0  # a voter without an epoch file asks the others this often
 
 
 class Elector:
-    """One voter of a cluster; it may become the master if it is fit."""
+    """One voter of a cluster; it may become the master if it is eligible."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Elector:
         random_source: Iterator[float],
         held: HeldLease | None = None,
     ) -> None:
-        """A voter that starts.
+        """Creates the state of a voter that has just started.
 
         Args:
             config: The same on every voter but for ``node`` and the lease.
@@ -95,7 +95,6 @@ class Elector:
         return self.candidate.campaign_at_seconds if self._fit else math.inf
 
     def tick(self, now_seconds: float) -> list[Effect]:
-        """Does what is due."""
         effects = self._begin(now_seconds)
         if self.candidate.role != "follower":
             self.candidate.tick(now_seconds, effects)
@@ -106,7 +105,7 @@ class Elector:
         return effects
 
     def step(self, message: AnyMessage, now_seconds: float) -> list[Effect]:
-        """Takes a message into account, which may be late, doubled or not meant for this cluster at all."""
+        """Handles a message, which may be late, duplicated or meant for another cluster."""
         effects = self._begin(now_seconds)
         config = self.config
         if message.sender == config.node:
@@ -166,11 +165,10 @@ class Elector:
         return effects
 
     def set_fit(self, fit: bool, why: str = "") -> None:
-        """A node that is not fit votes but never campaigns: a witness, a paused cluster. A lease it holds it keeps."""
+        """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
         self._fit, self._why_unfit = fit, why
 
     def view(self, now_seconds: float) -> ElectorView:
-        """For ``status``."""
         candidate, state = self.candidate, self.voter.state
         if candidate.role == "master" and now_seconds < candidate.until_seconds:
             epoch, master = candidate.epoch, self.config.node
@@ -185,7 +183,7 @@ class Elector:
             candidate.role, epoch, master, remaining_seconds, self._why_not(now_seconds), words
         )
 
-    # -- inside
+    # -- internals
 
     def _begin(self, now_seconds: float) -> list[Effect]:
         effects: list[Effect] = []
@@ -227,7 +225,7 @@ class Elector:
             refusal = LeaseRefusal(config.cluster, config.digest, message.sender, 0, message.number, reason)
             self.candidate.refusals[message.sender] = refusal
 
-    # -- without a memory
+    # -- epoch recovery
 
     def _must_ask(self) -> bool:
         """The file is missing; or nothing was ever granted, and then all voters must have their files first."""
@@ -244,14 +242,14 @@ class Elector:
         effects += [Send(voter, query) for voter in config.others]
 
     def _on_epoch_answer(self, answer: EpochAnswer, now_seconds: float, effects: list[Effect]) -> None:
-        # Only this process's questions count: those of an earlier one were asked before the silence.
+        # Ignore replies to an earlier process: its queries predate the start-up wait.
         if not self._first_number < answer.number <= self.candidate.number:
             return
         self._epoch_recovery.note(answer)
         if self.voter.state is not None:
             return
         silent_until_seconds = self._booted_at_seconds + self._epoch_recovery.promise_seconds
-        if now_seconds < silent_until_seconds:  # the lease was longer once: the silence must be too
+        if now_seconds < silent_until_seconds:  # an earlier lease was longer, so wait longer
             self._epoch_recovery.forget()
             self._first_number = self.candidate.number
             self._query_at_seconds = self.voter.promise_until_seconds = silent_until_seconds

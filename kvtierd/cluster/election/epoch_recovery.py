@@ -1,19 +1,18 @@
-"""PURE: how a voter without an epoch file comes by its epoch again.
+"""Recovers the epoch of a voter that has no epoch file. Pure.
 
-A lost file cannot be told from one that never was, so both are treated alike: the voter grants nothing and campaigns
-for nothing until the other voters have told it what it may have forgotten. Silence after the start alone would not do:
-it covers forgotten promises, but not forgotten epochs, and an epoch used twice is no fencing token.
+A lost file looks the same as a first start. In both cases the voter neither votes nor campaigns until it has
+learned the epoch from the others. The start-up wait alone is not enough: it covers lost promises but not lost
+epochs, and an epoch used twice is no fencing token.
 
-Two answers are enough of an answer:
+Recovery ends in one of two ways:
 
-- As many *others* as a majority have their files. Every majority that ever granted an epoch together with this voter
-  contains at least one of them, and it wrote the epoch down before it answered, so the highest of theirs is not below
-  any that was used. The question is asked when the silence is over: what was under way before can then no longer
-  become a lease.
-- *All* others have answered and none has ever granted an epoch: the cluster is new. Its first master is elected only
-  when every voter has a file, so that none that is still waiting has to wonder what it missed.
+- A quorum of *other* voters have their files. Every majority that granted an epoch together with this voter
+  includes one of them, which persisted the epoch before replying, so their highest epoch is at least the highest
+  ever used. The query is sent after the start-up wait, when no earlier request can still become a lease.
+- *All* others have replied and none has ever granted an epoch: the cluster is new. Its first master is elected only
+  when every voter has a file, so that no waiting voter can miss an epoch.
 
-Neither holds when a majority lost their files: then an operator decides (``epoch_store.create_epoch_file``).
+If a majority lost their files, an operator must set the epoch (``EpochStore.create``).
 """
 
 from __future__ import annotations
@@ -28,16 +27,16 @@ class EpochRecovery:
     def __init__(self, config: ElectorConfig) -> None:
         self._config = config
         self._epochs: dict[str, int | None] = {}
-        self.promise_seconds = config.promise_seconds  # the longest that anybody remembers
+        self.promise_seconds = config.promise_seconds  # the longest that any voter reported
 
     def note(self, answer: EpochAnswer) -> None:
-        """Takes an answer to a question of this life into account; a newer one replaces an older one."""
+        """Records a reply to one of this process's queries, replacing the sender's previous one."""
         if answer.sender in self._config.others:
             self._epochs[answer.sender] = answer.epoch if answer.remembers else None
             self.promise_seconds = max(self.promise_seconds, answer.promise_seconds)
 
     def forget(self) -> None:
-        """All answers so far came too early."""
+        """Discards the replies so far, which came too early."""
         self._epochs.clear()
 
     def epoch(self) -> int | None:

@@ -1,18 +1,15 @@
-"""The two epochs a node must never forget, each in a small file of its own.
+"""Persists a node's two epochs, each in its own file.
 
-- ``EpochStore``: what a *voter* has granted. Written and synced before its answer leaves.
-- ``SeenEpochStore``: the highest epoch of a master that this node has *followed*, voter or not: it is the fence that
-  keeps a node from going back to a master that has been replaced.
+- ``EpochStore``: the epoch that a voter has *granted*, synced before its reply is sent.
+- ``SeenEpochStore``: the highest epoch that any node has *followed*. It fences off replaced masters.
 
-A file is written to a temporary name, synced, renamed, and its directory synced, so kill -9 and a power cut leave the
-old or the new one. A disk can still give back something else; the checksum says so, and then the file is refused:
-neither zeroed nor guessed. A voter's file that is *missing* is a different matter. It may never have been, or be lost
-with its disk, and nothing on this host can tell which. So a voter without a file does not vote until the other voters
-have told it enough (``epoch_recovery``); that makes a first start and a replaced disk safe without anybody's help. Only
-when a majority of the voters lost their files must somebody say which epoch to go on from (``EpochStore.create``).
+Writes are atomic (temporary file, fsync, rename, directory fsync), so they survive kill -9 and power loss. A file
+with a wrong checksum is rejected, never reset or guessed. A *missing* voter file may mean a first start or a lost
+disk; ``epoch_recovery`` makes both safe without an operator, unless a majority lost their files
+(``EpochStore.create``).
 
-What no checksum can tell is an *old* file: a state directory restored from a backup or a snapshot makes a voter forget
-what it granted since. Leave these files out of backups; without them the voter asks.
+A checksum cannot detect a *stale* file: restoring the state directory from a backup or snapshot loses the votes
+cast since. Exclude these files from backups; without them the voter recovers from its peers.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ from kvtierd.state_formats import SEEN_EPOCH, VOTER_EPOCH
 
 
 class EpochStore:
-    """A voter's file.
+    """Reads and writes a voter's ``EpochState``.
 
     Args:
         path: The file; its directory is made when needed.
@@ -68,7 +65,7 @@ class EpochStore:
         """Writes and syncs. When it returns the state is on disk; when it raises the old one is.
 
         Raises:
-            StateError: It cannot be written. The elector that asked for it must be thrown away.
+            StateError: It cannot be written. The elector that asked for it must be discarded.
             ClusterError: ``cluster.epoch-backwards``; a voter's epoch never falls.
         """
         if state.epoch < self._epoch:
@@ -82,9 +79,9 @@ class EpochStore:
         self._epoch = state.epoch
 
     def create(self, epoch: int) -> EpochState:
-        """An operator's word: no epoch above this one has ever been used. For when a majority lost their files.
+        """Creates the file after a majority lost theirs. The operator asserts that no higher epoch was ever used.
 
-        Too high a number does no harm, too low a one does. A file that is there is not overwritten.
+        Too high an epoch is harmless, too low a one is unsafe. An existing file is not overwritten.
 
         Raises:
             ClusterError: ``cluster.epoch-exists``.
@@ -100,7 +97,7 @@ class EpochStore:
         return state
 
     def accept_voters(self) -> None:
-        """An operator's word: every voter, of the old list and the new one, is stopped. Keeps the epoch.
+        """Adopts a changed voter list, keeping the epoch. The operator asserts that all old and new voters are stopped.
 
         Raises:
             ClusterError: The file is missing, damaged or another node's.
@@ -148,7 +145,7 @@ class EpochStore:
 class SeenEpochStore:
     """The fence: a node follows no master of an earlier epoch than the latest it has followed.
 
-    A missing file counts as "none seen yet": the fence of a node without a memory rests on what the voters say.
+    A missing file counts as "none seen yet": the fence of a node without an epoch file rests on what the voters say.
     """
 
     def __init__(self, path: Path, cluster: str) -> None:

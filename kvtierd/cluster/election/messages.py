@@ -1,7 +1,7 @@
-"""PURE: what voters say to each other, and what an elector wants done.
+"""Election messages, and the effects that an elector returns. Pure.
 
-Every message carries the cluster, the digest of what voters must agree on, and its sender. A message is
-also valid when it comes late, twice or out of order: what must not be believed then is said where it is read.
+Every message carries the cluster name, the configuration digest and the sender. Messages may arrive late,
+duplicated or out of order; their handlers allow for that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Reason = Literal[
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochState:
-    """What a voter must never forget. Written and synced before the answer that it stands for.
+    """A voter's persistent state, synced before the reply that depends on it.
 
     Attributes:
         epoch: The highest epoch it has granted. 0: it has never granted any.
@@ -33,7 +33,7 @@ class EpochState:
         promise_seconds: The longest promise of that epoch that may be running: a restarted voter is silent for that long
             even if the lease in the settings has become shorter.
         incarnation: This voter's own: a number drawn when the file came into being. A voter that lost its file is
-            somebody else to the others, so that nothing it said before, however late it comes, is taken for its word.
+            a new voter to the others, so that its earlier messages are ignored, however late they arrive.
     """
 
     epoch: int = 0
@@ -56,7 +56,7 @@ class HeldLease:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Message:
-    """What all messages have.
+    """The fields common to all messages.
 
     Attributes:
         epoch: What it means differs by message.
@@ -72,7 +72,7 @@ class Message:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Probe(Message):
-    """Would you grant me a lease? Changes nothing, so that a candidate without a chance disturbs nobody."""
+    """A pre-vote request. It changes no state, so a candidate that cannot win disturbs nobody."""
 
     incarnation: int
     lease_seconds: float
@@ -80,12 +80,12 @@ class Probe(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Willing(Message):
-    """Yes, as things are. ``epoch`` is the voter's highest."""
+    """A granted pre-vote. ``epoch`` is the voter's highest."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseRequest(Message):
-    """Promise not to grant a lease to anybody else: a new term, or a renewal when ``epoch`` is the one held."""
+    """Requests a promise not to vote for another node: a new term, or a renewal if ``epoch`` is the one held."""
 
     incarnation: int
     lease_seconds: float
@@ -93,14 +93,14 @@ class LeaseRequest(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant(Message):
-    """Promised. ``idle_seconds``: how long before this term nobody can have held a lease by this voter's promises."""
+    """A granted vote. ``idle_seconds``: time since the last lease that this voter may have backed before this term ended."""
 
     idle_seconds: float
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseRefusal(Message):
-    """No, and why. ``epoch`` is the voter's highest; ``remaining_seconds`` says when asking again makes sense."""
+    """A rejected vote. ``epoch`` is the voter's highest; ``remaining_seconds`` is the delay before a retry."""
 
     reason: Reason
     holder: str = ""
@@ -109,9 +109,9 @@ class LeaseRefusal(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Release(Message):
-    """I never used this epoch, or nothing of mine runs under it any more; I will not use it again.
+    """Releases an epoch: the sender runs nothing under it and will not use it again.
 
-    ``successor`` gets a head start; "" leaves it to whoever comes first.
+    ``successor`` gets a head start; with "" any node may campaign.
     """
 
     incarnation: int
@@ -120,12 +120,12 @@ class Release(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochQuery(Message):
-    """Which is the highest epoch you have granted?"""
+    """Asks for the highest epoch that a voter has granted."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochAnswer(Message):
-    """The highest epoch granted and how long it was promised for, or with ``remembers`` false: I do not know either."""
+    """The highest epoch granted and its promise length. ``remembers`` is false if the voter has no epoch file."""
 
     remembers: bool
     promise_seconds: float
@@ -151,7 +151,7 @@ class Send:
 class Persist:
     """Write and sync this before anything that follows in the list.
 
-    If that fails, nothing that follows may be done and the elector must be thrown away: it already counts on it.
+    If that fails, nothing that follows may be done and the elector must be discarded: it assumes that the write succeeded.
     """
 
     state: EpochState

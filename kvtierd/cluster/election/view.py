@@ -1,4 +1,4 @@
-"""PURE: an election in words, for operators."""
+"""The election's state and refusal reasons, as shown to operators. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Role = Literal["follower", "probing", "requesting", "master"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectorView:
-    """What an operator wants to know.
+    """A snapshot of an elector, for status output.
 
     Attributes:
         epoch: Of the lease that is held, otherwise the highest this voter has granted.

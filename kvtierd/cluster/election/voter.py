@@ -1,8 +1,8 @@
-"""PURE: the voter's side of the election: whom it promises what, and what it refuses.
+"""The voter side of the election: grants and rejects votes. Pure.
 
-A promise to one node is: "until then I grant a lease to nobody else". A master needs promises of a majority, two
-majorities have a voter in common, and that voter gives the second promise only when the first has ended. All that
-makes the election safe on the voters' side is in this module; the candidate's side is in ``elector``.
+A vote is a promise to grant no other node a lease until a given time. A master needs promises from a majority, any
+two majorities share a voter, and that voter makes the second promise only after the first has ended. All voter-side
+safety rules are in this module; the others are in ``candidate``.
 """
 
 from __future__ import annotations
@@ -38,20 +38,19 @@ class Voter:
     def __init__(self, config: ElectorConfig, state: EpochState | None, booted_at_seconds: float) -> None:
         self.config = config
         self.state = state
-        # What it promised before it started is forgotten, but all promises before the one in the file had ended when
-        # that one was given, and that one was given before now. So it acts as if it had given it just now: towards
-        # everybody but its holder it is silent for one promise.
+        # The end of the last promise is not persisted. It was made before now, after all earlier ones had ended, so
+        # it is safe to assume that it was made just now: for one promise length only its holder gets a vote.
         longest = max(config.promise_seconds, state.promise_seconds if state else 0.0)
         self.promise_until_seconds = booted_at_seconds + longest
         self.idle_since_seconds = booted_at_seconds
         self.released = False
         self.reserved_for = ""
         self.reserved_until_seconds = booted_at_seconds
-        self._assumed = True  # the promise is, see above
+        self._assumed = True  # the promise is assumed, not known
         # The running promises of this epoch: for each length, when the last one of that length ends.
         self._promise_ends = {state.promise_seconds: self.promise_until_seconds} if state else {}
 
-    # -- questions
+    # -- queries
 
     def refusal(self, message: Probe | LeaseRequest, now_seconds: float) -> LeaseRefusal | None:
         """Why this cannot be granted, or ``None`` when it can. The caller has compared cluster and digest."""
@@ -74,7 +73,7 @@ class Voter:
             )
         if type(message) is LeaseRequest and (
             message.epoch < state.epoch
-            # One epoch goes to one node, and one that was given back is over: a request for it comes late.
+            # One epoch goes to one node, and one that was released is over: a request for it comes late.
             or (message.epoch == state.epoch and (self.released or not is_holder))
         ):
             return self._refuse(message, "stale-epoch", state.granted_to)
@@ -84,7 +83,7 @@ class Voter:
         """From when on this node's own candidacy is not refused by its own voter.
 
         A promise to itself does not bind it, except one from before it started: a lease of that time may still be in
-        use, and an attempt that is given back must never cut short what protects an earlier lease.
+        use, and an attempt that is released must never cut short what protects an earlier lease.
         """
         state, node = self.state, self.config.node
         own = state is not None and (state.granted_to, state.granted_incarnation) == (node, state.incarnation)
@@ -101,7 +100,7 @@ class Voter:
     # -- answers
 
     def grant(self, request: LeaseRequest, now_seconds: float) -> tuple[Grant, EpochState | None]:
-        """Promises; ``refusal`` was ``None``. The state, when there is one, must be on disk before the answer leaves."""
+        """Grants a request that ``refusal`` passed. A returned state must be persisted before the reply is sent."""
         state, config = self.state, self.config
         assert state is not None
         # The master counts its lease from before this moment, and its clock may be slow while this one is fast.
@@ -142,7 +141,7 @@ class Voter:
         return Willing(config.cluster, config.digest, config.node, self.state.epoch, probe.number)
 
     def remembered(self, query: EpochQuery) -> EpochAnswer:
-        """The answer to a voter without a memory; given at any time, a silent voter knows its epoch too."""
+        """Replies to an epoch query, also during the start-up wait."""
         config, state = self.config, self.state
         remembers, known = state is not None, state or EpochState()
         return EpochAnswer(
@@ -155,10 +154,10 @@ class Voter:
             known.promise_seconds,
         )
 
-    # -- ends
+    # -- ending promises
 
     def release(self, message: Release, now_seconds: float) -> bool:
-        """Ends the promise that the sender gives back. False: it is about another epoch, or another incarnation.
+        """Ends the promise that the sender releases. False: it is about another epoch, or another incarnation.
 
         Since the sender says that nothing runs under this epoch, the time without a lease still counts from before it.
         """
@@ -181,14 +180,14 @@ class Voter:
         return True
 
     def own_lease_ended(self, ended_at_seconds: float) -> None:
-        """This node held the lease and it has run out: the promise to itself has no purpose any more.
+        """This node held the lease and it has expired: the promise to itself has no purpose any more.
 
         It counts as kept until the end of the lease, so that whoever comes next waits for the guard.
         """
         self.promise_until_seconds = ended_at_seconds
 
     def learn(self, epoch: int, incarnation: int, now_seconds: float) -> EpochState:
-        """Takes up the epoch that makes up for a missing file. Its old promises have ended: it was silent until now."""
+        """Adopts a recovered epoch. Earlier promises have expired during the start-up wait."""
         self.state = EpochState(epoch, "", 0, self.config.promise_seconds, incarnation)
         self.promise_until_seconds = self.idle_since_seconds = now_seconds
         self._assumed = False

@@ -1,7 +1,7 @@
-"""Tells the other nodes who the master is, for a coordinator that does not talk with them itself (mode etcd).
+"""Mode etcd: announces the master to the peers, which the etcd coordinator does not contact itself.
 
-The daemon publishes what the master has to say in full; this is for the moments in which that would come too late: the
-first word of a new master, and the end of a lease in a process that was stopped.
+The daemon publishes the full view. This covers the two cases where that would be too late: the start of a term, and
+the expiry of a lease in a process that was frozen.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class Announcer:
-    """Hears every standing of one coordinator, and passes it on to the network of peers."""
+    """Forwards a coordinator's leadership changes to the peer network."""
 
     def __init__(self, network: PeerNetwork) -> None:
         self._network = network
@@ -25,7 +25,6 @@ class Announcer:
         self._greetings: set[asyncio.Task[set[str]]] = set()
 
     def hear(self, leadership: LeadershipState) -> None:
-        """A standing is in force from now on."""
         network = self._network
         network.leadership = leadership
         if leadership.role != "master":
@@ -34,7 +33,7 @@ class Announcer:
             if leadership.master:
                 network.set_hint(leadership.master)
             return
-        # What the board says in this node's name counts no longer than the lease, whoever is late to take it down.
+        # This node's published view is valid only until the lease ends, even if it is withdrawn late.
         network.leader_cache.mine_until_seconds = leadership.until_seconds
         if leadership.epoch == self._said_epoch:
             return

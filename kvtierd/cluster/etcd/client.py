@@ -1,8 +1,7 @@
-"""Talks to one member of an etcd at a time, and to the next one when that fails. Knows nothing of masters.
+"""A minimal etcd client that uses one member at a time and fails over to the next.
 
-One request is one attempt: whoever asks decides what to do when it fails, since a request that failed may still have
-been carried out. A member that does not answer in time loses its connection too: after a cut the kernel would try it
-again only after as long as the cut was.
+Requests are not retried here, because a failed request may still have been applied. A timeout also closes the
+connection: after a partition, TCP's retransmission back-off can last as long as the partition did.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ _ERRORS = (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, OS
 
 
 class EtcdError(Exception):
-    """A member did not do what was asked, or did not say so. The text names the member and is for operators.
+    """A request failed or its outcome is unknown. The text names the member and is for operators.
 
-    ``refused``: it answered that it will not, so nothing was done, and another member would say the same.
+    ``refused``: etcd rejected it, so nothing was applied, and another member would reject it too.
     """
 
     def __init__(self, text: str, *, refused: bool = False) -> None:
@@ -55,7 +54,7 @@ class EtcdError(Exception):
 
 @dataclasses.dataclass(slots=True)
 class Contact:
-    """With one member. ``at_seconds``: when it last answered, ``None``: never."""
+    """The last contact with a member. ``at_seconds`` is ``None`` if it has never answered."""
 
     at_seconds: float | None = None
     problem: str = ""
@@ -103,7 +102,7 @@ class EtcdClient:
         return answer
 
     async def revoke(self, lease: int) -> None:
-        """Gives a lease back that nothing hangs on; when that fails it ends by itself."""
+        """Revokes an unused lease; if that fails, it expires by itself."""
         request = pb.LeaseRevokeRequest(ID=lease)
         with contextlib.suppress(EtcdError):
             await self._ask(lambda channel: stubs.LeaseStub(channel).LeaseRevoke, request)
@@ -146,12 +145,11 @@ class EtcdClient:
             raise EtcdError(f"etcd {endpoint}: {_words(endpoint, error)}") from None
 
     async def close(self) -> None:
-        """Lets go of the connection."""
         channel, self._channel = self._channel, None
         if channel is not None:
             await channel.close(None)
 
-    # -- inside
+    # -- internals
 
     def _open(self) -> grpc.aio.Channel:
         """Raises ``OSError``: a certificate file cannot be read."""
@@ -205,7 +203,7 @@ def _words(endpoint: str, error: Exception) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             return "does not answer"
-        # gRPC tells a failed connection as "failed to connect to all addresses; last error: UNKNOWN: ipv4:...: what".
+        # gRPC reports a failed connection as "failed to connect to all addresses; last error: UNKNOWN: ipv4:...: what".
         details = (error.details() or "").rpartition("last error: ")[2].rpartition(f"{endpoint}: ")[2]
         details = details.removeprefix("etcdserver: ")
         return details or error.code().name

@@ -1,10 +1,9 @@
-"""PURE: the numbers of mode etcd, and how they follow from each other. Seconds are of ``CLOCK_BOOTTIME``.
+"""Parameters of mode etcd and the timings derived from them, in seconds of ``CLOCK_BOOTTIME``. Pure.
 
-The promise that makes it safe: etcd deletes the master's key no earlier than one TTL after it has *received* the request
-that began or renewed the lease, by the clock of etcd's leader, and longer when its leadership changes. The master gives
-up one term after it has *sent* that request, by its own clock. So the key outlives the master when a term by a slow clock
-is no longer than a TTL by a fast one: ``term * (1 + drift) <= ttl * (1 - drift)``. TTLs are whole seconds, so the term is
-what gives way: with a lease of 6 s the TTL is 7 s and the term 5.7 s.
+etcd deletes the master's key no earlier than one TTL after it *received* the grant or renewal, by its leader's
+clock (later if its leader changes). The master steps down one term after it *sent* that request, by its own clock.
+So the key outlives the master if ``term * (1 + drift) <= ttl * (1 - drift)``. TTLs are whole seconds, so the term
+is shortened to fit: a lease of 6 s gives a TTL of 7 s and a term of 5.7 s.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import math
 
 from kvtierd.errors import ClusterError
 
-SHORTEST_TTL_SECONDS = 2  # what etcd makes of less, with its default election timeout
+SHORTEST_TTL_SECONDS = 2  # etcd's minimum with its default election timeout
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -28,7 +27,7 @@ class EtcdConfig:
         endpoints: ``host:port`` of etcd's members.
         prefix: Its keys are under ``<prefix>/<cluster>/``.
         lease_seconds: For how long at most a master may be out of touch.
-        drift: How far a clock's rate may be off, as a part of 1 (the same as between voters, mode lease).
+        drift: How far a clock's rate may be off, as a fraction (the same as between voters, mode lease).
         kill_margin_seconds: By then after the end of its term the guard has killed the MetaService.
 
     Raises:
@@ -45,7 +44,6 @@ class EtcdConfig:
     kill_margin_seconds: float = 1.0
 
     def __post_init__(self) -> None:
-        """Refuses what can never work."""
         if self.node not in self.nodes:
             raise ClusterError(
                 f"this node ({self.node}) is not among the peers: {', '.join(self.nodes)}",
@@ -69,29 +67,29 @@ class EtcdConfig:
 
     @property
     def kill_wait_seconds(self) -> float:
-        """A new master waits so long after its predecessor's key has gone: the guard kills by a clock of its own."""
+        """A new master waits this long after its predecessor's key has gone: the guard kills by a clock of its own."""
         return self.kill_margin_seconds * self.stretch
 
     @property
     def blind_wait_seconds(self) -> float:
-        """It waits so long when etcd does not know whether there was a predecessor."""
+        """It waits this long when etcd does not know whether there was a predecessor."""
         return self.lease_seconds * self.stretch + self.kill_wait_seconds
 
-    # -- times that only decide how soon, never whether it is safe
+    # -- timings that affect liveness, not safety
 
     @property
     def renew_seconds(self) -> float:
-        """A master renews so long after it sent what was granted last; the others look as often."""
+        """The master's renewal interval, and the followers' polling interval."""
         return self.term_seconds(self.ttl_seconds) / 3
 
     @property
     def attempt_seconds(self) -> float:
-        """One request to one member may take so long."""
+        """One request to one member may take this long."""
         return max(0.3, self.lease_seconds / 6)
 
     @property
     def head_start_seconds(self) -> int:
-        """After a switchover only its target may become the master for so long."""
+        """After a switchover only its target may become the master for this long."""
         return max(SHORTEST_TTL_SECONDS, math.ceil(self.lease_seconds / 2))
 
     @property

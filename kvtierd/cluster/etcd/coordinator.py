@@ -1,11 +1,11 @@
-"""Mode etcd: an etcd that the operator runs names the master. See ``etcd_keys`` for what is kept there.
+"""Mode etcd: an etcd that the operator runs names the master. See ``keys`` for what is kept there.
 
-What makes it safe, besides the times in ``etcd_config``:
+What makes it safe, besides the times in ``config``:
 
 - Only this node's own clock ends its term. An etcd that is frozen or cut off keeps a renewal waiting and reports nothing,
   so the end is set when the request is *sent*, and an answer that comes after it revives nothing.
 - A renewal counts only with proof that the right member gave it. A leader of etcd that is stuck (on its disk, say) goes
-  on answering keep-alives while the others have elected another one, who knows nothing of them (etcd issue 15247, mended
+  on answering keep-alives while the others have elected another one, who knows nothing of them (etcd issue 15247, fixed
   in 3.4.31 and 3.5.13). So each keep-alive is followed by a read that a majority of the members must agree to, and the
   raft terms of both answers must be the same: then no other leader had been elected when the keep-alive was handled.
 - The same stuck leader may, once it is back, end leases that it holds for expired. It cannot know those granted since
@@ -58,10 +58,7 @@ def etcd_coordinator(settings: Settings, node: str, **more: Any) -> EtcdCoordina
 
 
 class EtcdCoordinator:
-    """A ``Coordinator``.
-
-    ``client`` may be looked at; its ``contacts`` say how each member answers.
-    """
+    """The ``Coordinator`` of mode etcd. ``client.contacts`` has the health of each member."""
 
     mode = "etcd"
 
@@ -87,9 +84,9 @@ class EtcdCoordinator:
             highest_epoch: The highest that this node has ever followed, of whatever mode; new terms begin above it.
             highest_master: The master of that one.
             held_epoch: Of a MetaService of this node that runs on under its guard, 0 when there is none. Its term goes
-                on even if the node is not fit.
+                on even if the node is not eligible.
             fence: The highest epoch followed and its master, as known now: the other nodes may know better than etcd.
-            heard: Called with every new standing, before whoever runs this.
+            heard: Called with every new leadership state, before whoever runs this.
             boot: Boot id of this host; by default the kernel's.
             client: For tests; by default one for the configured endpoints.
             clock: ``CLOCK_BOOTTIME``.
@@ -116,19 +113,19 @@ class EtcdCoordinator:
         self._problem = ""
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
         self._bell = asyncio.Event()
-        self._lock = asyncio.Lock()  # one conversation with etcd at a time; the watch only rings the bell
+        self._lock = asyncio.Lock()  # one etcd operation at a time; the watch only wakes the loop
         self._alarm: asyncio.TimerHandle | None = None
 
     # -- Coordinator
 
     @property
     def leadership(self) -> LeadershipState:
-        """Where this node stands now; a term that has run out by the clock is over, whoever was busy meanwhile."""
+        """The current state. An expired term counts as lost even if the loop has not run yet."""
         self._expire()
         return self._leadership
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """See ``Coordinator``. Cancelling it leaves the lease to run out, so that a restart can go on with it."""
+        """See ``Coordinator``. Cancelling it leaves the lease to run out, so that a restart can resume it."""
         self._changed = changed
         watch = asyncio.create_task(self._watch())
         try:
@@ -144,7 +141,7 @@ class EtcdCoordinator:
             await asyncio.gather(watch, return_exceptions=True)
 
     def set_fit(self, fit: bool, why: str = "") -> None:
-        """See ``Coordinator``. A master that is not fit any more stays the master."""
+        """See ``Coordinator``. A master that is no longer eligible stays the master."""
         if (fit, why) != (self._fit, self._why_unfit):
             self._fit, self._why_unfit = fit, why
             self._bell.set()
@@ -183,7 +180,6 @@ class EtcdCoordinator:
             await self._release(term, to)
 
     async def promote(self) -> None:
-        """See ``Coordinator``."""
         raise ClusterError(
             "mode etcd elects its master itself",
             hint="name the next one with kvtierctl switchover NODE; [cluster] mode static has promote",
@@ -191,12 +187,11 @@ class EtcdCoordinator:
         )
 
     async def close(self) -> None:
-        """See ``Coordinator``."""
         if self._alarm is not None:
             self._alarm.cancel()
         await self.client.close()
 
-    # -- one look at etcd at a time
+    # -- the main loop
 
     async def _step(self) -> float:
         """Does what is due; seconds until the next one."""
@@ -218,7 +213,7 @@ class EtcdCoordinator:
             return 0.0 if again else max(0.0, sent + self.config.renew_seconds - self._clock())
 
     async def _look(self) -> bool:
-        """Not the master: follows who is, or becomes it. True: something has changed, look again at once."""
+        """Follows the master or campaigns. Returns whether to poll again at once."""
         seen = await self._terms.read()
         self._in_touch_seconds = self._clock()
         holder = seen.holder
@@ -254,7 +249,7 @@ class EtcdCoordinator:
         elif seen.successor not in {"", self.config.node}:
             self._follow("", f"a switchover to {seen.successor} is under way")
         else:
-            if not seen.successor:  # many who ask in the same moment would only make etcd work
+            if not seen.successor:  # jitter, to avoid a thundering herd
                 await asyncio.sleep(random.uniform(0, self.config.attempt_seconds / 20))
             return self._begin(await self._terms.campaign(seen, self._highest_epoch))
         return False
@@ -310,10 +305,10 @@ class EtcdCoordinator:
             raise _unreachable(to, "the lease in etcd has changed meanwhile")
         self._held_epoch = 0
 
-    # -- what follows from it
+    # -- state changes
 
     def _begin(self, term: Term | None) -> bool:
-        """True: look again. One that took too long to come is over already, and its key is there to go on with."""
+        """Starts the term, or returns True to poll again. A term that arrives expired can be resumed from its key."""
         if term is None or self._clock() >= term.until_seconds:
             return True
         self._highest_epoch, self._highest_master = term.holder.epoch, self.config.node
@@ -347,12 +342,12 @@ class EtcdCoordinator:
             self._set_alarm(self._term)
 
     def _expire(self) -> None:
-        """Comes before everything else: a process that was frozen finds answers that its term has not lived to see."""
+        """Expires the term. Runs before any input: a frozen process may wake to replies for an expired term."""
         if self._term is not None and self._clock() >= self._term.until_seconds:
             self._lose(f"its lease was not renewed: {self._problem or 'no answer in time'}")
 
     def _mind_the_fence(self) -> None:
-        """A later epoch that another node was followed in: nobody who knows of it would follow this node's own."""
+        """Steps down if a higher epoch has been followed: nodes that know of it would reject this node's term."""
         epoch, master = self._fence()
         if epoch <= self._highest_epoch:
             return
@@ -395,7 +390,7 @@ class EtcdCoordinator:
             self._changed(leadership)
 
     async def _watch(self) -> None:
-        """Rings the bell when something changes. What it was is read afresh, so nothing depends on this but speed."""
+        """Wakes the loop when a key changes. The loop reads the keys itself, so this affects only latency."""
         while True:
             with contextlib.suppress(EtcdError):
                 async with contextlib.aclosing(self.client.watch(self._keys.watch())) as answers:

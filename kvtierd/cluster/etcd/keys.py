@@ -1,19 +1,19 @@
-"""PURE: what kvtierd keeps in an etcd, and the transactions that change it.
+"""kvtierd's keys in etcd, and the transactions that change them. Pure.
 
 Under ``<prefix>/<cluster>/``:
 
 - ``leader``: the master's name. Its create revision is the epoch. Lives as long as the master's lease.
-- ``boot``: the boot id of the master's host, with the same lease. A restarted kvtierd goes on with its lease by this; two
+- ``boot``: the boot id of the master's host, with the same lease. A restarted kvtierd resumes its lease by this; two
   hosts that were given one name are told apart by it.
-- ``last``: for good, what is known of the last master's MetaService. ``released``: it was stopped before its term ended.
+- ``last``: permanently, what is known of the last master's MetaService. ``released``: it was stopped before its term ended.
   ``held``: it may live for the kill margin after that. ``unsure``: there may be one of a term that etcd knows nothing of,
   and the holder has not waited for its end yet.
 - ``next``: the target of a switchover, for a few seconds. While it is there nobody else becomes the master.
-- ``epoch-base``: added to the create revision, for good. Only there when etcd's revisions had fallen below epochs that
+- ``epoch-base``: added to the create revision, permanently. Only there when etcd's revisions had fallen below epochs that
   the nodes had seen: it was emptied or restored from a backup, or the cluster had another mode before.
 
 etcd's own Election API is not used: its candidates stand in a queue, so the next master could not be chosen, and one
-that is no longer fit would still be next.
+that is no longer eligible would still be next.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Keys:
         self.base = root + b"epoch-base"
 
     def read(self) -> pb.RangeRequest:
-        """Asks for all of them, as a majority of etcd's members has them now."""
+        """A linearizable read of all keys."""
         return pb.RangeRequest(key=self.first, range_end=self.end)
 
     def watch(self) -> pb.WatchRequest:

@@ -1,5 +1,6 @@
-"""What this node asks of etcd to gain, prove, keep and end a term. Each method is one conversation; when, and what
-follows for the node, is the coordinator's business (``etcd``). The keys are in ``etcd_keys``, the times in ``etcd_config``.
+"""The etcd operations that acquire, renew and release a term.
+
+``coordinator`` decides when to call them. The keys are in ``keys``, the timings in ``config``.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 @dataclasses.dataclass(slots=True)
 class Term:
-    """This node's own.
+    """A term held by this node.
 
     Attributes:
         holder: Its key in etcd, as this node knows it.
@@ -38,7 +39,7 @@ class Term:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TermProof:
-    """That a term goes on."""
+    """A confirmed renewal, valid until ``until_seconds``."""
 
     until_seconds: float
 
@@ -48,7 +49,7 @@ class TermOverError(Exception):
 
 
 class Terms:
-    """All methods raise ``EtcdError``: then nothing is known of what was asked."""
+    """Operations on a term. All methods may raise ``EtcdError``, which leaves the outcome unknown."""
 
     def __init__(self, config: EtcdConfig, client: EtcdClient, boot: str, clock: Callable[[], float]) -> None:
         self._config = config
@@ -97,7 +98,7 @@ class Terms:
         )
 
     async def resume(self, holder: KeyHolder, last: str, serve_after_seconds: float | None) -> Term | None:
-        """Goes on with a term of this boot that nobody has ended. ``None``: somebody has, just now.
+        """Resumes a term of this boot that nobody has ended. ``None``: somebody has, just now.
 
         Args:
             holder: The key.
@@ -160,7 +161,7 @@ class Terms:
         return TermProof(sent_seconds + self._config.term_seconds(kept.TTL))
 
     async def tend(self, term: Term) -> None:
-        """Writes what is due; it does not matter to the term when that fails, and is due again next time."""
+        """Changes ``last`` from ``unsure`` to ``held`` after the wait. A failure is harmless and is retried."""
         if term.unsure and self._clock() >= term.serve_after_seconds:
             settled = await self._client.change(self._keys.settle(term.holder))
             term.unsure = not settled.succeeded

@@ -1,4 +1,4 @@
-"""Events on their way between nodes: bounded, and checked like everything else that another node says."""
+"""Converts events to and from protobuf for peers, with size limits and validation."""
 
 from __future__ import annotations
 
@@ -49,6 +49,6 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
 
 
 def _one_line(message: str) -> str:
-    """As the other side takes it: no control characters, not without end."""
+    """Removes control characters and truncates, as the receiver requires."""
     shown = "".join(c if c.isprintable() else " " for c in readable(message))
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

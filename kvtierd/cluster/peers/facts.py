@@ -1,4 +1,4 @@
-"""PURE: what nodes tell each other about themselves, where two of them do not fit together, and how far clocks are apart."""
+"""The facts that nodes exchange in heartbeats, mismatches between them, and clock offset estimation. Pure."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections import deque
 from typing import NamedTuple
 
 KEPT_SAMPLES = 8
-STEP_SECONDS = 0.5  # what two measurements contradict each other by when a clock was set between them
-WRONG_CLOCK_SECONDS = 2.0  # leases do not mind; whoever compares logs of two nodes does
+STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
+WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class HostMemory:
 
 
 class OwnRank(NamedTuple):
-    """A rank of the pool that is a unit's of the node."""
+    """A pool rank and the local unit that owns it."""
 
     rank: int
     unit: str
@@ -49,15 +49,15 @@ class EngineFacts:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What a node says of itself.
+    """The facts that a node reports about itself.
 
     Attributes:
         hash_seed: PYTHONHASHSEED that its engines get. With another one the same prompt has other keys.
         world_size: How many ranks it expects in the pool.
         settings_digest: Of the settings that must agree.
-        role, epoch, master: Its standing.
+        role, epoch, master: Its leadership state.
         uptime_seconds: Of its kvtierd.
-        endpoint_life: The MetaService process that its endpoint reaches; "" for none.
+        endpoint_life: Instance id of the MetaService that its endpoint reaches; "" for none.
         survivors_missing: Its processes that knew the MetaService before and are not back yet.
         clean_epoch: The last epoch that it ended as the master in order, with nothing in flight; 0 for none.
         memory: Of its host; ``None``: not known (yet).
@@ -108,10 +108,10 @@ class _Sample(NamedTuple):
 
 
 class ClockOffset:
-    """How far a peer's wall clock is ahead, from the times of questions and answers.
+    """Estimates a peer's wall clock offset, as NTP does.
 
-    The four times of one exchange give an offset that is wrong by at most half the time on the way; of the last few
-    the one with the shortest way counts.
+    The four timestamps of an exchange give an offset accurate to half the round trip. Of the recent samples, the
+    one with the shortest round trip is used.
     """
 
     def __init__(self) -> None:
@@ -121,9 +121,9 @@ class ClockOffset:
         """Takes an exchange into account.
 
         Args:
-            asked: Wall clock here when the question left.
+            asked: Wall clock here when the request was sent.
             received, sent: Wall clock there when it arrived and when the answer left.
-            elapsed_seconds: From question to answer, by a clock here that is not set.
+            elapsed_seconds: Round-trip time, by a clock here that is not set.
         """
         delay = elapsed_seconds - (sent - received)
         if not 0.0 <= delay <= elapsed_seconds + WRONG_CLOCK_SECONDS:
@@ -147,7 +147,7 @@ class ClockOffset:
         return min((sample.delay_seconds for sample in self._samples), default=0.0) / 2
 
     def problem(self) -> str:
-        """In words, when it is so far off that it should be looked at."""
+        """A warning if the offset is too large, else ""."""
         offset = self.seconds
         if offset is None or abs(offset) - self.error_seconds <= WRONG_CLOCK_SECONDS:
             return ""

@@ -1,6 +1,6 @@
-"""Connections that never came to a call: gRPC refuses a caller without a right certificate before any of our code.
+"""Counts failed TLS handshakes, which gRPC does not report.
 
-What can be seen is that a handshake began (the server asks for its certificate then) and that no call followed.
+They are inferred from handshakes that began (gRPC fetched the server certificate) and were not followed by a call.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ STRANGER = "(unknown)"
 
 
 class Handshakes:
-    """Compares how many began with how many callers came.
+    """Compares the number of handshakes with the number of callers.
 
     Args:
         begun: How many handshakes have begun so far.
@@ -41,13 +41,13 @@ class Handshakes:
         self._callers[address] = None
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
+        """Runs until cancelled."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             self.look()
 
     def look(self) -> None:
-        """Those that had begun when this was called the last time have had their time."""
+        """Counts as failed the handshakes that began before the previous check and have made no call."""
         missing = self._before - self._arrived
         self._before = self._begun()
         for _ in range(min(missing - self._noted, 1000)):

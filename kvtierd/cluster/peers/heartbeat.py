@@ -1,8 +1,7 @@
-"""Says hello to other nodes from time to time: each learns what the other is, what time it has, and the newer view.
+"""Periodic heartbeats (the ``Hello`` RPC) that exchange node facts, wall clock time and the newest view.
 
-In a small cluster everybody greets everybody. In a large one a node greets the master and a few others in turn, and less
-often, so that what it costs a node, the master too, does not grow with the cluster; news still gets around since every
-greeting carries it.
+In a small cluster every node contacts every other. In a large one a node contacts the master and a few others in
+turn, less often, so the load per node does not grow with the cluster. Views still spread by gossip.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ def round_seconds(nodes: int) -> float:
 
 
 class Heartbeat:
-    """One node's greetings.
+    """Sends this node's heartbeats.
 
     Args:
         links: By name, all peers.
-        facts: What this node says of itself.
+        facts: This node's facts.
     """
 
     def __init__(
@@ -56,13 +55,13 @@ class Heartbeat:
         self._turn: list[str] = []
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
+        """Runs until cancelled."""
         while True:
             await self.greet(self._next())
             await asyncio.sleep(self._round_seconds * random.uniform(0.75, 1.25))
 
     async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
-        """Greets these peers; those that answered. Their views are on the board then."""
+        """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
         gate = asyncio.Semaphore(AT_ONCE)
 
         async def one(name: str) -> str:
@@ -89,7 +88,7 @@ class Heartbeat:
         return True
 
     def _next(self) -> list[str]:
-        """Whom to greet in this round."""
+        """The peers to contact in this round."""
         if len(self._links) <= SMALL_CLUSTER:
             return list(self._links)
         if len(self._turn) < OTHERS_PER_ROUND:

@@ -1,8 +1,7 @@
-"""The newest view of the cluster that this node has: from itself when it is the master, otherwise from any peer.
+"""Caches the newest cluster view: this node's own if it is the master, otherwise one from any peer.
 
-Every node serves what its board holds to whoever asks, so a node that cannot reach the master learns of it from the
-others. A later epoch replaces an earlier one, never the other way round; within an epoch the master counts its
-changes.
+Every node serves its cached view, so a node that cannot reach the master learns of it from others. Views are
+ordered by epoch, then by the master's revision within the epoch; an older one never replaces a newer one.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ BARE = 0  # revision of a view of which only epoch and master are known
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CachedView:
-    """What is on the board: a view (``None``: no master is known) and its revision within the epoch."""
+    """A view (``None``: no master is known) and its revision within the epoch."""
 
     view: ClusterView | None = None
     revision: int = BARE
@@ -35,16 +34,16 @@ class CachedView:
 
 
 class LeaderCache:
-    """One node's board. All calls come from one asyncio loop.
+    """The newest view known to this node. All calls come from one asyncio loop.
 
     Args:
         node: This node.
         peers: All nodes of the cluster; a view that names another one as the master is refused.
 
     Attributes:
-        posted: What is on it.
-        listeners: Called when that changes, and when this node is no longer the one who says it.
-        mine_until_seconds: This node's lease: what it published counts as a master's word until then.
+        entry: The cached view.
+        listeners: Called when that changes, and when this node withdraws its own view.
+        mine_until_seconds: This node's lease: its published view is valid until then.
         on_conflict: Called with a view of the same epoch that names another master, and who offered it.
     """
 
@@ -80,17 +79,14 @@ class LeaderCache:
         return self._mine and self._now() < self.mine_until_seconds
 
     def age_seconds(self) -> float:
-        """How long ago the master itself said so, as far as is known here; 0 on the master."""
+        """Time since the master last confirmed the view; 0 on the master."""
         since = self.mine_until_seconds if self._mine else self._confirmed_seconds
         return max(0.0, self._now() - since)
 
     # -- on the master
 
     def publish(self, view: ClusterView) -> bool:
-        """Posts this node's own view. False: a later epoch is known, or this epoch is somebody else's; then nothing is.
-
-        Publishing what is posted already does nothing.
-        """
+        """Stores this node's own view; idempotent. False if a higher epoch, or another master of this epoch, is known."""
         current = self.posted.view
         if current is not None and (
             view.epoch < current.epoch or (view.epoch == current.epoch and view.master != current.master)
@@ -113,13 +109,13 @@ class LeaderCache:
     # -- from elsewhere
 
     def seed(self, epoch: int, master: str, why: str) -> None:
-        """What this node remembers from before its start: just epoch and master, nobody has confirmed it yet."""
+        """Stores an epoch and master that the master has not confirmed yet, such as those restored at start-up."""
         if epoch > self.posted.order[0]:
             self._confirmed_seconds = self._now() - UNCONFIRMED_SECONDS
             self._post(ClusterView(epoch, master, why=why), BARE)
 
     def offer(self, view: ClusterView | None, revision: int, age_seconds: float, source: str) -> bool:
-        """A peer says this. Whether it is news; if not it may still confirm what is posted."""
+        """Handles a peer's view and returns whether it is newer. An equal one refreshes the age."""
         if view is None:
             return False
         if view.master not in self._peers:
@@ -156,7 +152,7 @@ class LeaderCache:
         return True
 
     async def changed(self, since: CachedView, seconds: float) -> CachedView:
-        """What is posted when it is no longer ``since``, or when the time is up."""
+        """Waits until the entry differs from ``since``, for at most ``seconds``, and returns it."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while self.posted is since:
@@ -164,7 +160,7 @@ class LeaderCache:
         return self.posted
 
     def _note_lower(self, view: ClusterView, revision: int, source: str, current_epoch: int) -> None:
-        """A peer that has just not heard yet is nothing to log; one that has known better, or believes in itself, is."""
+        """Logs a stale view only if the peer claims to be the master or has reported a higher epoch before."""
         believes = view.master == source and revision > BARE
         if believes or view.epoch < self._highest_of.get(source, 0):
             why = f"it offers epoch {view.epoch} with {view.master} as the master; epoch {current_epoch} is known here"

@@ -1,4 +1,4 @@
-"""One peer as this node reaches it: one channel, and what is known from talking through it."""
+"""The gRPC client for one peer, with its last contact, facts and error."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class PeerLink:
         self._metadata = ((SENDER_KEY, node),)
 
     def met(self, facts: NodeFacts | None = None) -> None:
-        """It has answered, or called here."""
+        """Records a reply or a call from the peer."""
         self.last_contact_seconds = self._now()
         if facts is not None:
             self.facts, self.facts_at_seconds = facts, self._now()
@@ -192,7 +192,7 @@ class PeerLink:
     async def watch(self, timeout_seconds: float) -> AsyncGenerator[Offer]:
         """The peer's views, newest first and then each change; ends with an error when the time is up at the latest.
 
-        Close it (``aclosing``) to hang up.
+        Close it (``aclosing``) to disconnect.
         """
         request = pb.WatchRequest(cluster=self._cluster, sender=self._node)
         call = (await self._stub()).WatchView(request, timeout=timeout_seconds, metadata=self._metadata)
@@ -210,12 +210,12 @@ class PeerLink:
             call.cancel()
 
     async def close(self) -> None:
-        """Hangs up; the next call connects again (with new certificates, if they have been renewed)."""
+        """Disconnects; the next call connects again (with new certificates, if they have been renewed)."""
         channel, self._channel, self._methods = self._channel, None, None
         if channel is not None:
             await channel.close(None)
 
-    # -- inside
+    # -- internals
 
     async def _stub(self) -> Any:
         generation = self._security.generation
@@ -263,7 +263,7 @@ class PeerLink:
         self.calls[f"{method} failed"] += 1
         if code == "cluster.refused":
             self.met()
-        if not (method == "WatchView" and cause == "timeout"):  # streams are opened anew from time to time
+        if not (method == "WatchView" and cause == "timeout"):  # streams are reopened from time to time
             self.problem = why
             self._refusals.note(self.name, f"call-{cause}", why, what="call to a peer failed")
         return ClusterError(
@@ -284,7 +284,7 @@ _REFUSED = {
 
 
 def explain(error: grpc.aio.AioRpcError, timeout_seconds: float) -> tuple[str, str, str]:
-    """A failed call as (code of ours, cause in a word, why in words)."""
+    """Classifies a failed call as (error code, short cause, explanation)."""
     status, details = error.code(), (error.details() or "").strip()
     if status == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "cluster.unreachable", "timeout", f"no answer within {timeout_seconds:g} s"

@@ -1,4 +1,4 @@
-"""This node's part in the network of peers, put together: links, board, server, view stream, greetings."""
+"""Assembles this node's peer networking: links, leader cache, server, view stream and heartbeats."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class PeerNetwork:
 
     Args:
         settings: ``[cluster]``; its peers contain this node.
-        facts: What this node says of itself; role, epoch and master are filled in from ``leadership``.
+        facts: This node's facts; role, epoch and master are filled in from ``leadership``.
         host: Where to listen; default: this node's address in the settings.
-        greet_seconds: Between two rounds of greetings.
+        greet_seconds: Between two heartbeat rounds.
 
     Attributes:
         leadership: Set by whoever runs the coordinator, for the facts.
@@ -113,14 +113,14 @@ class PeerNetwork:
         )
 
     async def run(self) -> None:
-        """Listens, follows the view and greets until it is cancelled."""
+        """Runs the server, the view stream and the heartbeats until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._serve())
             tasks.create_task(self.stream.run())
             tasks.create_task(self.heartbeat.run())
 
     async def close(self) -> None:
-        """Stops listening and hangs up. ``run`` has been cancelled before."""
+        """Stops listening and disconnects. ``run`` has been cancelled before."""
         await self.server.close()
         await close_all(list(self.links.values()))
 
@@ -135,7 +135,7 @@ class PeerNetwork:
         return await self.links[to].elect(message, timeout_seconds)
 
     async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
-        """Tells these peers the news and learns theirs; those that answered."""
+        """Exchanges facts and views with these peers. Returns those that replied."""
         return await self.heartbeat.greet(names, timeout_seconds)
 
     async def reach(self, name: str, seconds: float) -> bool:
@@ -208,7 +208,7 @@ class PeerNetwork:
     # -- what the daemon shows
 
     def facts(self) -> NodeFacts:
-        """What this node says of itself now."""
+        """This node's facts now."""
         leadership = self.leadership
         return dataclasses.replace(
             self._facts(),

@@ -1,7 +1,6 @@
-"""What was refused, by peer and cause: every time counted, logged once.
+"""Counts refused calls by peer and cause, and logs each pair once.
 
-A peer that does something wrong does it again and again; a log full of it would hide everything else. A pair that has
-been quiet for a while is logged again when it comes back.
+A faulty peer repeats its error and would flood the log. A pair is logged again after a quiet period.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import structlog
 from kvtierd.cluster.clock import boottime_seconds
 
 QUIET_SECONDS = 600.0
-MAX_PAIRS = 512  # whoever makes names up gets no more memory than that
+MAX_PAIRS = 512  # bounds memory when callers invent names
 OTHERS = "(others)"
 
 _log = structlog.get_logger(__name__)
@@ -29,7 +28,7 @@ class Refusals:
 
     @property
     def counts(self) -> Mapping[tuple[str, str], int]:
-        """By peer (or address, of a stranger) and cause."""
+        """Counts by peer (or address, for an unauthenticated caller) and cause."""
         return self._counts
 
     def note(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:

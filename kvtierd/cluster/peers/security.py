@@ -1,4 +1,4 @@
-"""What the peers' server and links need of certificates (``tls.PeerTls``); tests have others."""
+"""The TLS interface used by the peer server and links; ``certificates.tls.PeerTls`` implements it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class PeerSecurity(Protocol):
         ...
 
     def channel(self, peer: str, *, options: Sequence[tuple[str, Any]] = ()) -> grpc.aio.Channel:
-        """A channel to a listed peer, which nobody else can answer on."""
+        """An authenticated channel to a configured peer."""
         ...
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:

@@ -1,7 +1,7 @@
-"""The server that the other nodes of the cluster talk to, with the standard health service beside it.
+"""The gRPC server for peers, with the standard health service.
 
-It trusts nobody further than needed: only nodes that the settings list and the certificate names get in, messages,
-streams and calls are bounded, and a refusal is logged once per peer and cause.
+It accepts only configured nodes with a matching certificate, limits message size, streams and call rate, and logs a
+refusal once per peer and cause.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _log = structlog.get_logger(__name__)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HolderChange:
-    """What a master wants of a node: one more pool holder, or one that was added away.
+    """The master's request to add a pool holder, or to remove an added one.
 
     Attributes:
         sender: The master, as it says, and by its certificate.
@@ -84,7 +84,7 @@ class HolderChange:
 
 @dataclasses.dataclass(slots=True)
 class RpcHandlers:
-    """Who answers in this node; what is ``None`` is refused: this way of naming a master has no such thing."""
+    """The callbacks behind the RPCs. An RPC whose handler is ``None`` in this mode is refused."""
 
     facts: Callable[[], NodeFacts]
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
@@ -95,7 +95,7 @@ class RpcHandlers:
 
 
 class _Allowance:
-    """How many calls a peer may still make: so many at once, so many a second."""
+    """Limits one peer's call rate."""
 
     def __init__(self, now: float) -> None:
         self._left, self._at = BURST_CALLS, now
@@ -161,7 +161,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
-        # The cluster's name and the digest are the elector's business: it answers why it does not count this vote.
+        # The cluster's name and the digest are checked by the elector: it answers why it does not count this vote.
         peer = await self._admit(context, request.sender)
         if self._handlers.elect is None:
             await self._refuse(context, peer, "no-elections", "this node takes no part in elections")
@@ -195,7 +195,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         if self._handlers.apply_plan is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
-            # A caller that hangs up must not leave the new epoch half taken.
+            # A cancelled call must not leave the transfer partially applied.
             epoch = await asyncio.shield(
                 asyncio.ensure_future(self._handlers.apply_plan(peer, request.epoch))
             )
@@ -239,7 +239,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort(context, peer, error)
         try:
-            # A caller that hangs up must not leave it half done.
+            # A cancelled call must not leave the change partially applied.
             unit, memory_bytes = await asyncio.shield(
                 asyncio.ensure_future(self._handlers.change_holders(change))
             )
@@ -249,7 +249,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)
-        # Everybody's stream ends when the others' grow too many is no rule; each peer's own are bounded.
+        # Streams are limited per peer, so one peer cannot displace another's.
         over = asyncio.Event()
         mine = self.streams.setdefault(peer, [])
         mine.append(over)
@@ -266,7 +266,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                         peer, "slow", f"it has not taken a view for {SLOW_SECONDS:g} s; its stream is ended"
                     )
                     return
-                # Not all at the same moment: watchers that came at once would make a wave every few seconds.
+                # Jitter, so that watchers that connected together are not served in bursts.
                 await self._leader_cache.changed(posted, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
         finally:
             mine.remove(over)
@@ -279,10 +279,10 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
         )
 
-    # -- the door
+    # -- admission
 
     async def _admit(self, context: Context, claimed: str, cluster: str | None = None) -> str:
-        """The caller's name, or the end of the call."""
+        """Authenticates and rate-limits the caller. Returns its name or aborts the call."""
         self._handshakes.arrived(context.peer())
         try:
             peer = self._security.identify(context.auth_context(), claimed)
@@ -334,7 +334,7 @@ _WRONG = {
 
 
 class _Health(health_async.HealthServicer):  # type: ignore[misc]  # it has no types
-    """The standard service; whoever asks it has come to a call too."""
+    """The standard health service; its callers count as successful handshakes."""
 
     def __init__(self, handshakes: Handshakes) -> None:
         super().__init__()

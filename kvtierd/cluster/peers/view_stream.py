@@ -1,7 +1,7 @@
-"""How a node that is not the master follows the view: from the master if it can, otherwise from any peer that has it.
+"""Streams the cluster view to a follower, from the master or else from any peer.
 
-One stream at a time. When it ends the last view stays and grows old, and the next peer is tried: the master first,
-then voters, then anybody, each no sooner than its own back-off allows.
+One stream is open at a time. When it ends, the cached view ages and the next peer is tried: the master, then
+voters, then the rest, each with its own back-off.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from kvtierd.cluster.peers.link import Offer, PeerLink
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
 from kvtierd.errors import ClusterError
 
-STREAM_SECONDS = 600.0  # then it is opened anew; every call has a deadline
+STREAM_SECONDS = 600.0  # then it is reopened; every call has a deadline
 FIRST_BACKOFF_SECONDS = 0.2
 LONGEST_BACKOFF_SECONDS = 10.0
 IGNORANT_SECONDS = 2.0  # as long as no master is known no peer is watched for longer
-IDLE_SECONDS = 5.0  # looks again this often when nothing calls for it sooner
+IDLE_SECONDS = 5.0  # polling interval when nothing wakes the loop
 
 
 class ViewStream:
@@ -66,11 +66,10 @@ class ViewStream:
         leader_cache.listeners.append(self._wake.set)
 
     def look_again(self) -> None:
-        """The hint has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
+        """Runs until cancelled."""
         while True:
             target = "" if self._leader_cache.mine else self._choose()
             if target:
@@ -111,7 +110,7 @@ class ViewStream:
         return min(IDLE_SECONDS, max(0.05, min(self._retry_seconds.values()) - self._now()))
 
     def _patience_seconds(self, target: str) -> float:
-        """How long to wait for word from ``target``: no longer than until the master may be tried again."""
+        """The read timeout for ``target``, capped at the next retry of the master."""
         master = self._master()
         if master in {"", target} or self._is_due(master):
             return self._silence_seconds

@@ -1,7 +1,6 @@
-"""What goes between nodes: limits, timings, and the way from values to protobuf and back.
+"""The peer protocol's limits, gRPC options and protobuf conversions.
 
-Whoever sends is known by its certificate, but may be broken all the same: numbers out of range and texts without end
-are refused here, so that nothing behind has to expect them.
+An authenticated peer may still be faulty, so numbers and strings are validated here, once for all callers.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.so_reuseport", 0),  # or two daemons could share the port and each get half of the calls
     ("grpc.max_concurrent_streams", 16),  # a connection
     ("grpc.server_handshake_timeout_ms", 5000),
-    # Clients ping often by our own choice; by default a server takes that for abuse and hangs up.
+    # Clients ping often by our own choice; by default a server takes that for abuse and disconnects.
     ("grpc.http2.max_ping_strikes", 0),
     # Followers find a dead master, so a server need not be quick in finding dead followers.
     ("grpc.keepalive_time_ms", 20_000),
@@ -282,7 +281,7 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
 
 
 def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
-    """What a node says of itself.
+    """The facts that a node reports about itself.
 
     Raises:
         ClusterError: ``cluster.malformed``.
@@ -339,7 +338,7 @@ def text(what: str, value: str) -> str:
 
 
 def few(what: str, values: Sequence[_T], most: int) -> Sequence[_T]:
-    """No more than there can be."""
+    """Validates the length of a repeated field."""
     if len(values) > most:
         raise malformed(f"{len(values)} {what}")
     return values
@@ -360,7 +359,7 @@ def epoch(what: str, value: int) -> int:
 
 
 def permitted(what: str, value: float) -> float:
-    """For how long something may go on by another node's word."""
+    """Validates the duration of a permit from another node."""
     if not 0.0 < seconds(what, value) <= LONGEST_PERMIT_SECONDS:
         raise malformed(f"{what} = {value}")
     return value

@@ -1,7 +1,7 @@
-"""TLS between endpoints: contexts from three PEM files, made anew when a file changes; why a handshake failed.
+"""TLS contexts for hops, reloaded when a PEM file changes, and classification of handshake errors.
 
-TLS 1.3 only, both sides with certificates, no resumption: a resumed session would not look at the certificate again.
-Names are checked by ``names.speaks_for`` after the handshake and not by ``ssl``: the asking side is named in the hello.
+TLS 1.3 with mutual authentication and without resumption, which would skip certificate verification. Names are
+checked after the handshake, because the connecting node names itself in the hello.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Certificates:
     """The contexts of this node.
 
     ``problem`` says why the files could not be read the last time, and is empty when they could; what was read before
-    that stays in use. Files are looked at once a second at most, when a connection is made.
+    that stays in use. Files are checked once a second at most, when a connection is made.
     """
 
     def __init__(self, files: HopTlsFiles) -> None:

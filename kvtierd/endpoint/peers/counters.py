@@ -1,4 +1,4 @@
-"""What came from other nodes: links and bytes for each peer, and who was refused why. Pure."""
+"""Per-peer counters of inbound links, bytes and refusals. Pure."""
 
 from __future__ import annotations
 
@@ -57,7 +57,6 @@ class HopRefusals:
         return True
 
     def as_dict(self) -> dict[str, int]:
-        """How many, by reason."""
         return dict(sorted(self.by_reason.items()))
 
 

@@ -1,20 +1,22 @@
-"""What two endpoints say to each other before the bytes of a client pass. Pure.
+"""The handshake between two endpoints that precedes a client's bytes. Pure.
 
-One port for everything; ALPN ``kvtierd-hop/1``. The node whose client wants to reach the MetaService connects and
-sends one hello; the master's endpoint answers once and, unless the verdict is ``ACCEPTED``, closes. After that the
-connection carries exactly what the client and the MetaService (or its config store) say.
+All hops use one port, with ALPN ``kvtierd-hop/1``. The client's node connects and sends one hello. The master's
+endpoint replies once and closes unless the verdict is ``ACCEPTED``. After that the connection carries the traffic
+between the client and the MetaService (or its config store) unchanged.
 
-A hello is 152 bytes, big-endian: magic ``kvth``, version u8 (1), port u8 (1 meta, 2 config store), flags u16 (1: the
-client had joined before; 2: a question and no client), epoch u64, era u64, cluster and node as UTF-8 in 64 bytes each,
-padded with zeros. An answer is 32 bytes: magic ``kvta``, version u8, verdict u8, two bytes of zero, the answering side's
-epoch u64, life u64, era u64.
+A hello is 152 bytes, big-endian: magic ``kvth``, version u8 (1), port u8 (1 meta, 2 config store), flags u16 (1:
+the client had joined before; 2: a health check without a client), epoch u64, connection generation u64, cluster and
+node as UTF-8 in 64 zero-padded bytes each. A reply is 32 bytes: magic ``kvta``, version u8, verdict u8, two zero
+bytes, the replying side's epoch u64, instance id u64, connection generation u64.
 
-*Life* is another number for another MetaService process: lookups wait for a purge then. *Era* is another number after
-all links to the MetaService broke together (the master's endpoint was restarted, or cut them all). Why it counts,
-measured on MemCache 1.3.0: when the link of one process that brings memory breaks, the config store tells all others,
-and they let go of its memory for ever. If that process comes back, the MetaService places values in its memory that
-nobody can write or read, until the segment is full of them. With all links broken at once nobody is told, and
-everything goes on. So the hello names the era of such a process's last link, and within the same era it may not return.
+The *instance id* changes with the MetaService process; lookups then wait for a purge. The *connection generation*
+changes when all links to the MetaService break together (the master's endpoint restarted or cut them).
+
+Measured on MemCache 1.3.0: when one memory provider's link breaks, the config store notifies all other ranks, which
+release its memory permanently. If that process reconnects, the MetaService fills its segment with values that
+nobody can write or read. When all links break at once, nobody is notified and the pool keeps working. So the hello
+carries the generation of a provider's last link, and a provider that reconnects within the same generation is
+*fenced*.
 """
 
 from __future__ import annotations
@@ -53,10 +55,10 @@ class HopVerdict(enum.IntEnum):
     META_SILENT = 5  # it is master and its MetaService does not answer, or was not asked yet
     OTHER_CLUSTER = 6
     UNKNOWN_PEER = 7  # not listed, or the certificate is somebody else's
-    NOT_ADMITTED = 8  # a newcomer, and survivors come first
+    NOT_ADMITTED = 8  # a new client, and survivors come first
     TOO_MANY = 9
     OTHER_VERSION = 10
-    LATE_RETURN = 11  # a process that brings memory, back in the same era
+    LATE_RETURN = 11  # a memory provider reconnecting in the same connection generation
 
     @property
     def reason(self) -> str:
@@ -70,7 +72,7 @@ class HopProtocolError(ValueError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hello:
-    """What the asking endpoint says of itself and of its client. ``era`` 0: nothing keeps this client from coming."""
+    """The connecting endpoint's request. With ``connection_generation`` 0 the client is never fenced."""
 
     port: Port
     epoch: int
@@ -81,7 +83,6 @@ class Hello:
     question: bool = False
 
     def encode(self) -> bytes:
-        """152 bytes."""
         flags = _JOINED * self.joined | _QUESTION * self.question
         names = self.cluster.encode(), self.node.encode()
         return _HELLO.pack(_HELLO_MAGIC, VERSION, self.port, flags, self.epoch, self.era, *names)
@@ -110,7 +111,7 @@ class Hello:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HopReply:
-    """What the asked endpoint says: a verdict (a plain number if it is newer than this code), its epoch, life and era."""
+    """The reply to a hello. ``verdict`` is a plain number, since a newer peer may send an unknown one."""
 
     verdict: int
     epoch: int
@@ -118,7 +119,6 @@ class HopReply:
     era: int = 0
 
     def encode(self) -> bytes:
-        """32 bytes."""
         return _ANSWER.pack(_ANSWER_MAGIC, VERSION, self.verdict, 0, self.epoch, self.life, self.era)
 
     @classmethod
@@ -131,7 +131,6 @@ class HopReply:
 
     @property
     def reason(self) -> str:
-        """The verdict in words."""
         try:
             return HopVerdict(self.verdict).reason
         except ValueError:

@@ -1,12 +1,10 @@
-"""The master's side of a hop: takes links from other nodes' endpoints and relays them to the MetaService of this host.
+"""The master's side of a hop: accepts links from other endpoints and relays them to the local MetaService.
 
-Who comes in: a listed peer with a certificate of its own, of this cluster, with the epoch that this endpoint was told.
-The master's mode holds for every node: requests on data from peers are held, answered as misses or passed on as those
-of its own clients are, so that a quiesce or a purge does not depend on what other nodes have heard of it. So do the
-master's closed doors: newcomers of any node wait until the master admits all.
+It accepts configured peers of this cluster with a matching certificate and the assigned epoch. The master's mode
+and admission apply to peers' clients as to its own, so a quiesce or purge does not depend on other nodes knowing of
+it.
 
-Everything is bounded: connections that have not said who they are, links of one peer, the bytes and the time of a
-hello.
+Unauthenticated connections, links per peer, and the size and duration of a hello are all limited.
 """
 
 from __future__ import annotations
@@ -40,12 +38,12 @@ from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 
 _log = logging.getLogger(__name__)
-MAX_UNKNOWN = 256  # connections that have not yet said who they are
+MAX_UNKNOWN = 256  # connections that are not authenticated yet
 MAX_UNKNOWN_PER_HOST = 128
 ROOM_FOR_QUESTIONS = 8
 LISTEN_AGAIN_SECONDS = 1.0
 LOCAL_DIAL_SECONDS = 1.0
-_NEVER_SECONDS = 1e9  # the node whose client waits decides what is silence
+_NEVER_SECONDS = 1e9  # the client's own endpoint applies the timeouts
 
 
 class _Refusal(Exception):  # noqa: N818
@@ -57,7 +55,7 @@ class _Refusal(Exception):  # noqa: N818
 
 
 class _Doorstep(Receiver):
-    """A connection that has not said who it is."""
+    """An accepted connection that is not authenticated yet."""
 
     def __init__(self, host: str) -> None:
         self.host = host
@@ -126,7 +124,6 @@ class InboundStore(ClientConnection):
         self.counters = ClientCounters()
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the peer."""
         self.counters.bytes_from_client += len(data)
         super().data_received(data)
 
@@ -174,7 +171,7 @@ class PeerGate:
         self._unknown: dict[_Doorstep, asyncio.Task[None]] = {}
         self.links: set[InboundMeta | InboundStore] = set()
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Takes links until it is cancelled."""
@@ -226,7 +223,7 @@ class PeerGate:
             self.drop(only=name)
             del self._rows[name]
 
-    # -- the door --------------------------------------------------------------------------------
+    # -- admission -------------------------------------------------------------------------------
 
     def _arrived(self, accepted: socket.socket, host: str) -> None:
         doorstep = _Doorstep(host)
@@ -403,13 +400,12 @@ class PeerGate:
         if self._refusals.count(reason, sender, time.monotonic()):
             _log.warning("refused a link from %s: %s (said once an hour)", sender, reason)
 
-    # -- what connections tell -------------------------------------------------------------------
+    # -- ConnectionEvents ------------------------------------------------------------------------
 
     def opened(self, connection: ClientConnection) -> None:
-        """Accepted: all was done before."""
+        """Nothing to do: the link was admitted before it was opened."""
 
     def gone(self, connection: ClientConnection) -> None:
-        """A link is over."""
         inbound = cast("InboundMeta | InboundStore", connection)
         if inbound in self.links:
             self.links.discard(inbound)

@@ -1,8 +1,8 @@
-"""The names in a node's certificate. Pure: whoever issues certificates and whoever checks them use this.
+"""The DNS names in a node's certificate, for both issuing and verification. Pure.
 
-A node's certificate carries the DNS names ``<node>`` and ``<node>.<cluster>.kvtierd`` and its IP address. The long
-name is what counts: an authority that signs for two clusters must not make a node of one a node of the other. A
-certificate from elsewhere, which has no name under ``.kvtierd``, may speak for the node whose plain name it carries.
+A certificate carries ``<node>``, ``<node>.<cluster>.kvtierd`` and the IP address. The long name is the one
+verified, so that two clusters can share a CA. An externally issued certificate without a ``.kvtierd`` name is
+matched by the plain name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a ``Link`` is told, is, and asks for: modes, states, actions, durations. Pure."""
+"""The modes, states, actions and timings of a ``Link``. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import enum
 
 
 class Mode(enum.StrEnum):
-    """What the whole endpoint does with requests on data. Registration traffic always passes."""
+    """What the whole endpoint does with data requests. Registration traffic always passes."""
 
     SERVE = "serve"
     QUIESCE = "quiesce"  # requests are held for a moment, then answered as misses
@@ -15,7 +15,7 @@ class Mode(enum.StrEnum):
 
 
 class LinkState(enum.Enum):
-    """See the module's diagram."""
+    """See the diagram in ``link``."""
 
     RELAY = enum.auto()
     ORPHAN = enum.auto()
@@ -77,12 +77,12 @@ Action = SendClient | SendServer | FinishClient | DropServer | RetireServer | Cl
 class LinkTimes:
     """Durations in seconds; the defaults are what worked with real clients."""
 
-    silence: float = 0.9  # calls on data in flight and not a byte from the server
+    silence: float = 0.9  # data requests in flight and not a byte from the server
     registration_silence: float = 10.0  # then the connection is given up; registration may take seconds
     hold: float = 0.08  # longest time a request is held in quiesce: a miss costs less than a wait
     settle: float = 0.005  # between the handshake and the first carried answer
     quiet_gap: float = 0.010  # nothing in flight and nothing heard: a good moment for FIN
     force_after: float = 0.3  # no quiet moment came: withhold answers
     withhold: float = 0.015  # until every thread of the client waits
-    missing: float = 0.15  # a number given out and not seen for so long will not come
+    missing: float = 0.15  # a number given out and not seen for this long will not come
     linger: float = 0.5  # after FIN: listen for requests that crossed it

@@ -45,13 +45,12 @@ class MetaConnection(ClientConnection):
         self.regulate()
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the client."""
         link, server = self.link, self.server
         if link is None:
             super().data_received(data)
             return
         if server is not None and link.passes_from_client(data):
-            server.write(data)  # on its way first, written down behind it
+            server.write(data)  # send first, account afterwards
             link.client_data(data, time.monotonic())
         else:
             self.run(link.client_data(data, time.monotonic()))
@@ -59,7 +58,6 @@ class MetaConnection(ClientConnection):
             self.regulate()
 
     def server_data(self, data: bytes) -> None:
-        """Bytes from the MetaService."""
         link = self.link
         if link is None:
             return
@@ -79,14 +77,12 @@ class MetaConnection(ClientConnection):
             self.run(self.link.server_lost(time.monotonic()))
 
     def eof_received(self) -> bool:
-        """The client closed."""
         self.ended = True
         if self.link is not None:
             self.run(self.link.client_lost())
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The client is gone."""
         if self.link is not None:
             self.run(self.link.client_lost())
         super().connection_lost(exc)
@@ -108,7 +104,6 @@ class MetaConnection(ClientConnection):
             self.run(self.link.cut(time.monotonic(), farewell=farewell))
 
     def tick(self, now: float) -> None:
-        """Time passed."""
         if self.link is not None:
             actions = self.link.tick(now)
             if actions:

@@ -1,16 +1,16 @@
-"""The first bytes on the config-store port, put in order. Pure.
+"""Reorders the server's first bytes on the config-store port. Pure.
 
-When a rank connects again, the config store answers its 16-byte hello with two bytes, and asks for its role in a frame.
-Two threads of the server send these, in either order (both were recorded); and a client that is asked before it has
-finished its own side of the handshake never answers. Either way its role stays ``unknown`` and later joiners hang: 4
-of 10 restarts with two ranks. With the answer first and the question a moment later it was none of 48.
+When a rank reconnects, the config store answers its 16-byte hello with two bytes and sends a frame that asks for
+its role. Two server threads send these in either order (both were recorded), and a client that gets the role
+request before it has finished its handshake never replies. Its role then stays ``unknown`` and later joiners hang:
+4 of 10 restarts with two ranks. With the reply first and the role request slightly delayed: 0 of 48.
 """
 
 from __future__ import annotations
 
 from kvtierd.memcache import framing
 
-_MAX_BODY_BYTES = 0xFFFF  # of the question; two bytes of answer in front shift the length beyond this
+_MAX_BODY_BYTES = 0xFFFF  # of the role request; a leading two-byte reply shifts the length beyond this
 
 
 class StoreGreeting:

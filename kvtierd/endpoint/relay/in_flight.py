@@ -1,4 +1,4 @@
-"""What the callers behind one connection wait for: requests sent, held back, or given up. Pure."""
+"""Tracks one connection's unanswered requests: sent, held or abandoned. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_HELD_BYTES = 4 * 1024 * 1024
 
 Key = tuple[int, int]  # sequence number and opcode: only both together name a request
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
-# Callers of these must not wait for a silent server. BATCH_UPDATE ends a call on data.
+# Callers of these must not wait for a silent server. BATCH_UPDATE ends a data request.
 URGENT_OPCODES = framing.DATA_OPCODES | {_BATCH_UPDATE}
 
 
@@ -26,7 +26,7 @@ class InFlightRequests:
 
     ``in_flight`` maps a request to its number of keys. ``held`` are whole requests that were not sent on: frame, keys,
     since when. A request that was *given up* has been answered by us; the server's own answer, should it still come,
-    is for nobody.
+    is dropped.
     """
 
     __slots__ = ("_given_up", "_held_bytes", "held", "in_flight")
@@ -42,7 +42,7 @@ class InFlightRequests:
 
     @property
     def too_much(self) -> bool:
-        """The client asks more than is answered."""
+        """Whether the limit on pending requests is exceeded."""
         return len(self.in_flight) > MAX_IN_FLIGHT or self._held_bytes > MAX_HELD_BYTES
 
     @property
@@ -52,16 +52,15 @@ class InFlightRequests:
 
     @property
     def abandoned(self) -> bool:
-        """Whether answers may still come that are for nobody."""
+        """Whether the server may still answer abandoned requests."""
         return bool(self._given_up)
 
     @property
     def urgent(self) -> bool:
-        """Whether a call on data waits for the server."""
+        """Whether a data request waits for the server."""
         return any(opcode in URGENT_OPCODES for _, opcode in self.in_flight)
 
     def hold(self, frame: Frame, keys: int, now: float) -> None:
-        """Keeps a request back."""
         self.held.append((frame, keys, now))
         self._held_bytes += len(frame.raw)
 
@@ -71,7 +70,7 @@ class InFlightRequests:
         return held
 
     def give_up(self, sequence: int, opcode: int) -> bool:
-        """Notes that the server's answer to this is for nobody. False when there are too many of these."""
+        """Marks a request as abandoned, so that its answer is dropped. False when there are too many."""
         if len(self._given_up) >= MAX_IN_FLIGHT:
             return False
         self._given_up.add((sequence, opcode))
@@ -85,7 +84,7 @@ class InFlightRequests:
         return True
 
     def give_up_calls(self, make: Callable[[int, int, int], bytes]) -> list[bytes]:
-        """An answer of ours for every call on data that was sent; what belongs to registration waits on."""
+        """Abandons all data requests and returns synthetic answers. Registration requests keep waiting."""
         answers: list[bytes] = []
         for (sequence, opcode), keys in list(self.in_flight.items()):
             if opcode in URGENT_OPCODES and self.give_up(sequence, opcode):
@@ -94,7 +93,7 @@ class InFlightRequests:
         return answers
 
     def take_answers(self, make: Callable[[int, int, int], bytes]) -> list[bytes]:
-        """An answer of ours for everything; nothing waits any more."""
+        """Returns synthetic answers for all pending requests and clears them."""
         answers = [make(opcode, sequence, keys) for (sequence, opcode), keys in self.in_flight.items()]
         answers += [miss(frame, keys) for frame, keys, _ in self.release()]
         self.in_flight.clear()

@@ -7,14 +7,14 @@ States::
       +--cut--> LEAVING                       +--forced--> HOLDING (answers withheld)
       +--framing not understood--> PLAIN (bytes pass unchanged)
 
-A server that says nothing for a while, with calls on data in flight, is *silent*: the calls are answered with errors,
+A server that says nothing for a while, with data requests in flight, is *silent*: the calls are answered with errors,
 new ones at once as misses, and the connection is kept. When the server speaks again everything goes on; its answers
 to what was given up are dropped. The connection is given up only after a long silence, because a pool holder that loses
-it and comes back may not be taken back by the others (measured; see ``hop``).
+it and comes back may not be taken back by the others (measured; see ``peers.hop``).
 
 An ORPHAN keeps its client: every request is answered at once, so no caller blocks while the MetaService is
 away. Only when a MetaService is there again is the client sent to it, by closing the connection (clients
-dial again within milliseconds of a FIN and register anew). The close happens when the client is quiet. If it
+dial again within milliseconds of a FIN and register again). The close happens when the client is quiet. If it
 never is, answers are withheld until all of its threads wait for one; then comes the FIN, and the answers on the
 client's next connection: a thread that is woken at the very moment of the FIN may take a number for a request
 that never gets out (seen in 3 of 4 runs with four busy threads). What still slips through is caught twice:
@@ -114,7 +114,7 @@ class Link:
 
     @property
     def unfinished(self) -> bool:
-        """The client was given room or blobs, and has not said that it is done: it may be copying KV right now."""
+        """The client has begun a put or get and not completed it: it may be copying KV right now."""
         return self._begun_keys > 0
 
     @property
@@ -133,10 +133,9 @@ class Link:
         return self.state not in (LinkState.LEFT, LinkState.CLOSED)
 
     def passes_from_client(self, data: bytes) -> bool:
-        """``client_data(data)`` will answer exactly ``[SendServer(data)]``.
+        """Whether ``client_data(data)`` will return exactly ``[SendServer(data)]``.
 
-        So the shell may send first and tell the link behind it: what the link writes down about a frame is then not
-        on the way of the frame.
+        The caller may then send first, which keeps the bookkeeping off the latency path.
         """
         return (
             self.state is LinkState.RELAY
@@ -160,7 +159,6 @@ class Link:
     # -- events ----------------------------------------------------------------------------------
 
     def client_data(self, data: bytes, now: float) -> list[Action]:
-        """Bytes from the client."""
         self.client.counters.bytes_from_client += len(data)
         if self.state is LinkState.PLAIN:
             return [SendServer(data)]
@@ -170,7 +168,6 @@ class Link:
         return self._decode(self._from_client, data, self._client_frame, now)
 
     def server_data(self, data: bytes, now: float) -> list[Action]:
-        """Bytes from the MetaService."""
         if not self._has_server:
             return []
         self._heard_at = now
@@ -215,7 +212,7 @@ class Link:
         return [DropServer(), *self._answer_everything(framing.error_answer)]
 
     def cut(self, now: float, *, farewell: bool = False) -> list[Action]:
-        """Send the client away so that it connects anew; in-flight requests get their answers first if they can.
+        """Send the client away so that it reconnects; in-flight requests get their answers first if they can.
 
         ``farewell``: nobody will be here for its next connection, so every answer must go out on this one.
         """
@@ -247,7 +244,6 @@ class Link:
         return [self._to_client(answer)] if self.open else []
 
     def tick(self, now: float) -> list[Action]:
-        """Time passed."""
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
             self._settles_at = None
@@ -384,7 +380,7 @@ class Link:
             actions.append(SendClient(self._from_server.rest))
         return actions
 
-    # -- answers of our own ----------------------------------------------------------------------
+    # -- synthetic answers -----------------------------------------------------------------------
 
     def _notice_silence(self, now: float) -> list[Action]:
         quiet = now - self._heard_at

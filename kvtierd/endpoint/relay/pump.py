@@ -32,23 +32,21 @@ class Receiver(asyncio.BufferedProtocol):
         return _receive_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """They are there."""
         self.data_received(bytes(_receive_buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
-        """The bytes, to keep."""
         raise NotImplementedError
 
 
 class ConnectionEvents(Protocol):
-    """Whom a connection tells what happened to it."""
+    """Callbacks for the lifecycle of a connection."""
 
     def opened(self, connection: ClientConnection) -> None:
-        """Accepted: start the door's work."""
+        """The connection was accepted and needs admission."""
         ...
 
     def gone(self, connection: ClientConnection) -> None:
-        """Over, once, at the end."""
+        """The connection has closed. Called once."""
         ...
 
     def backend_lost(self) -> None:
@@ -77,13 +75,11 @@ class ClientConnection(Receiver):
     # asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Accepted."""
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         self._events.opened(self)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the client."""
         if self.server is not None:
             self.server.write(data)
             return
@@ -100,7 +96,6 @@ class ClientConnection(Receiver):
         return self.server is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Over."""
         self.ended = self.gone = True
         self.early_arrived.set()
         if self.server is not None:
@@ -109,23 +104,21 @@ class ClientConnection(Receiver):
         self._events.gone(self)
 
     def pause_writing(self) -> None:
-        """The client reads slowly."""
         self.write_paused = True
         self.regulate()
         if self.server is not None:
             self.server.regulate()
 
     def resume_writing(self) -> None:
-        """The client caught up."""
         self.write_paused = False
         self.regulate()
         if self.server is not None:
             self.server.regulate()
 
-    # for the other side and the door
+    # called by the server side and by admission
 
     def regulate(self) -> None:
-        """Reads from the client or stops, as everything that must take its bytes can."""
+        """Pauses or resumes reading from the client, for back-pressure."""
         wanted = self.wants_bytes() and not self.transport.is_closing()
         if wanted and not self.reading:
             self.transport.resume_reading()
@@ -150,17 +143,15 @@ class ClientConnection(Receiver):
         self.regulate()
 
     def server_data(self, data: bytes) -> None:
-        """Bytes from the backend."""
         self.transport.write(data)
 
     def server_gone(self) -> None:
-        """The backend closed."""
         self.server = None
         self._events.backend_lost()
         self.transport.close()
 
     def cut(self, *, farewell: bool = False) -> None:
-        """Close, so that the client connects anew. ``farewell``: this endpoint will not be there."""
+        """Close, so that the client reconnects. ``farewell``: this endpoint will not be there."""
         if self.server is not None:
             self.server.abort()
         self.transport.close()
@@ -189,12 +180,10 @@ class ServerConnection(Receiver):
             return await self._handshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Connected."""
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the backend."""
         if self._handshake is None:
             self._owner.server_data(data)
             return
@@ -210,24 +199,21 @@ class ServerConnection(Receiver):
         self.regulate()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The backend is gone."""
         if self._handshake is not None and not self._handshake.done():
             self._handshake.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed"))
         elif self._owner.server is self:
             self._owner.server_gone()
 
     def pause_writing(self) -> None:
-        """The backend reads slowly."""
         self.write_paused = True
         self._owner.regulate()
 
     def resume_writing(self) -> None:
-        """The backend caught up."""
         self.write_paused = False
         self._owner.regulate()
 
     def regulate(self) -> None:
-        """Reads from the backend or stops, as the client can take its bytes."""
+        """Pauses or resumes reading from the backend, for back-pressure."""
         wanted = not self._owner.write_paused
         if self.transport.is_closing() or wanted == self.reading:
             return
@@ -252,7 +238,6 @@ class ServerConnection(Receiver):
             self.transport.close()
 
     def abort(self) -> None:
-        """Close at once."""
         self.transport.abort()
 
 
@@ -264,7 +249,6 @@ class StoreConnection(ClientConnection):
         self._greeting: StoreGreeting | None = StoreGreeting()
 
     def attach(self, server: ServerConnection) -> None:
-        """A backend is there."""
         super().attach(server)
         asyncio.get_running_loop().call_later(GREETING_LIMIT_SECONDS, self._greeting_over)
 

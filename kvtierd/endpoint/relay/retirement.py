@@ -1,10 +1,10 @@
-"""What is left of a client that died: for a moment the endpoint answers the MetaService in its place.
+"""Briefly answers the MetaService on behalf of a client that died.
 
-The MetaService copies what it knows of a rank's blobs to that rank (opcode REPLICATE) and waits for the answer. When the
-rank dies first, it waits for the answer before it lets go of the rank, under the lock that registration, heartbeats and its
-REST API need: a pool holder that is killed while it owes such an answer hangs the whole MetaService, until its restart
-(every time with a holder that was frozen first; 5 of 12 with one killed at once on a loaded machine; MemCache 1.3.0).
-So its questions are answered with an error: those that were open, and those it asks before it sees the connection close.
+The MetaService replicates a rank's blob metadata to that rank (opcode REPLICATE). If the rank dies, it keeps
+waiting for the reply while holding the lock that registration, heartbeats and its REST API need. So killing a pool
+holder that owes a reply hangs the MetaService until its restart (always if the holder was frozen first; 5 of 12 if
+killed outright on a loaded machine; MemCache 1.3.0). The endpoint therefore answers with errors: the pending
+requests, and those sent before the MetaService sees the close.
 """
 
 from __future__ import annotations
