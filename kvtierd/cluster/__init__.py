@@ -4,5 +4,5 @@ import os
 
 # Units are started while gRPC runs; its fork handlers would only get in their way.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-# It writes a line to standard error for every handshake that fails, which anybody in the network can make happen.
+# gRPC logs every failed handshake to stderr, which any host on the network can trigger.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

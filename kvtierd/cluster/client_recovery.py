@@ -17,9 +17,7 @@ from kvtierd.memcache.answers import PROVIDER
 DEADLINE_SECONDS = 30.0
 HOLDER_DEADLINE_SECONDS = 10.0
 DIRECT_HOLDER_DEADLINE_SECONDS = 20.0
-FENCED = (
-    "the other nodes have let go of its memory while this one was out of reach, and take only a new process"
-)
+FENCED = "the other nodes released its memory while this node was unreachable, and accept only a new process"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,8 +66,8 @@ def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -
     if client.fenced:
         return FENCED
     if client.linked is False:
-        leads = "" if client.follows else "nothing leads it to another master: "
-        return f"{leads}it has no link with the MetaService"
+        prefix = "" if client.follows else "it cannot be redirected to another master: "
+        return f"{prefix}it has no link with the MetaService"
     if ranks is None:
         return ""
     for number, provider in client.ranks.items():
@@ -120,7 +118,7 @@ class ClientRecovery:
         before, self.meta, self.clients = self.meta, meta, clients
         replaced = (meta.epoch, meta.instance) != (before.epoch, before.instance)
         changed = replaced or not (meta.up and before.up)
-        # A new daemon in an epoch in which all were back: an engine that is away has left by itself since.
+        # After a daemon restart in a settled epoch, a missing engine was not lost to a change of MetaService.
         expect_engines = changed and meta.epoch and (self.generation or meta.epoch != self.settled_epoch)
         self.generation += changed and meta.up
         holder_seconds = (

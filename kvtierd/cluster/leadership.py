@@ -105,7 +105,7 @@ class Coordinator(Protocol):
         """
         ...
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """Whether this node may become the master; a witness, a node without a MetaService and a paused one may not."""
         ...
 
@@ -125,7 +125,7 @@ class Coordinator(Protocol):
         """Makes this node the master on an operator's request. Only for modes without elections.
 
         Raises:
-            ClusterError: ``cluster.elects``: this mode elects its master itself.
+            ClusterError: ``cluster.cannot_promote_error``: this mode elects its master itself.
         """
         ...
 

@@ -1,17 +1,15 @@
 """Computes a node's actions from its leadership state, the master's view and its local units. Pure.
 
-The daemon calls ``reconcile`` in every round of its loop and whenever something changed, and carries out the answer in
-order. It is stateless: the same input gives the same actions.
+The daemon calls the stateless ``reconcile`` in every loop iteration and after every change, and executes the
+actions in order. The rules:
 
-The rules, and why:
-
-- A MetaService runs only on the master, under its lease: the guard's deadline is moved first, then it may start.
-- Whoever is not the master any more kills it at once. That is for speed: the guard kills it in any case.
-- The target of a switchover starts its own before it is the master, under a permit of the master's that the guard
-  enforces like a lease. No endpoint relays to it before it has a higher epoch, so it takes nobody's requests.
-- "unknown" starts nothing and stops nothing: not to know who is the master is no reason to take anybody's tier away.
-- An endpoint is pointed only forward: at the master of a higher epoch. It refuses the other direction by itself.
-- An endpoint that holds its clients back is opened for the MetaService process that the master has opened, no other.
+- A MetaService runs only on the master, under its lease: the guard's deadline is set before it starts.
+- A deposed master kills it at once. That only saves time; the guard kills it in any case.
+- The target of a switchover starts its MetaService early, under a permit from the master that the guard enforces
+  like a lease. No endpoint relays to it until it has a higher epoch.
+- The role "unknown" starts and stops nothing: not knowing the master is no reason to take the tier down.
+- An endpoint is never pointed at a lower epoch, and would refuse that itself.
+- An endpoint that holds its clients back is opened only for the MetaService instance that the master has opened.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ class EndpointSample:
         target: The node whose MetaService it relays to; "" for none.
         mode: "serve", "quiesce", "recover".
         admission: "all" or "survivors".
-        life: The MetaService process it reaches; "" for none.
+        life: Instance id of the MetaService it reaches; "" for none.
     """
 
     epoch: int = 0
@@ -136,7 +134,7 @@ class PointClients:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OpenEndpoint:
-    """Survivors are back and the pool is clean: everything passes, everybody may join."""
+    """Serve requests and admit all clients: the survivors have reconnected and the pool is clean."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -156,15 +154,15 @@ ReconcileAction = (
 def reconcile(seen: ReconcileInput) -> tuple[ReconcileAction, ...]:
     """What has to be done, in order."""
     if _is_master(seen):
-        return tuple(_of_the_master(seen))
-    return tuple(_of_the_others(seen))
+        return tuple(_master_actions(seen))
+    return tuple(_follower_actions(seen))
 
 
 def _is_master(seen: ReconcileInput) -> bool:
     return seen.leadership.role == "master" and seen.now_seconds < seen.leadership.until_seconds
 
 
-def _of_the_master(seen: ReconcileInput) -> list[ReconcileAction]:
+def _master_actions(seen: ReconcileInput) -> list[ReconcileAction]:
     leadership, endpoint = seen.leadership, seen.endpoint
     found: list[ReconcileAction] = []
     if leadership.until_seconds != seen.armed_until_seconds:
@@ -176,20 +174,20 @@ def _of_the_master(seen: ReconcileInput) -> list[ReconcileAction]:
     elif seen.meta.running or (early <= 0 and not ends):
         found.append(WantMeta())
     elif early > 0:
-        found.append(SuspendMeta(f"the master before must have ended first: {early:.1f}s more"))
+        found.append(SuspendMeta(f"waiting for the previous master to stop: {early:.1f}s more"))
     if endpoint is not None and early <= 0 and not seen.handing_over:
-        # Not before the MetaService of the previous master has ended: it would tell those that stay with it that the
-        # others have left. Under the same epoch: the endpoint has been restarted.
+        # Wait until the previous MetaService has stopped, or it would report the moved ranks as lost to those that
+        # remain. An equal epoch means that the endpoint has restarted.
         later = leadership.epoch > endpoint.epoch
         if later or (leadership.epoch == endpoint.epoch and endpoint.target != seen.node):
             found.append(PointEndpoint(leadership.epoch, seen.node))
     if not seen.handing_over:
-        found += _lead(seen, leadership.epoch, seen.node)
-    found.append(Publish(leadership.epoch, _tier_state(seen), _served_life(seen)))
+        found += _redirect_clients(seen, leadership.epoch, seen.node)
+    found.append(Publish(leadership.epoch, _tier_state(seen), _served_instance_id(seen)))
     return found
 
 
-def _lead(seen: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
+def _redirect_clients(seen: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
     """Redirects clients, never to a lower epoch. No delay is needed: a client stays until its MetaService ends."""
     clients = seen.clients
     if clients is None or epoch < clients.epoch or (epoch, master) == (clients.epoch, clients.master):
@@ -198,7 +196,7 @@ def _lead(seen: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction
 
 
 def _tier_state(seen: ReconcileInput) -> str:
-    """For the others a MetaService that answers is up: they may come back to it while it still has to prove itself."""
+    """The tier state to publish. A MetaService is up once it answers, so that clients can reconnect early."""
     endpoint = seen.endpoint
     if seen.now_seconds < seen.leadership.serve_after_seconds and not seen.meta.running:
         return "down"  # the tier state may be left from an earlier term of this node
@@ -210,7 +208,7 @@ def _tier_state(seen: ReconcileInput) -> str:
     return "meta_up" if answers and seen.tier_state == "down" and not seen.handing_over else seen.tier_state
 
 
-def _served_life(seen: ReconcileInput) -> str:
+def _served_instance_id(seen: ReconcileInput) -> str:
     """The instance id of the MetaService that is open to all clients, or ""."""
     endpoint = seen.endpoint
     if seen.clients is not None:
@@ -225,7 +223,7 @@ def _served_life(seen: ReconcileInput) -> str:
     return endpoint.life if opened and endpoint is not None else ""
 
 
-def _of_the_others(seen: ReconcileInput) -> list[ReconcileAction]:
+def _follower_actions(seen: ReconcileInput) -> list[ReconcileAction]:
     leadership, view, endpoint = seen.leadership, seen.view, seen.endpoint
     found: list[ReconcileAction] = []
     known = leadership.role != "unknown"
@@ -240,7 +238,7 @@ def _of_the_others(seen: ReconcileInput) -> list[ReconcileAction]:
             found.append(SuspendMeta(_why_not_here(seen)))
     if view is None or view.master == seen.node:
         return found
-    found += _lead(seen, view.epoch, view.master)
+    found += _redirect_clients(seen, view.epoch, view.master)
     if endpoint is None:
         return found
     later = view.epoch > endpoint.epoch

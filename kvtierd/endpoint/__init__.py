@@ -7,6 +7,6 @@ reconnected. It runs independently of the daemon: ``python -m kvtierd.endpoint -
 In a cluster the MetaService listens only on loopback. The master's endpoint relays to it for local clients and for
 the other nodes' endpoints, which connect over mutual TLS (a *hop*).
 
-``service`` assembles the process, ``state`` holds its rules, ``relay`` is the data path, ``peers`` handles hops,
-and ``control`` describes the daemon's commands.
+``service`` assembles the process, ``state`` holds its rules, ``relay`` is the data path, ``dial`` and
+``inbound`` are the two ends of a hop, ``peers`` is its protocol, and ``control`` describes the daemon's commands.
 """

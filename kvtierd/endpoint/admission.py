@@ -35,8 +35,8 @@ _log = logging.getLogger(__name__)
 DIAL_SECONDS = 2.0
 RETRY_SECONDS = 0.05
 HOP_RETRY_SECONDS = 0.25
-CARRY_PATIENCE_SECONDS = 0.3  # then a caller has waited long enough for the MetaService to come back
-LOOK_AGAIN_SECONDS = 0.5
+MAX_CARRY_SECONDS = 0.3  # then a caller has waited long enough for the MetaService to come back
+RECHECK_SECONDS = 0.5
 
 
 class NotAdmitted(Exception):  # noqa: N818
@@ -91,7 +91,7 @@ class AdmissionControl:
         """Lets the worker thread end."""
         self._finder.shutdown(wait=False, cancel_futures=True)
 
-    async def let_in(self, connection: ClientConnection) -> None:
+    async def admit(self, connection: ClientConnection) -> None:
         """Admits and connects a client. Raises ``NotAdmitted``; the caller then closes the connection."""
         client = await self._identify(connection)
         connection.client = client
@@ -122,7 +122,7 @@ class AdmissionControl:
             client.rank = framing.parse_client_handshake(hello)
             client.has_rank = client.rank is not None
         except framing.FramingError as error:
-            _log.warning("client %s: %s; relayed without a look inside", _who(client), error)
+            _log.warning("client %s: %s; relayed without parsing", _who(client), error)
             await self._plain(connection, client, str(error))
             return
         deadline = time.monotonic() + self._config.waiting_seconds
@@ -131,29 +131,29 @@ class AdmissionControl:
                 link = Link(client, self._state.link_mode, time.monotonic(), self._times, connected=False)
                 connection.start_link(link, None, framing.HANDSHAKE_ACCEPTED)
                 return
-            generation = self._state.generation
+            target_generation = self._state.target_generation
             reached = await self._dial(connection, client, Port.META)
             if reached is None:
                 continue
             server, answer = reached
             try:
-                greeting = await server.shake_hands(hello, self._config.silence_seconds)
+                handshake_reply = await server.handshake(hello, self._config.silence_seconds)
             except OSError:
                 server.abort()
-                self._watcher.doubt()
+                self._watcher.request_check()
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            if generation != self._state.generation or not self._open_for(client):
+            if target_generation != self._state.target_generation or not self._open_for(client):
                 server.abort()  # the master changed or admission closed meanwhile
                 continue
-            if not greeting.startswith(framing.HANDSHAKE_ACCEPTED):
-                connection.transport.write(greeting)
+            if not handshake_reply.startswith(framing.HANDSHAKE_ACCEPTED):
+                connection.transport.write(handshake_reply)
                 server.abort()
-                raise NotAdmitted(f"the MetaService refused the handshake with {greeting[:2].hex()}")
+                raise NotAdmitted(f"the MetaService refused the handshake with {handshake_reply[:2].hex()}")
             self._state.joined(client)
-            self._note_era(client, Port.META, answer)
+            self._record_generation(client, Port.META, answer)
             connection.start_link(
-                Link(client, self._state.link_mode, time.monotonic(), self._times), server, greeting
+                Link(client, self._state.link_mode, time.monotonic(), self._times), server, handshake_reply
             )
             return
 
@@ -176,7 +176,7 @@ class AdmissionControl:
             await self._wait(connection, client, deadline)
             reached = await self._dial(connection, client, Port.CONFIG_STORE)
             if reached is not None:
-                self._note_era(client, Port.CONFIG_STORE, reached[1])
+                self._record_generation(client, Port.CONFIG_STORE, reached[1])
                 connection.attach(reached[0])
                 return
 
@@ -206,10 +206,10 @@ class AdmissionControl:
                 if (
                     may_deliver
                     and client.carried_since is not None
-                    and now - client.carried_since > CARRY_PATIENCE_SECONDS
+                    and now - client.carried_since > MAX_CARRY_SECONDS
                 ):
                     return False
-                await self._changed.wait(min(LOOK_AGAIN_SECONDS, deadline - now))
+                await self._changed.wait(min(RECHECK_SECONDS, deadline - now))
         return True
 
     @contextlib.contextmanager
@@ -232,11 +232,15 @@ class AdmissionControl:
         return not plain or state.link_mode is not Mode.RECOVER
 
     def _why(self, client: ClientProcess) -> str:
-        if client.stranded:
-            return "its memory is lost to the pool until the process is started anew"
+        if client.fenced:
+            return "its memory is lost to the pool until the process is restarted"
         if not self._state.backend.reachable:
             return f"no MetaService: {self._state.backend.last_error}"
-        return "admission is for survivors" if not self._state.admits(client) else f"mode {self._state.mode}"
+        return (
+            "only clients of the previous MetaService are admitted"
+            if not self._state.admits(client)
+            else f"mode {self._state.mode}"
+        )
 
     async def _dial(
         self, connection: ClientConnection, client: ClientProcess, port: Port
@@ -249,49 +253,49 @@ class AdmissionControl:
             server = ServerConnection(connection)
             return server
 
-        generation = self._state.generation
+        target_generation = self._state.target_generation
         try:
             answer = await self._dialer.open(
-                port, opener, DIAL_SECONDS, era=_era_of(client), joined=client.joined
+                port, opener, DIAL_SECONDS, connection_generation=_generation_of(client), joined=client.joined
             )
         except HopRefused as refusal:
             await self._refused_there(client, refusal.answer)
             return None
         except OSError as error:
             _log.info("no connection for %s: %s", _who(client), error)
-            self._watcher.doubt()
+            self._watcher.request_check()
             hop = isinstance(self._state.target, PeerTarget) and not isinstance(error, MetaGoneError)
             await asyncio.sleep(HOP_RETRY_SECONDS if hop else RETRY_SECONDS)
             return None
         assert server is not None
-        if generation != self._state.generation or not self._open_for(client):
+        if target_generation != self._state.target_generation or not self._open_for(client):
             server.abort()
             return None
-        if answer is not None and answer.life != self._state.backend.life:
+        if answer is not None and answer.instance_id != self._state.backend.instance_id:
             server.abort()  # a new MetaService instance: the watcher must see it first
-            self._watcher.doubt()
+            self._watcher.request_check()
             await asyncio.sleep(RETRY_SECONDS)
             return None
         return server, answer
 
-    def _note_era(self, client: ClientProcess, port: Port, answer: HopReply | None) -> None:
-        if answer is not None and client.eras.get(port) != answer.era:
-            client.eras[port] = answer.era
+    def _record_generation(self, client: ClientProcess, port: Port, answer: HopReply | None) -> None:
+        if answer is not None and client.connection_generations.get(port) != answer.connection_generation:
+            client.connection_generations[port] = answer.connection_generation
             self._state.revision += 1
 
     async def _refused_there(self, client: ClientProcess, answer: HopReply) -> None:
         if answer.verdict == HopVerdict.LATE_RETURN:
-            if self._state.strand(client):
+            if self._state.fence(client):
                 _log.warning(
-                    "client %s brings memory and lost its connection alone: the others do not take it back, "
-                    "so it waits until it is started anew",
+                    "client %s provides memory and lost its connection while other ranks kept theirs: it cannot rejoin, "
+                    "so it is fenced until it is restarted",
                     _who(client),
                 )
             return
         if answer.verdict != HopVerdict.NOT_ADMITTED:
-            self._watcher.doubt()
+            self._watcher.request_check()
         with self._counted(client):
-            await asyncio.sleep(LOOK_AGAIN_SECONDS)
+            await asyncio.sleep(RECHECK_SECONDS)
 
 
 async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
@@ -313,10 +317,16 @@ async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
                 await connection.early_arrived.wait()
 
 
-def _era_of(client: ClientProcess) -> int:
+def _generation_of(client: ClientProcess) -> int:
     """The connection generation of both of a memory provider's links; 0 for other clients, which are never fenced."""
-    era = client.eras.get(Port.META, 0)
-    return era if client.provider and client.joined and client.eras.get(Port.CONFIG_STORE) == era else 0
+    connection_generation = client.connection_generations.get(Port.META, 0)
+    return (
+        connection_generation
+        if client.provider
+        and client.joined
+        and client.connection_generations.get(Port.CONFIG_STORE) == connection_generation
+        else 0
+    )
 
 
 def _who(client: ClientProcess) -> str:

@@ -64,11 +64,11 @@ class ClientCounters:
         return dataclasses.asdict(self)
 
 
-class Numbers:
-    """The sequence numbers of one process: which were given out and never arrived.
+class SequenceTracker:
+    """Detects gaps in one process's request sequence numbers.
 
-    A thread that takes a number just as its connection closes may never get the request out, and then waits 60 s
-    for an answer. The process counts up by one for all its threads and links, so such a request is a gap.
+    A thread that takes a number just as its connection closes may never send the request, and then waits 60 s for
+    an answer. The process has one counter for all threads and links, so such a request leaves a gap.
     """
 
     __slots__ = ("_highest", "_missing")
@@ -96,7 +96,7 @@ class Numbers:
         return bool(self._missing)
 
     def take_missing(self, older_than: float) -> list[int]:
-        """Numbers whose gap was noticed before that time, once."""
+        """Removes and returns the gaps noticed before that time."""
         if not self._missing:
             return []
         taken = [number for number, since in self._missing.items() if since <= older_than]
@@ -105,7 +105,7 @@ class Numbers:
         return taken
 
     def next_ones(self) -> range:
-        """Numbers that may have been given out behind the highest one that arrived."""
+        """The numbers after the highest received, which may have been taken without being sent."""
         return range(self._highest + 1, self._highest + 1 + GUESS_AHEAD) if self._highest else range(0)
 
 
@@ -134,15 +134,15 @@ class ClientProcess:
     has_rank: bool | None = None
     rank: int | None = None
     provider: bool = False
-    stranded: bool = False
-    eras: dict[int, int] = dataclasses.field(default_factory=dict)  # by port
+    fenced: bool = False
+    connection_generations: dict[int, int] = dataclasses.field(default_factory=dict)  # by port
     seen_data_request: bool = False
     counters: ClientCounters = dataclasses.field(default_factory=ClientCounters)
     carried: collections.deque[bytes] = dataclasses.field(
         default_factory=lambda: collections.deque(maxlen=MAX_CARRIED_ANSWERS)
     )
     carried_since: float | None = None
-    numbers: Numbers = dataclasses.field(default_factory=Numbers)
+    numbers: SequenceTracker = dataclasses.field(default_factory=SequenceTracker)
     deliver: Callable[[bytes], None] | None = None
     _deliverer: object = None
 
@@ -192,7 +192,7 @@ class ClientProcess:
             "waiting": self.waiting,
             "rank": self.rank,
             "provider": self.provider,
-            "stranded": self.stranded,
+            "stranded": self.fenced,
             "connected_since_unix_seconds": self.connected_unix_seconds,
             **self.counters.as_dict(),
         }
@@ -223,7 +223,7 @@ class ClientTable:
         """The entry for this identity, made if need be."""
         client = self._clients.get(identity)
         if client is None:
-            self._make_room()
+            self._evict()
             client = ClientProcess(identity, name=name, connected_unix_seconds=unix_seconds)
             self._clients[identity] = client
         return client
@@ -246,7 +246,7 @@ class ClientTable:
             totals.add(client.counters)
         return totals
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         while len(self._clients) >= self._limit:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
             if not idle:

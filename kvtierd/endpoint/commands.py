@@ -71,7 +71,7 @@ class Commands:
         await self._service.set_target(target, epoch)
         return {
             "target": target_dict(target),
-            "epoch": self._service.state.epochs.told,
+            "epoch": self._service.state.epochs.assigned,
         }
 
     def _target_of(self, arguments: dict[str, Any]) -> AnyTarget | None:
@@ -103,7 +103,7 @@ class Commands:
         if isinstance(self._service.state.target, PeerTarget):
             raise EndpointError(
                 "links to another node's MetaService cannot be cut here",
-                why="the clients of other nodes would let go of this node's memory for ever",
+                why="the clients of other nodes would release this node's memory permanently",
                 hint="give the command to the master's endpoint, which cuts the links of all nodes together",
                 code="endpoint.not-master",
             )
@@ -113,7 +113,7 @@ class Commands:
         name = arguments.get("name")
         if not isinstance(name, str):
             raise EndpointError(f"name: expected a peer's name, got {name!r}", code="endpoint.request")
-        return {"dropped": self._service.gate.drop(only=name)}
+        return {"dropped": self._service.peer_listener.drop(only=name)}
 
     async def _reload(self, arguments: dict[str, Any]) -> dict[str, Any]:
         return {"peers": await self._service.reload()}
@@ -162,10 +162,10 @@ class Commands:
             self._service.mode_changed()
 
 
-def _seconds(arguments: dict[str, Any], name: str, default: float | None, most: float) -> float:
+def _seconds(arguments: dict[str, Any], name: str, default: float | None, limit: float) -> float:
     value = arguments.get(name, default)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= most:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= limit:
         raise EndpointError(
-            f"{name}: expected seconds from 0 to {most:g}, got {value!r}", code="endpoint.request"
+            f"{name}: expected seconds from 0 to {limit:g}, got {value!r}", code="endpoint.request"
         )
     return float(value)

@@ -112,11 +112,11 @@ class CommandServer:
         if len(self._tasks) >= MAX_CONNECTIONS:
             writer.close()
             return
-        task = asyncio.create_task(self._converse(reader, writer))
+        task = asyncio.create_task(self._serve_connection(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while True:
                 async with asyncio.timeout(IDLE_SECONDS):
@@ -172,10 +172,6 @@ class EndpointControl:
 
     async def set_target(self, target: Mapping[str, str] | None, *, epoch: int | None = None) -> None:
         """New links go to this MetaService or peer, ``None``: to nobody; see the module for the forms and refusals."""
-        if epoch is None and target is not None and set(target) == {"meta", "config_store"}:
-            # The form that endpoints of before epochs know.
-            await self._call("set_target", meta=target["meta"], config_store=target["config_store"])
-            return
         epoch_too = {} if epoch is None else {"epoch": epoch}
         await self._call("set_target", target=None if target is None else dict(target), **epoch_too)
 
@@ -219,7 +215,7 @@ class EndpointControl:
 
     async def close(self) -> None:
         async with self._lock:
-            self._hang_up()
+            self._disconnect()
 
     async def _call(self, command: str, *, _wait_seconds: float = 0.0, **arguments: Any) -> dict[str, Any]:
         async with self._lock:
@@ -229,7 +225,7 @@ class EndpointControl:
                 async with asyncio.timeout(self._timeout_seconds + _wait_seconds):
                     answer = await self._exchange(request)
             except BaseException as error:
-                self._hang_up()
+                self._disconnect()
                 if not isinstance(error, OSError | ValueError):
                     raise
                 raise EndpointError(
@@ -241,8 +237,8 @@ class EndpointControl:
         if answer.get("ok") is True and isinstance(answer.get("result"), dict):
             result: dict[str, Any] = answer["result"]
             return result
-        told = answer.get("error")
-        error_fields = told if isinstance(told, dict) else {}
+        reported = answer.get("error")
+        error_fields = reported if isinstance(reported, dict) else {}
         raise EndpointError(
             str(error_fields.get("message", f"{command!r} failed")),
             why=str(error_fields.get("why", "")),
@@ -264,7 +260,7 @@ class EndpointControl:
             raise ValueError(f"unexpected answer: {line[:200]!r}")
         return answer
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         if self._streams is not None:
             self._streams[1].close()
             self._streams = None

@@ -65,7 +65,7 @@ def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
             hop_socket.setsockopt(level, option, value)
 
 
-class _Asker(Receiver):
+class _HopClient(Receiver):
     """The connecting side of a hop, until the reply to its hello arrives."""
 
     def __init__(self) -> None:
@@ -108,13 +108,13 @@ class Dialer:
         opener: Callable[[], asyncio.BaseProtocol],
         timeout_seconds: float,
         *,
-        era: int = 0,
+        connection_generation: int = 0,
         joined: bool = False,
-        question: bool = False,
+        health_check: bool = False,
     ) -> HopReply | None:
         """Opens one connection; ``opener`` makes its protocol. What the master's endpoint said, ``None`` without a hop.
 
-        ``era``, ``joined``, ``question``: see ``Hello``.
+        ``connection_generation``, ``joined``, ``health_check``: see ``Hello``.
 
         Raises:
             OSError: ``MetaGoneError``, ``HopRefused``, ``HopError``, ``NoRoute``, ``TimeoutError``, or what the kernel said.
@@ -128,12 +128,12 @@ class Dialer:
                 return None
             hello = Hello(
                 port,
-                self._state.epochs.told,
+                self._state.epochs.assigned,
                 self.config.cluster,
                 self.config.node,
-                era=era,
+                connection_generation=connection_generation,
                 joined=joined,
-                question=question,
+                health_check=health_check,
             )
             return await self._hop(route, hello, opener)
 
@@ -143,29 +143,29 @@ class Dialer:
         peer = self.config.peer(route.peer)
         if peer is None:
             raise HopError(f"{route.peer} is not among the peers")
-        asker = await self._reach(peer)
+        hop_client = await self._reach(peer)
         handed_over = False
         try:
-            answer = await self._ask(peer, asker, hello)
-            if asker.lost:
+            answer = await self._ask(peer, hop_client, hello)
+            if hop_client.lost:
                 raise self._failed(peer, "closed behind its answer")
             protocol = opener()
-            protocol.connection_made(asker.transport)
-            asker.transport.set_protocol(protocol)
-            rest = bytes(asker.received[ANSWER_BYTES:])
+            protocol.connection_made(hop_client.transport)
+            hop_client.transport.set_protocol(protocol)
+            rest = bytes(hop_client.received[ANSWER_BYTES:])
             if rest:
                 cast("Receiver", protocol).data_received(rest)
-            asker.transport.resume_reading()
+            hop_client.transport.resume_reading()
             handed_over = True
         finally:
             if not handed_over:
-                asker.transport.abort()
+                hop_client.transport.abort()
         self.last_refusal = ""
         return answer
 
-    async def _reach(self, peer: Peer) -> _Asker:
+    async def _reach(self, peer: Peer) -> _HopClient:
         """Connects to the peer's endpoint and verifies its certificate."""
-        asker = _Asker()
+        hop_client = _HopClient()
         extra: dict[str, Any] = {}
         try:
             if self._certificates is not None:
@@ -175,7 +175,7 @@ class Dialer:
                     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
                 }
             loop = asyncio.get_running_loop()
-            await loop.create_connection(lambda: asker, peer.address.host, peer.address.port, **extra)
+            await loop.create_connection(lambda: hop_client, peer.address.host, peer.address.port, **extra)
         except EndpointError as error:
             raise self._failed(peer, error.message) from None
         except TimeoutError:
@@ -183,18 +183,18 @@ class Dialer:
         except OSError as error:
             why = refusal_of(error) if isinstance(error, ssl.SSLError) else error.strerror or str(error)
             raise self._failed(peer, why) from error
-        tune(asker.transport.get_extra_info("socket"), self.config.hop_seconds)
+        tune(hop_client.transport.get_extra_info("socket"), self.config.hop_seconds)
         if self._certificates is not None:
-            certificate = asker.transport.get_extra_info("ssl_object").getpeercert()
-            if not names.speaks_for(names.dns_names(certificate), peer.name, self.config.cluster):
-                asker.transport.abort()
+            certificate = hop_client.transport.get_extra_info("ssl_object").getpeercert()
+            if not names.matches_node(names.dns_names(certificate), peer.name, self.config.cluster):
+                hop_client.transport.abort()
                 raise self._failed(peer, f"its certificate is not {peer.name}'s")
-        return asker
+        return hop_client
 
-    async def _ask(self, peer: Peer, asker: _Asker, hello: Hello) -> HopReply:
-        asker.transport.write(hello.encode())
+    async def _ask(self, peer: Peer, hop_client: _HopClient, hello: Hello) -> HopReply:
+        hop_client.transport.write(hello.encode())
         try:
-            answer = HopReply.decode(await asker.answer)
+            answer = HopReply.decode(await hop_client.answer)
         except HopProtocolError as error:
             raise self._failed(peer, str(error)) from None
         except TimeoutError:

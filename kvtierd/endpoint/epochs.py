@@ -24,20 +24,20 @@ class Epochs:
     """
 
     cluster: str = ""
-    told: int = 0
+    assigned: int = 0
     seen: int = 0
     master: AnyTarget | None = None
 
     @property
     def outdated(self) -> bool:
         """Whether a higher epoch than the assigned one has been seen."""
-        return self.seen > self.told
+        return self.seen > self.assigned
 
-    def told_target(self, epoch: int | None, target: AnyTarget | None) -> Epochs:
-        """What holds after ``set_target`` with this epoch. Nothing changes here: it is to be saved first.
+    def assign(self, epoch: int | None, target: AnyTarget | None) -> Epochs:
+        """Returns the state after ``set_target``, which the caller must persist before using it.
 
-        Without an epoch everything stays, and that is allowed only before the first one. ``None`` as a target is
-        allowed under the same epoch (its master is away), and so is the way back to that master.
+        Omitting the epoch changes nothing, and is allowed only before the first epoch. Within an epoch the target
+        may change to ``None`` (its master is away) and back.
 
         Raises:
             EndpointError: ``endpoint.stale-epoch``, or ``endpoint.epoch-conflict`` for two masters of one epoch.
@@ -53,12 +53,12 @@ class Epochs:
         if epoch < self.seen:
             raise EndpointError(
                 f"epoch {epoch} is over: epoch {self.seen} is known here",
-                hint="ask the cluster who is master now. After founding the cluster anew, stop the endpoint and remove "
+                hint="ask the cluster who is master now. After recreating the cluster, stop the endpoint and remove "
                 "its state file",
                 code="endpoint.stale-epoch",
             )
-        if epoch > self.told:
-            return dataclasses.replace(self, told=epoch, seen=epoch, master=target)
+        if epoch > self.assigned:
+            return dataclasses.replace(self, assigned=epoch, seen=epoch, master=target)
         if target is not None and self.master is not None and target != self.master:
             raise EndpointError(
                 f"epoch {epoch} has another master: {self.master}",
@@ -68,13 +68,13 @@ class Epochs:
         return dataclasses.replace(self, master=self.master or target)
 
     def saw(self, epoch: int) -> Epochs:
-        """What holds after another endpoint named this epoch."""
+        """Returns the state after a peer reported this epoch."""
         return dataclasses.replace(self, seen=max(self.seen, min(epoch, MAX_EPOCH)))
 
     def to_save(self) -> dict[str, Any]:
         return {
             "cluster": self.cluster,
-            "told": self.told,
+            "told": self.assigned,
             "seen": self.seen,
             "master": target_dict(self.master),
         }
@@ -85,11 +85,11 @@ class Epochs:
         fresh = cls(cluster)
         if not isinstance(saved, dict) or saved.get("cluster") != cluster:
             return fresh
-        told, seen = saved.get("told"), saved.get("seen")
-        if not (isinstance(told, int) and isinstance(seen, int) and 0 <= told <= seen <= MAX_EPOCH):
+        assigned, seen = saved.get("told"), saved.get("seen")
+        if not (isinstance(assigned, int) and isinstance(seen, int) and 0 <= assigned <= seen <= MAX_EPOCH):
             return fresh
         try:
             master = parse_target(saved.get("master")) if same_configuration else None
         except EndpointError:
             master = None
-        return cls(cluster, told, seen, master)
+        return cls(cluster, assigned, seen, master)

@@ -7,6 +7,7 @@ reboot.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from pathlib import Path
@@ -14,9 +15,8 @@ from typing import Any
 
 from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.state import EndpointState
-from kvtierd.endpoint.statefile import is_of_this_boot, save_state
 from kvtierd.endpoint.targets import AnyTarget, target_dict
-from kvtierd.errors import EndpointError
+from kvtierd.errors import EndpointError, StateError
 from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import ENDPOINT
 
@@ -55,7 +55,6 @@ class StateSaver:
                     await asyncio.to_thread(self._save, value)
 
     def save_now(self) -> None:
-        """Saves synchronously, at shutdown."""
         if (value := self._unsaved()) is not None:
             self._save(value)
 
@@ -87,3 +86,28 @@ class StateSaver:
             save_state(self._file, value)
         except EndpointError as error:
             _log.error("%s", error)
+
+
+def boot_id() -> str:
+    """Differs after every boot, so that process ids of an earlier boot are never believed."""
+    with contextlib.suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return ""
+
+
+def is_of_this_boot(saved: dict[str, Any]) -> bool:
+    """Whether the processes it names can be running."""
+    return saved.get("boot_id") == boot_id()
+
+
+def save_state(file: StateFile, value: dict[str, Any]) -> None:
+    """Writes, syncs and renames. Raises ``EndpointError`` (``endpoint.state-file``)."""
+    try:
+        file.write(value | {"boot_id": boot_id()})
+    except StateError as error:
+        raise EndpointError(
+            error.message,
+            why=error.why,
+            hint="free disk space or fix the directory; until then a restarted endpoint forgets its clients",
+            code="endpoint.state-file",
+        ) from error

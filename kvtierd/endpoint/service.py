@@ -16,9 +16,9 @@ from kvtierd.endpoint.config import EndpointConfig, load_config
 from kvtierd.endpoint.control import CommandServer
 from kvtierd.endpoint.dial import Dialer
 from kvtierd.endpoint.identity import is_alive
+from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
 from kvtierd.endpoint.peers.certificates import Certificates
-from kvtierd.endpoint.peers.inbound import PeerGate
 from kvtierd.endpoint.relay.actions import LinkState, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
@@ -30,10 +30,10 @@ from kvtierd.endpoint.watcher import BackendWatcher
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
-HURRIED_TICK_SECONDS = 0.003
+FAST_TICK_SECONDS = 0.003
 PENDING_TICK_SECONDS = 0.02
 IDLE_TICK_SECONDS = 0.1
-WIND_UP_SECONDS = 1.0
+DRAIN_SECONDS = 1.0
 SETTLED_SECONDS = 0.3  # the MetaService tells the pools of what it wrote and evicted within 0.2 s
 
 
@@ -57,16 +57,18 @@ class EndpointService:
         self.admission_control = AdmissionControl(
             config, self.state, self.dialer, self._watcher, self.changed
         )
-        self.gate = PeerGate(config, self.state, self._watcher, self.certificates, self._see_epoch)
+        self.peer_listener = PeerListener(
+            config, self.state, self._watcher, self.certificates, self._see_epoch
+        )
         self._saver = StateSaver(config.state_file, self.state)
         self._control: CommandServer | None = None
         self._connections: set[ClientConnection] = set()
-        self._doors: dict[ClientConnection, asyncio.Task[None]] = {}
+        self._admissions: dict[ClientConnection, asyncio.Task[None]] = {}
         self._servers: list[asyncio.Server] = []
         self._background: set[asyncio.Task[None]] = set()
         self._epoch_lock = asyncio.Lock()
         self._stopping = asyncio.Event()
-        self._hurry = asyncio.Event()  # a deadline of milliseconds has begun
+        self._wake_ticker = asyncio.Event()  # a deadline of milliseconds has begun
         self.started_unix_seconds = time.time()
         self.refused = 0
         self._refusal_logged_at = 0.0
@@ -98,11 +100,11 @@ class EndpointService:
         """Serves until ``stop``, then closes every link."""
         tasks = [
             asyncio.create_task(self._watcher.run(), name="watcher"),
-            asyncio.create_task(self._tick_for_ever(), name="ticker"),
+            asyncio.create_task(self._tick_loop(), name="ticker"),
             asyncio.create_task(self._saver.run(), name="saver"),
             asyncio.create_task(self._stopping.wait(), name="stop"),
         ]
-        listening = asyncio.create_task(self.gate.run(), name="peers")
+        listening = asyncio.create_task(self.peer_listener.run(), name="peers")
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -111,8 +113,8 @@ class EndpointService:
             for server in self._servers:
                 server.close()
             listening.cancel()
-            self.gate.close()
-            await self._wind_up()
+            self.peer_listener.close()
+            await self._drain()
             for task in (*tasks, *self._background):
                 task.cancel()
             await asyncio.gather(*tasks, listening, *self._background, return_exceptions=True)
@@ -124,15 +126,15 @@ class EndpointService:
     def stop(self) -> None:
         self._stopping.set()
 
-    async def _wind_up(self) -> None:
-        for door in list(self._doors.values()):
-            door.cancel()
+    async def _drain(self) -> None:
+        for admission in list(self._admissions.values()):
+            admission.cancel()
         for connection in list(self._connections):
-            connection.cut(farewell=True)
-        deadline = time.monotonic() + WIND_UP_SECONDS
+            connection.cut(shutdown=True)
+        deadline = time.monotonic() + DRAIN_SECONDS
         while self._connections and time.monotonic() < deadline:
             self._tick()
-            await asyncio.sleep(HURRIED_TICK_SECONDS)
+            await asyncio.sleep(FAST_TICK_SECONDS)
         for connection in list(self._connections):
             connection.transport.abort()
         await asyncio.sleep(0)
@@ -144,14 +146,14 @@ class EndpointService:
             self._refuse(connection, f"{self.config.max_connections} connections are open already")
             return
         self._connections.add(connection)
-        task = asyncio.create_task(self._let_in(connection))
-        self._doors[connection] = task
-        task.add_done_callback(lambda _: self._doors.pop(connection, None))
+        task = asyncio.create_task(self._admit(connection))
+        self._admissions[connection] = task
+        task.add_done_callback(lambda _: self._admissions.pop(connection, None))
 
-    async def _let_in(self, connection: ClientConnection) -> None:
+    async def _admit(self, connection: ClientConnection) -> None:
         try:
-            await self.admission_control.let_in(connection)
-            self._hurry.set()
+            await self.admission_control.admit(connection)
+            self._wake_ticker.set()
         except NotAdmitted as refusal:
             self._refuse(connection, str(refusal))
         except Exception:  # noqa: BLE001 - one client's trouble must not be everyone's
@@ -169,15 +171,15 @@ class EndpointService:
 
     def backend_lost(self) -> None:
         """A connection to the MetaService ended: find out whether it is there."""
-        self._hurry.set()
-        self._watcher.doubt()
+        self._wake_ticker.set()
+        self._watcher.request_check()
 
     def gone(self, connection: ClientConnection) -> None:
         """A client connection is over."""
         self._connections.discard(connection)
-        door = self._doors.pop(connection, None)
-        if door is not None:
-            door.cancel()
+        admission = self._admissions.pop(connection, None)
+        if admission is not None:
+            admission.cancel()
         client = connection.client
         if client is not None:
             client.links -= 1
@@ -197,7 +199,7 @@ class EndpointService:
 
     def all_links(self) -> list[tuple[MetaConnection, Link]]:
         """The links of this host's clients and of peers."""
-        return self.links() + self.gate.meta_links()
+        return self.links() + self.peer_listener.meta_links()
 
     def _backend_changed(self) -> None:
         """Applies the result of a health check."""
@@ -205,7 +207,7 @@ class EndpointService:
             for connection, link in self.links():
                 if link.state is LinkState.ORPHAN:
                     connection.cut()
-            self._hurry.set()
+            self._wake_ticker.set()
         self.mode_changed()
 
     def mode_changed(self) -> None:
@@ -237,22 +239,22 @@ class EndpointService:
 
     def cut(self) -> int:
         """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
-        connected = [c for c in self._connections if c not in self._doors]
+        connected = [c for c in self._connections if c not in self._admissions]
         for connection in connected:
             connection.cut()
-        self.state.new_era(secrets.randbits(63) | 1)
-        self._hurry.set()
-        return len(connected) + self.gate.drop()
+        self.state.set_connection_generation(secrets.randbits(63) | 1)
+        self._wake_ticker.set()
+        return len(connected) + self.peer_listener.drop()
 
     # -- the master changes ----------------------------------------------------------------------
 
     async def set_target(self, target: AnyTarget | None, epoch: int | None) -> None:
-        """The daemon says who is master. On disk before anything is done. Raises ``EndpointError`` (see ``epochs``)."""
+        """Persists and then applies the daemon's target. Raises ``EndpointError`` (see ``epochs``)."""
         async with self._epoch_lock:
-            epochs = self.state.epochs.told_target(epoch, target)
-            told = None if self.state.suspended else self.state.target
-            if (epochs, target) == (self.state.epochs, told):
-                return  # again: no reason to ask the MetaService
+            epochs = self.state.epochs.assign(epoch, target)
+            assigned = None if self.state.suspended else self.state.target
+            if (epochs, target) == (self.state.epochs, assigned):
+                return  # unchanged: no health check is needed
             if epochs != self.state.epochs:
                 await self._saver.save_epochs(epochs, target)
             if self.state.set_target(target, epochs):
@@ -268,7 +270,7 @@ class EndpointService:
             try:
                 await self._saver.save_epochs(epochs, self.state.target)
             except EndpointError as error:
-                _log.error("%s", error)  # what was seen is true all the same
+                _log.error("%s", error)  # the epoch applies even if it was not saved
             self.state.see_epoch(epochs)
             if epochs.outdated:
                 _log.warning("epoch %d has begun: this endpoint waits to be told its master", epoch)
@@ -281,21 +283,21 @@ class EndpointService:
 
     def _leave_master(self) -> None:
         """Drops every link to the previous MetaService, at once; what was in flight is answered with errors."""
-        self.gate.drop()
+        self.peer_listener.drop()
         now = time.monotonic()
         for connection in list(self._connections):
-            if connection in self._doors:
-                continue  # it finds out by itself
+            if connection in self._admissions:
+                continue  # its admission task detects the change
             if isinstance(connection, MetaConnection):
                 if connection.link is not None:
                     connection.run(connection.link.server_lost(now))
             else:
                 connection.cut()
-        self._hurry.set()
+        self._wake_ticker.set()
 
     def _master_changed(self) -> None:
         self.mode_changed()
-        self._watcher.doubt()
+        self._watcher.request_check()
 
     async def reload(self) -> list[str]:
         """Reads the configuration file again; only ``peers`` may have changed. Returns their names.
@@ -319,30 +321,30 @@ class EndpointService:
                 code="endpoint.restart-needed",
             )
         self.config = self.dialer.config = config
-        self.gate.peers_changed(config)
-        self._watcher.doubt()
+        self.peer_listener.peers_changed(config)
+        self._watcher.request_check()
         return [peer.name for peer in config.peers]
 
     # -- time ------------------------------------------------------------------------------------
 
-    async def _tick_for_ever(self) -> None:
+    async def _tick_loop(self) -> None:
         while True:
             pause = self._tick()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await self._hurry.wait()
-                await asyncio.sleep(min(pause, HURRIED_TICK_SECONDS))
-            self._hurry.clear()
+                    await self._wake_ticker.wait()
+                await asyncio.sleep(min(pause, FAST_TICK_SECONDS))
+            self._wake_ticker.clear()
 
     def _tick(self) -> float:
         """Moves every link on; the time until the next tick."""
         now = time.monotonic()
         pause = IDLE_TICK_SECONDS
         for connection, link in self.all_links():
-            if link.hurried or link.pending or not connection.reading:
+            if link.needs_fast_tick or link.pending or not connection.reading:
                 connection.tick(now)
-            if link.hurried:
-                pause = HURRIED_TICK_SECONDS
+            if link.needs_fast_tick:
+                pause = FAST_TICK_SECONDS
             elif link.pending:
                 pause = min(pause, PENDING_TICK_SECONDS)
         if self.state.expire(now):

@@ -1,18 +1,16 @@
-"""The endpoint as a whole: mode, admission, target and what is known of the MetaService. No I/O, no clock.
+"""The endpoint's state machine: mode, admission, target and MetaService health. No I/O, no clock.
 
 Modes: ``serve``; ``quiesce`` (a planned stop: requests are held, then answered as misses); ``recover`` (the
-MetaService died without a quiesced stop, so that keys may point at other keys' bytes: nothing is looked up until
-the daemon has purged the pool and says ``serve``).
+MetaService died without a quiesce, so keys may point at other keys' bytes: all lookups miss until the daemon has
+purged the pool and sends ``serve``).
 
-Admission: ``all``; ``survivors`` (only processes that had joined before). It closes by itself whenever the
-MetaService goes away, because a new client that joins before the survivors are back is given a survivor's rank.
-Only the daemon opens it again.
+Admission: ``all`` or ``survivors`` (only processes that had joined before). It closes whenever the MetaService goes
+away, because a new client that joins ahead of the survivors is given a survivor's rank. Only the daemon reopens it.
 
-The target is the MetaService of this host, the endpoint of the node that is master, or ``None``: no master at present.
-Under a target with an epoch the rules of ``epochs`` hold: a higher epoch with another target is a change of master, and
-counts like a death, because what the new MetaService knows is not what the old one knew. No target, or a higher epoch
-that was seen but not assigned, only *suspends*: data requests are answered as misses, nobody is let in, and links stay.
-Perhaps the next target is the same, and a link that is dropped cannot always be had back (see ``peers.hop``).
+The target is the local MetaService, the master's endpoint, or ``None`` while there is no master. A higher epoch
+with a different target counts as a death, because the new MetaService has different metadata. No target, or a
+higher epoch that was seen but not assigned, only *suspends*: data requests miss and nobody is admitted, but links
+stay open. The next target may be the same, and a provider that loses its link may be fenced (see ``peers.hop``).
 """
 
 from __future__ import annotations
@@ -51,8 +49,8 @@ class Backend:
     deaths: int = 0
     gone: bool = False
     process: Identity | None = None
-    life: int = 0
-    era: int = 0
+    instance_id: int = 0
+    connection_generation: int = 0
 
     def as_dict(self) -> dict[str, Any]:
         """The ``backend`` object of ``status``."""
@@ -61,7 +59,7 @@ class Backend:
             "reachable_since_unix_seconds": self.since if self.reachable else None,
             "last_error": self.last_error,
             "deaths": self.deaths,
-            "life": f"{self.life:016x}" if self.life else None,
+            "life": f"{self.instance_id:016x}" if self.instance_id else None,
         }
 
 
@@ -83,7 +81,7 @@ class EndpointState:
         self.configured_target = target
         self.epochs = Epochs(cluster)
         self.suspended = False
-        self.generation = 0  # grows when links made before it must not be used any more
+        self.target_generation = 0  # increases when existing links become invalid
         self.mode = Mode.SERVE
         self.mode_reason = "start"
         self.admission = Admission.ALL
@@ -113,7 +111,12 @@ class EndpointState:
     # -- the MetaService comes and goes ----------------------------------------------------------
 
     def backend_found(
-        self, unix_seconds: float, *, process: Identity | None = None, life: int = 0, era: int = 0
+        self,
+        unix_seconds: float,
+        *,
+        process: Identity | None = None,
+        instance_id: int = 0,
+        connection_generation: int = 0,
     ) -> bool:
         """Records a successful health check. Returns whether the MetaService was unreachable before.
 
@@ -121,16 +124,16 @@ class EndpointState:
         numbers, used only if the process has changed. A replacement between two checks counts as a death.
         """
         backend = self.backend
-        if backend.since is not None and self._is_another(process, life):
+        if backend.since is not None and self._is_another(process, instance_id):
             self.backend_gone("another MetaService answers")
         if isinstance(self.target, PeerTarget):
-            backend.life, backend.era = life, era
+            backend.instance_id, backend.connection_generation = instance_id, connection_generation
         else:
-            if not backend.life or (
+            if not backend.instance_id or (
                 backend.since is None and (process is None or process != backend.process)
             ):
-                backend.life = life
-            backend.era = backend.era or era
+                backend.instance_id = instance_id
+            backend.connection_generation = backend.connection_generation or connection_generation
         backend.process = process or backend.process
         backend.gone = False
         if backend.reachable:
@@ -140,9 +143,9 @@ class EndpointState:
         backend.reachable, backend.since, backend.last_error = True, unix_seconds, ""
         return True
 
-    def _is_another(self, process: Identity | None, life: int) -> bool:
+    def _is_another(self, process: Identity | None, instance_id: int) -> bool:
         if isinstance(self.target, PeerTarget):
-            return bool(self.backend.life) and life != self.backend.life
+            return bool(self.backend.instance_id) and instance_id != self.backend.instance_id
         return process is not None and self.backend.process not in (None, process)
 
     def backend_silent(self, why: str) -> None:
@@ -156,11 +159,11 @@ class EndpointState:
         if not was_there:
             return
         self.backend.since = self.backend.process = None
-        self.backend.era = 0
+        self.backend.connection_generation = 0
         self.backend.deaths += 1
-        self._lost_sight("the MetaService went away")
+        self._on_backend_replaced("the MetaService went away")
 
-    def _lost_sight(self, what: str) -> None:
+    def _on_backend_replaced(self, what: str) -> None:
         """Closes admission and sets the mode: the next MetaService may have different metadata."""
         self.admission = Admission.SURVIVORS
         if self.mode is Mode.QUIESCE and self.quiesced:
@@ -195,21 +198,21 @@ class EndpointState:
         self.admission = who
         self.revision += 1
 
-    def new_era(self, era: int) -> None:
+    def set_connection_generation(self, connection_generation: int) -> None:
         """All links to the MetaService are cut together."""
-        self.backend.era = era
+        self.backend.connection_generation = connection_generation
 
     def set_target(self, target: AnyTarget | None, epochs: Epochs | None = None) -> bool:
-        """New links go there. True when the existing links must be dropped now: the master is another one.
+        """Sets the target of new links. Returns whether the master changed, so that existing links must be dropped.
 
         Args:
             target: the new one; ``None`` suspends.
-            epochs: what ``Epochs.told_target`` gave for it, and was saved; ``None``: no epochs, as on a host of its own.
+            epochs: what ``Epochs.assign`` gave for it, and was saved; ``None``: no epochs, as on a host of its own.
         """
         if epochs is not None:
             self.epochs = epochs
         self.revision += 1
-        if target is None and self.epochs.told and self.target is not None:
+        if target is None and self.epochs.assigned and self.target is not None:
             self.suspended = True
             self.backend_silent("no master at present")
             return False
@@ -218,10 +221,10 @@ class EndpointState:
             return False
         self.target = target
         self.backend = Backend(deaths=self.backend.deaths)
-        if not self.epochs.told:
+        if not self.epochs.assigned:
             return False
-        self.generation += 1
-        self._lost_sight(f"epoch {self.epochs.told} has another master")
+        self.target_generation += 1
+        self._on_backend_replaced(f"epoch {self.epochs.assigned} has another master")
         return True
 
     def see_epoch(self, epochs: Epochs) -> None:
@@ -229,10 +232,10 @@ class EndpointState:
         self.epochs = epochs
         self.revision += 1
         if epochs.outdated:
-            self.backend_silent(f"epoch {epochs.seen} has begun; here epoch {epochs.told} is known")
+            self.backend_silent(f"epoch {epochs.seen} has begun; here epoch {epochs.assigned} is known")
 
     def expire(self, now: float) -> bool:
-        """True when a quiesce that nobody ended has ended itself."""
+        """Ends a quiesce that has reached its time limit, and returns whether it did."""
         if self.mode is not Mode.QUIESCE or self._quiesce_ends_at is None or now < self._quiesce_ends_at:
             return False
         self._set_mode(Mode.SERVE, "quiesce reached its limit")
@@ -248,7 +251,7 @@ class EndpointState:
 
     def admits(self, client: ClientProcess) -> bool:
         """Whether this process may be connected to the MetaService now."""
-        return (self.admission is Admission.ALL or client.joined) and not client.stranded
+        return (self.admission is Admission.ALL or client.joined) and not client.fenced
 
     def joined(self, client: ClientProcess) -> None:
         """Records the client's completed handshake."""
@@ -256,11 +259,11 @@ class EndpointState:
             client.joined = True
             self.revision += 1
 
-    def strand(self, client: ClientProcess) -> bool:
+    def fence(self, client: ClientProcess) -> bool:
         """Bars the process from rejoining the pool. Returns whether that is new."""
-        if client.stranded:
+        if client.fenced:
             return False
-        client.stranded = True
+        client.fenced = True
         self.revision += 1
         return True
 
@@ -281,7 +284,7 @@ class EndpointState:
             "epochs": self.epochs.to_save(),
             "suspended": self.suspended,
             "backend": {
-                "life": self.backend.life,
+                "life": self.backend.instance_id,
                 "process": None
                 if self.backend.process is None
                 else [self.backend.process.pid, self.backend.process.start_ticks],
@@ -293,8 +296,11 @@ class EndpointState:
                     "has_rank": c.has_rank,
                     "rank": c.rank,
                     "provider": c.provider,
-                    "stranded": c.stranded,
-                    "eras": [[port, era] for port, era in c.eras.items()],
+                    "stranded": c.fenced,
+                    "eras": [
+                        [port, connection_generation]
+                        for port, connection_generation in c.connection_generations.items()
+                    ],
                 }
                 for c in survivors
             ],
@@ -304,7 +310,7 @@ class EndpointState:
         """Restores only the epochs, from a damaged file or an earlier boot. The daemon must assign the target again."""
         same = saved.get("configured_target") == target_dict(self.configured_target)
         self.epochs = Epochs.restore(saved.get("epochs"), self.epochs.cluster, same_configuration=same)
-        if self.epochs.told:
+        if self.epochs.assigned:
             self.target = None
 
     def restore(self, saved: dict[str, Any], now: float, unix_seconds: float) -> None:
@@ -317,7 +323,7 @@ class EndpointState:
         saved_target = parse_target(saved["target"])
         follows = parse_target(saved["configured_target"]) == self.configured_target
         survivors = [_Survivor.parse(value) for value in saved["survivors"][:MAX_SAVED_SURVIVORS]]
-        life, process = _saved_backend(saved.get("backend"))
+        instance_id, process = _saved_backend(saved.get("backend"))
         self.restore_epochs(saved)
         if mode is Mode.QUIESCE:
             self.quiesce(now)
@@ -328,12 +334,12 @@ class EndpointState:
         if follows:
             self.target = saved_target
             self.suspended = bool(saved.get("suspended")) and saved_target is not None
-            self.backend.life, self.backend.process = life, process
+            self.backend.instance_id, self.backend.process = instance_id, process
         for survivor in survivors:
             survivor.put_into(self.clients, unix_seconds)
         if survivors:
             self.admission = Admission.SURVIVORS
-        if survivors or (self.epochs.told and self.backend.life):
+        if survivors or (self.epochs.assigned and self.backend.instance_id):
             self.backend.since = unix_seconds
 
 
@@ -346,8 +352,8 @@ class _Survivor:
     has_rank: bool | None
     rank: int | None
     provider: bool
-    stranded: bool
-    eras: dict[int, int]
+    fenced: bool
+    connection_generations: dict[int, int]
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
@@ -359,13 +365,20 @@ class _Survivor:
             rank if isinstance(rank, int) and not isinstance(rank, bool) and rank >= 0 else None,
             value.get("provider") is True,
             value.get("stranded") is True,
-            {int(port): int(era) for port, era in value.get("eras", [])[:2]},
+            {
+                int(port): int(connection_generation)
+                for port, connection_generation in value.get("eras", [])[:2]
+            },
         )
 
     def put_into(self, clients: ClientTable, unix_seconds: float) -> None:
         client = clients.obtain(self.identity, self.name, unix_seconds)
         client.joined, client.has_rank, client.rank = True, self.has_rank, self.rank
-        client.provider, client.stranded, client.eras = self.provider, self.stranded, dict(self.eras)
+        client.provider, client.fenced, client.connection_generations = (
+            self.provider,
+            self.fenced,
+            dict(self.connection_generations),
+        )
 
 
 def _saved_backend(value: object) -> tuple[int, Identity | None]:

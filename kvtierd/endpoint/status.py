@@ -28,8 +28,8 @@ def status(service: EndpointService) -> dict[str, Any]:
     - ``target``: as in the configuration, null without a master; ``epoch``: the assigned one, 0 before the first;
       ``epoch_seen``: the highest known; ``deposed``: this host's MetaService was master and a higher epoch has begun;
       ``suspended``: there is no master, and existing links are kept.
-    - ``backend`` {reachable, reachable_since_unix_seconds, last_error, deaths, life}: the same ``life`` on two nodes means
-      the same MetaService process.
+    - ``backend`` {reachable, reachable_since_unix_seconds, last_error, deaths, life}: ``life`` is the instance id of the
+      MetaService process, the same on all nodes.
     - ``survivors`` {expected, back}: processes that had joined, still run and can come back, and how many of them have a
       link to the present MetaService; ``stranded``: fenced ones, which have to be restarted.
     - ``connections``, ``waiting``, ``orphans`` (links without a MetaService), ``silent`` (links whose MetaService says
@@ -48,7 +48,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     plain = [link for _, link in links if link.state is LinkState.PLAIN]
     back = {id(c.client) for c, _ in links if c.server is not None}
     joined = state.clients.survivors()
-    survivors = [client for client in joined if not client.stranded]
+    survivors = [client for client in joined if not client.fenced]
     rows = sorted(state.clients, key=lambda c: (-c.links, c.connected_unix_seconds))
     return {
         "protocol": PROTOCOL,
@@ -57,7 +57,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         "quiesced": state.quiesced,
         "admission": state.admission.value,
         "target": None if state.suspended else target_dict(state.target),
-        "epoch": state.epochs.told,
+        "epoch": state.epochs.assigned,
         "epoch_seen": state.epochs.seen,
         "deposed": state.epochs.outdated and not isinstance(state.target, PeerTarget | None),
         "suspended": state.suspended,
@@ -75,7 +75,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         "refused": service.refused,
         "started_unix_seconds": service.started_unix_seconds,
         "outbound": _outbound(service),
-        "inbound": service.gate.as_dict(),
+        "inbound": service.peer_listener.as_dict(),
         "tls": None if service.certificates is None else service.certificates.as_dict(),
         # A dead process's config-store connection stays until the MetaService releases it.
         "clients": [

@@ -73,22 +73,22 @@ class BackendWatcher:
         self._dialer = dialer
         self._timeout_seconds = timeout_seconds
         self._on_change = on_change
-        self._doubt = asyncio.Event()
-        self._doubt.set()
+        self._check_requested = asyncio.Event()
+        self._check_requested.set()
 
-    def doubt(self) -> None:
-        self._doubt.set()
+    def request_check(self) -> None:
+        self._check_requested.set()
 
     async def run(self) -> None:
         while True:
-            await self._doubt.wait()
-            self._doubt.clear()
+            await self._check_requested.wait()
+            self._check_requested.clear()
             await self._until_answered()
 
     async def _until_answered(self) -> None:
         tries, silent = 0, False
         while True:
-            target, generation = self._state.target, self._state.generation
+            target, target_generation = self._state.target, self._state.target_generation
             started = time.monotonic()
             try:
                 answer, process = await self._ask()
@@ -100,18 +100,18 @@ class BackendWatcher:
                     return
             except TimeoutError:
                 silent = True
-                self._lost(target, generation, f"{target} does not answer a handshake", gone=False)
+                self._lost(target, target_generation, f"{target} does not answer a handshake", gone=False)
             except MetaGoneError as error:
                 silent = False
-                self._lost(target, generation, str(error), gone=True)
+                self._lost(target, target_generation, str(error), gone=True)
             except HopError as error:
-                self._lost(target, generation, str(error), gone=False)
+                self._lost(target, target_generation, str(error), gone=False)
             except OSError as error:
                 if tries:  # the first time it may be about to close its port
                     gone = not isinstance(target, PeerTarget)
-                    self._lost(target, generation, f"{target}: {error.strerror or error}", gone=gone)
+                    self._lost(target, target_generation, f"{target}: {error.strerror or error}", gone=gone)
             else:
-                if (target, generation) != (self._state.target, self._state.generation):
+                if (target, target_generation) != (self._state.target, self._state.target_generation):
                     continue
                 if silent:
                     await asyncio.sleep(SETTLE_SECONDS)
@@ -121,26 +121,30 @@ class BackendWatcher:
             pause = _pause(tries, hop=isinstance(target, PeerTarget)) - (time.monotonic() - started)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, pause)):
-                    await self._target_changes(target, generation)
+                    await self._target_changes(target, target_generation)
 
-    async def _target_changes(self, target: object, generation: int) -> None:
-        while (target, generation) == (self._state.target, self._state.generation):
-            self._doubt.clear()
-            await self._doubt.wait()
+    async def _target_changes(self, target: object, target_generation: int) -> None:
+        while (target, target_generation) == (self._state.target, self._state.target_generation):
+            self._check_requested.clear()
+            await self._check_requested.wait()
 
     def _found(self, answer: HopReply | None, process: Identity | None) -> None:
         deaths = self._state.backend.deaths
-        life = answer.life if answer is not None else secrets.randbits(63) | 1
-        era = answer.era if answer is not None else secrets.randbits(63) | 1
-        found = self._state.backend_found(time.time(), process=process, life=life, era=era)
+        instance_id = answer.instance_id if answer is not None else secrets.randbits(63) | 1
+        connection_generation = (
+            answer.connection_generation if answer is not None else secrets.randbits(63) | 1
+        )
+        found = self._state.backend_found(
+            time.time(), process=process, instance_id=instance_id, connection_generation=connection_generation
+        )
         if self._state.backend.deaths > deaths:
             _log.warning("%s: another MetaService answers than before", self._state.target)
         if found:
             _log.info("MetaService at %s answers", self._state.target)
         self._on_change()
 
-    def _lost(self, target: object, generation: int, why: str, *, gone: bool) -> None:
-        if (target, generation) != (self._state.target, self._state.generation):
+    def _lost(self, target: object, target_generation: int, why: str, *, gone: bool) -> None:
+        if (target, target_generation) != (self._state.target, self._state.target_generation):
             return
         if gone:
             if self._state.backend.reachable or self._state.backend.since is not None:
@@ -153,7 +157,7 @@ class BackendWatcher:
         self._on_change()
 
     async def _ask(self) -> tuple[HopReply | None, Identity | None]:
-        """What the master's endpoint said, or, without a hop, the process that answered, if it can be found."""
+        """Runs one health check. Returns the hop's reply or, without a hop, the process that answered."""
         probe: _Probe | None = None
 
         def opener() -> _Probe:
@@ -162,12 +166,12 @@ class BackendWatcher:
             return probe
 
         try:
-            answer = await self._dialer.open(Port.META, opener, self._timeout_seconds, question=True)
+            answer = await self._dialer.open(Port.META, opener, self._timeout_seconds, health_check=True)
             assert probe is not None
             async with asyncio.timeout(self._timeout_seconds):
-                greeting = await probe.answer
-            if greeting[: framing.SERVER_HANDSHAKE_BYTES] != framing.HANDSHAKE_ACCEPTED:
-                raise ConnectionError(f"handshake refused with {greeting[:2].hex()}")
+                handshake_reply = await probe.answer
+            if handshake_reply[: framing.SERVER_HANDSHAKE_BYTES] != framing.HANDSHAKE_ACCEPTED:
+                raise ConnectionError(f"handshake refused with {handshake_reply[:2].hex()}")
             if answer is not None:
                 return answer, None
             return None, await self._process_behind(probe.transport)

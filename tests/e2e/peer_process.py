@@ -25,7 +25,7 @@ from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import KvtierError
 from kvtierd.settings.cluster import ClusterSettings
 
-LOOK_SECONDS = 0.02
+CHECK_INTERVAL_SECONDS = 0.02
 
 
 def make_coordinator(settings, node, network, state):
@@ -43,7 +43,7 @@ def make_coordinator(settings, node, network, state):
 async def main(path):
     config = json.loads(Path(path).read_text())
     node, settings = config["node"], ClusterSettings.model_validate(config["cluster"])
-    network = PeerNetwork(settings, node, PeerTls(settings), greet_seconds=1.0)
+    network = PeerNetwork(settings, node, PeerTls(settings), heartbeat_seconds=1.0)
     coordinator = make_coordinator(settings, node, network, Path(config["state"]))
     with Path(config["out"]).open("a", buffering=1) as out:
 
@@ -64,7 +64,7 @@ async def main(path):
         async def look():
             while True:
                 tell(coordinator.leadership, "looked")
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(network.run())

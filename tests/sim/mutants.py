@@ -135,9 +135,10 @@ def persisted_after_the_answer(stack, _):
             real(self, [e for e in effects if not isinstance(e, Persist)], **options)
             if late:
                 # The disk takes its time.
-                life = self.elector
+                elector = self.elector
                 self.world.at(
-                    self.world.now + 0.02, lambda *_: self.elector is life and real(self, late, judged=True)
+                    self.world.now + 0.02,
+                    lambda *_: self.elector is elector and real(self, late, judged=True),
                 )
 
         return carry_out
@@ -495,11 +496,11 @@ def mutated(name: str) -> Iterator[dict[str, Any]]:
         yield options
 
 
-def hunt(name: str, seed: int, most_elections: int = MAX_ELECTIONS) -> tuple[int, str]:
+def hunt(name: str, seed: int, max_elections: int = MAX_ELECTIONS) -> tuple[int, str]:
     """Elections until the mutant was caught, and how; ("", when it was not)."""
     elections = 0
     with mutated(name) as options:
-        for index in range(most_elections // ELECTIONS_A_RUN):
+        for index in range(max_elections // ELECTIONS_A_RUN):
             result = Scenario(seed, index, **options).run(ELECTIONS_A_RUN)
             elections += result.counts["elections"]
             if result.violations:

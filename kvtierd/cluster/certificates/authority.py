@@ -18,14 +18,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvtierd.endpoint.peers.names import certificate_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError
 from kvtierd.files import write_atomic
 
 KEY_BITS = 3072
 NODE_DAYS = 825
 CA_DAYS = 3650
-LONGEST_DAYS = 36500
+MAX_DAYS = 36500
 CA_CERTIFICATE = "ca.pem"
 CA_KEY = "ca.key"
 # A node's clock may be behind that of the machine that issues.
@@ -133,7 +133,7 @@ class Authority:
         certificate = read_certificates(file)[0]
         if not _signed_by(certificate, self.certificate):
             what = "was signed by another authority"
-        elif not speaks_for(_dns_names(certificate), node, cluster):
+        elif not matches_node(_dns_names(certificate), node, cluster):
             what = f"is not for {node} of cluster {cluster}"
         else:
             return
@@ -158,7 +158,7 @@ def make_authority(
     key = rsa.generate_private_key(public_exponent=65537, key_size=KEY_BITS)
     began = now or _now()
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    # Two authorities of one cluster, the old and the new one, must not have the same name.
+    # During a rotation the old and new CA must have different names.
     name = _name(f"kvtierd CA {identifier.digest.hex()[:8]}")
     certificate = (
         _builder(name, name, key, began - BACKDATE, began + datetime.timedelta(days=days))
@@ -283,9 +283,9 @@ def _now() -> datetime.datetime:
 
 
 def _check_days(days: int) -> None:
-    if not 1 <= days <= LONGEST_DAYS:
+    if not 1 <= days <= MAX_DAYS:
         raise ClusterError(
-            f"a certificate cannot be valid for {days} days", hint=f"choose 1 to {LONGEST_DAYS}", code="certs.days"
+            f"a certificate cannot be valid for {days} days", hint=f"choose 1 to {MAX_DAYS}", code="certs.days"
         )  # fmt: skip
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import psutil
 
-from kvtierd.endpoint.peers.names import certificate_names, dns_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, dns_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import TlsSettings
@@ -43,7 +43,7 @@ class IdentityProblem:
 
 
 def own_name(settings: Settings) -> str:
-    """This node's name, found as the plan finds it: as written, by its address among the peers, else the host's."""
+    """This node's name, resolved as the planner does: from the settings, by address, else the host name."""
     if settings.node.name:
         return settings.node.name
     mine = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
@@ -55,7 +55,7 @@ def own_name(settings: Settings) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OwnCertificate:
-    """This node's certificate as another node sees it; ``ssl``'s form of certificates.
+    """This node's certificate and trusted CAs, in the format of ``ssl``.
 
     Attributes:
         certificate: ``SSLSocket.getpeercert()``.
@@ -112,7 +112,7 @@ def read_identity(tls: TlsSettings) -> OwnCertificate:
             raise ClusterError(problem.message, hint=problem.hint, code=problem.code)
     server, client = _contexts(tls)
     try:
-        certificate = _shake_hands(server, client)
+        certificate = _handshake(server, client)
     except ssl.SSLError as error:
         raise _refused(error, tls) from None
     return OwnCertificate(certificate, client.get_ca_certs())
@@ -133,7 +133,7 @@ def _exposed(path: str) -> list[IdentityProblem]:
     mode = stat.S_IMODE(Path(path).stat().st_mode)
     if not mode & 0o077:
         return []
-    message = f"{path} has mode {mode:04o}: who can read it can be this node"
+    message = f"{path} has mode {mode:04o}: anyone who can read it can impersonate this node"
     return [IdentityProblem("certs.key-readable", message, f"chmod 600 {path}")]
 
 
@@ -172,7 +172,7 @@ def _no_pair(tls: TlsSettings, error: Exception) -> ClusterError:
     )
 
 
-def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
+def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
     """The certificate as a client sees it. Raises ``ssl.SSLError`` when either side refuses it."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     asks = client.wrap_bio(to_client, to_server, server_side=False)
@@ -234,7 +234,7 @@ def _authority_times(path: str, own: OwnCertificate, now: float) -> list[Identit
 def _names(path: str, own: OwnCertificate, node: str, cluster: str) -> list[IdentityProblem]:
     try:
         wanted = certificate_names(node, cluster)[1]
-        if speaks_for(own.dns_names, node, cluster):
+        if matches_node(own.dns_names, node, cluster):
             return []
     except EndpointError as error:
         return [IdentityProblem("certs.name", error.message, error.hint)]

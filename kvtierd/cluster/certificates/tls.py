@@ -17,13 +17,13 @@ from typing import Any
 import grpc
 
 from kvtierd.cluster.certificates.identity import read_identity
-from kvtierd.endpoint.peers.names import certificate_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError, KvtierError
 from kvtierd.settings.cluster import ClusterSettings, TlsSettings
 
 _log = logging.getLogger(__name__)
-LOOK_EVERY_SECONDS = 1.0
-OURS = ".kvtierd"
+RELOAD_INTERVAL_SECONDS = 1.0
+NAME_SUFFIX = ".kvtierd"
 
 
 class PeerTls:
@@ -44,14 +44,14 @@ class PeerTls:
         self._generation = 0
         self.handshakes = 0
         self._files: _Files | None = None
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._lock = threading.Lock()  # gRPC asks for certificates in a thread of its own
 
     @property
     def generation(self) -> int:
         """The number of reloads. Checks the files at most once a second."""
         if not self.cluster.insecure:
-            self._look()
+            self._poll()
         return self._generation
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
@@ -98,7 +98,7 @@ class PeerTls:
         return grpc.aio.secure_channel(target, credentials, options=arguments)
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
-        """Which listed peer a caller is, by ``ServicerContext.auth_context()``.
+        """Authenticates a caller and returns its peer name.
 
         Args:
             auth_context: Of the call.
@@ -123,9 +123,9 @@ class PeerTls:
             auth_context.get("ssl_session_reused", ())
         ):
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
-        if claimed and speaks_for(names, claimed, self.cluster.name):
+        if claimed and matches_node(names, claimed, self.cluster.name):
             return claimed  # fast path: this runs for every call
-        known_by = [name for name in listed if speaks_for(names, name, self.cluster.name)]
+        known_by = [name for name in listed if matches_node(names, name, self.cluster.name)]
         shown = ", ".join(names) or "no names"
         if claimed:
             raise ClusterError(
@@ -147,7 +147,7 @@ class PeerTls:
             nonlocal served
             self.handshakes += 1
             try:
-                self._look()
+                self._poll()
                 files = self._files
                 if files is None or files is served:
                     return None
@@ -165,18 +165,18 @@ class PeerTls:
         )
 
     def _usable(self) -> _Files:
-        self._look()
+        self._poll()
         if self._files is None:
             self._files = _Files.read(self.cluster.tls)  # says what is wrong
             self._generation += 1
         return self._files
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         with self._lock:
             now = time.monotonic()
-            if now - self._looked_at < LOOK_EVERY_SECONDS:
+            if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
                 return
-            self._looked_at = now
+            self._checked_at = now
             tls = self.cluster.tls
             if self._files is not None and self._files.stamp == _stamp(tls):
                 self.problem = ""
@@ -205,7 +205,7 @@ class _Files:
         self.ca = ca
         self.certificate = certificate
         self.key = key
-        self._ours = any(name.endswith(OURS) for name in dns)
+        self._ours = any(name.endswith(NAME_SUFFIX) for name in dns)
 
     @classmethod
     def read(cls, tls: TlsSettings) -> _Files:
@@ -228,8 +228,8 @@ class _Files:
     def name_of(self, peer: str, cluster: str) -> str:
         """The name that a peer's certificate must carry.
 
-        With certificates of ours it is the one with the cluster in it: a node of another cluster of the same authority
-        may have the same plain name. Certificates from elsewhere have the plain one only.
+        With kvtierd's certificates it includes the cluster, since clusters that share a CA may have nodes of the
+        same name. Externally issued certificates have only the plain name.
         """
         try:
             plain, full = certificate_names(peer, cluster)

@@ -20,7 +20,7 @@ import structlog
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.coordinators.following import Following
-from kvtierd.cluster.coordinators.observer import elects
+from kvtierd.cluster.coordinators.observer import cannot_promote_error
 from kvtierd.cluster.coordinators.outbox import Outbox, check_successor
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
@@ -42,8 +42,8 @@ from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.settings import ClusterSettings
 
-MAX_MAIL = 256  # messages that wait for the disk; more are refused
-LONGEST_WAIT_SECONDS = 0.5  # bounds the delay in noticing that the host was suspended
+MAX_INBOX = 256  # messages that wait for the disk; more are refused
+MAX_WAIT_SECONDS = 0.5  # bounds the delay in noticing that the host was suspended
 RETRY_SECONDS = 2.0
 HAND_OVER_SECONDS = 2.0
 SLOW_DISK_SECONDS = 1.0
@@ -54,8 +54,8 @@ _log = structlog.get_logger(__name__)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Mail:
-    """A message and, when its sender waits for it, where the answers go."""
+class _Envelope:
+    """A message, and the future for its replies if the sender waits for them."""
 
     message: AnyMessage
     answers: asyncio.Future[Sequence[AnyMessage]] | None = None
@@ -113,23 +113,23 @@ class LeaseCoordinator:
         self._held = held
         self._now = now
         self._random_source = random_source or iter(random.SystemRandom().random, -1.0)
-        self._fit, self._why_unfit = not witness, "a witness only votes" if witness else ""
+        self._eligible, self._why_ineligible = not witness, "a witness only votes" if witness else ""
         self._elector: Elector | None = None
-        self._problem = "this voter has not begun yet"
+        self._problem = "this voter has not started yet"
         self._failed = False
         self._ticked = False
         self._extension_due = False
         self._term: _Term | None = None
         self._why_lost = ""
-        self._mail: asyncio.Queue[_Mail | _Resign] = asyncio.Queue(MAX_MAIL)
+        self._inbox: asyncio.Queue[_Envelope | _Resign] = asyncio.Queue(MAX_INBOX)
         self._outbox = Outbox(
-            network, max(0.5, config.lease_seconds / 3), lambda answer: self._post(_Mail(answer))
+            network, max(0.5, config.lease_seconds / 3), lambda answer: self._post(_Envelope(answer))
         )
-        self._greetings: set[asyncio.Task[set[str]]] = set()
+        self._heartbeats: set[asyncio.Task[set[str]]] = set()
         self._disk = concurrent.futures.ThreadPoolExecutor(1, "epoch file")
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
-        self._told: LeadershipState | None = None
-        self._alarm: asyncio.TimerHandle | None = None
+        self._notified: LeadershipState | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
         network.handlers.elect = self.receive
 
     # -- the coordinator
@@ -164,33 +164,32 @@ class LeaseCoordinator:
         return LeadershipState("follower", view.epoch if view is not None else 0, "", why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Runs until cancelled."""
         self._changed = changed
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._drive())
-                tasks.create_task(self._following.run(self._tell))
+                tasks.create_task(self._following.run(self._notify))
         finally:
-            if self._alarm is not None:
-                self._alarm.cancel()
-                self._alarm = None
+            if self._expiry_timer is not None:
+                self._expiry_timer.cancel()
+                self._expiry_timer = None
             self._outbox.cancel()
-            for greeting in self._greetings:
-                greeting.cancel()
+            for heartbeat in self._heartbeats:
+                heartbeat.cancel()
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """Sets whether this node may become the master (a witness never may). A held lease is kept."""
         if self._witness:
             return
-        self._fit, self._why_unfit = fit, why
+        self._eligible, self._why_ineligible = eligible, why
         if self._elector is not None:
-            self._elector.set_fit(fit, why)
+            self._elector.set_fit(eligible, why)
 
     def peers(self) -> tuple[PeerContact, ...]:
         refusals: dict[str, str] = {}
         if (
             self._elector is not None and not self.leadership.master
-        ):  # otherwise they are of an earlier attempt
+        ):  # otherwise the refusals are from an earlier campaign
             refusals = self._elector.view(self._now()).refusals
         contacts = (self._network.contact(name) for name in self._config.others)
         return tuple(
@@ -220,8 +219,8 @@ class LeaseCoordinator:
         self._extension_due = True
 
     async def promote(self) -> None:
-        """Raises ``cluster.elects``."""
-        raise elects()
+        """Raises ``cluster.cannot_promote_error``."""
+        raise cannot_promote_error()
 
     async def close(self) -> None:
         """Stops the disk thread. Cancel ``run`` first."""
@@ -235,7 +234,7 @@ class LeaseCoordinator:
             ClusterError: This node does not vote at present.
         """
         answers: asyncio.Future[Sequence[AnyMessage]] = asyncio.get_running_loop().create_future()
-        self._post(_Mail(message, answers))
+        self._post(_Envelope(message, answers))
         return await answers
 
     # -- the task
@@ -250,14 +249,14 @@ class LeaseCoordinator:
             try:
                 await self._do(self._elector, item)
             except KvtierError as error:
-                self._throw_away(error)
+                self._discard_elector(error)
             except asyncio.CancelledError:
                 self._drop(
                     "it has been stopped"
                 )  # effects may be partially applied; the next run creates a new elector
                 raise
             except Exception as error:
-                self._throw_away(ClusterError(f"internal error: {type(error).__name__}: {error}"))
+                self._discard_elector(ClusterError(f"internal error: {type(error).__name__}: {error}"))
                 raise
 
     async def _begin(self) -> None:
@@ -265,7 +264,7 @@ class LeaseCoordinator:
         try:
             state = await self._on_disk(self._read_back if self._failed else self._store.load)
         except KvtierError as error:
-            self._say(f"this voter does not vote: {error}")
+            self._report_problem(f"this voter does not vote: {error}")
             await asyncio.sleep(RETRY_SECONDS)
             return
         now = self._now()
@@ -273,16 +272,16 @@ class LeaseCoordinator:
         elector = Elector(
             self._config, state, booted_at_seconds=now, random_source=self._random_source, held=held
         )
-        elector.set_fit(self._fit, self._why_unfit)
+        elector.set_fit(self._eligible, self._why_ineligible)
         self._elector, self._failed, self._problem = elector, False, ""
         if held is not None and elector.view(now).role == "master":
-            # Its MetaService runs already, unless this very process has waited for its time.
+            # The MetaService is already running, unless this process is still waiting out the kill margin.
             serve_after = self._term.serve_after_seconds if self._term is not None else 0.0
             self._term = _Term(held.epoch, held.until_seconds, serve_after)
             self._arm()
-            self._tell()
-            self._publish("it has gone on with its lease after a restart of kvtierd")
-        self._tell()
+            self._notify()
+            self._publish("it resumed its lease after a restart of kvtierd")
+        self._notify()
 
     def _read_back(self) -> EpochState | None:
         """Loads and rewrites the state: a readable disk may still not be writable."""
@@ -291,23 +290,23 @@ class LeaseCoordinator:
             self._store.save(state)
         return state
 
-    async def _next(self, elector: Elector) -> _Mail | _Resign | None:
+    async def _next(self, elector: Elector) -> _Envelope | _Resign | None:
         """The next message, or ``None`` for a tick. They alternate so that neither starves."""
-        wait_seconds = min(elector.next_wake_seconds() - self._now(), LONGEST_WAIT_SECONDS)
-        if not self._mail.empty() and (wait_seconds > 0 or self._ticked):
+        wait_seconds = min(elector.next_wake_seconds() - self._now(), MAX_WAIT_SECONDS)
+        if not self._inbox.empty() and (wait_seconds > 0 or self._ticked):
             self._ticked = False
-            return self._mail.get_nowait()
+            return self._inbox.get_nowait()
         if wait_seconds > 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_seconds):
-                    return await self._mail.get()
+                    return await self._inbox.get()
         self._ticked = True
         return None
 
-    async def _do(self, elector: Elector, item: _Mail | _Resign | None) -> None:
+    async def _do(self, elector: Elector, item: _Envelope | _Resign | None) -> None:
         now = self._now()
         if item is None:
-            await self._carry_out(elector.tick(now))
+            await self._execute(elector.tick(now))
         elif isinstance(item, _Resign):
             try:
                 effects = elector.resign(now, item.to)
@@ -315,23 +314,23 @@ class LeaseCoordinator:
                 _settle(item.done, error)
             else:
                 try:
-                    await self._carry_out(effects)
+                    await self._execute(effects)
                 finally:
                     _settle(item.done, None)
         elif item.answers is None:
-            await self._carry_out(elector.step(item.message, now))
+            await self._execute(elector.step(item.message, now))
         else:
             answers: list[AnyMessage] = []
             try:
-                await self._carry_out(elector.step(item.message, now), item.message.sender, answers)
+                await self._execute(elector.step(item.message, now), item.message.sender, answers)
             finally:
                 _settle(item.answers, answers)
         if self._extension_due:
             self._extension_due = False
-            await self._carry_out(elector.extend_lease(self._now()))
+            await self._execute(elector.extend_lease(self._now()))
         self._network.set_hint(elector.view(self._now()).master)
 
-    async def _carry_out(
+    async def _execute(
         self, effects: Sequence[Effect], sender: str = "", answers: list[AnyMessage] | None = None
     ) -> None:
         """Executes the effects in order. Messages to the waiting ``sender`` are appended to ``answers``."""
@@ -358,7 +357,7 @@ class LeaseCoordinator:
         self._why_lost = ""
         self._arm()
         # Arm the guard before notifying peers.
-        self._tell()
+        self._notify()
         if not isinstance(effect, LeaseRenewed) and self._now() < effect.until_seconds:
             raised = isinstance(effect, EpochRaised)
             self._publish("elected" if not raised else "elected; it has moved on to a later epoch")
@@ -367,49 +366,49 @@ class LeaseCoordinator:
         self._term = None
         self._why_lost = f"it is no longer the master: {effect.why}"
         self._network.leader_cache.withdraw()
-        self._tell()
+        self._notify()
 
     def _arm(self) -> None:
         """Sets the lease expiry timer, and limits the validity of this node's published view to the lease."""
         if self._term is not None:
             self._network.leader_cache.mine_until_seconds = self._term.until_seconds
-        if self._alarm is None and self._term is not None:
+        if self._expiry_timer is None and self._term is not None:
             left_seconds = max(0.0, self._term.until_seconds - self._now())
-            self._alarm = asyncio.get_running_loop().call_later(left_seconds, self._ring)
+            self._expiry_timer = asyncio.get_running_loop().call_later(left_seconds, self._on_expiry_timer)
 
-    def _ring(self) -> None:
+    def _on_expiry_timer(self) -> None:
         """Detects expiry even while the main task waits for the disk; re-arms after a renewal."""
-        self._alarm = None
+        self._expiry_timer = None
         if self._term is None:
             return
         if self._now() < self._term.until_seconds:
             self._arm()
             return
         self._network.leader_cache.withdraw()
-        self._tell()
+        self._notify()
 
-    def _throw_away(self, error: KvtierError) -> None:
+    def _discard_elector(self, error: KvtierError) -> None:
         """Discards an elector whose state was not persisted. A held lease runs out without renewal."""
         _log.error("this voter stops voting", why=str(error))
         self._drop(str(error))
         self._failed = True
-        self._say(f"this voter does not vote: {error}")
+        self._report_problem(f"this voter does not vote: {error}")
 
     def _drop(self, why: str) -> None:
         self._elector = None
-        while not self._mail.empty():
-            item = self._mail.get_nowait()
+        while not self._inbox.empty():
+            item = self._inbox.get_nowait()
             _settle(item.done if isinstance(item, _Resign) else item.answers, _no_vote(why))
         if self._term is not None:
             self._held = HeldLease(self._term.epoch, self._term.until_seconds)
 
     # -- helpers
 
-    def _post(self, item: _Mail | _Resign) -> None:
+    def _post(self, item: _Envelope | _Resign) -> None:
         if self._elector is None:
             raise _no_vote(self._problem)
         try:
-            self._mail.put_nowait(item)
+            self._inbox.put_nowait(item)
         except asyncio.QueueFull:
             raise _no_vote("its disk is too slow for what it is asked") from None
 
@@ -421,7 +420,9 @@ class LeaseCoordinator:
             await asyncio.wait((working,), timeout=SLOW_DISK_SECONDS)
             if not working.done():
                 slow = self._now() - started
-                self._say(f"this voter does not vote: {self._store.path} takes {slow:.0f} s to be written")
+                self._report_problem(
+                    f"this voter does not vote: {self._store.path} takes {slow:.0f} s to be written"
+                )
         if self._elector is not None:
             self._problem = ""
         return working.result()
@@ -436,18 +437,18 @@ class LeaseCoordinator:
             view = dataclasses.replace(current, epoch=term.epoch)
         if not network.leader_cache.publish(view):
             _log.error("a later epoch than this node's own is known", known=current, own=view)
-        telling = asyncio.create_task(network.greet(self._config.others))
-        self._greetings.add(telling)
-        telling.add_done_callback(self._greetings.discard)
+        announcing = asyncio.create_task(network.greet(self._config.others))
+        self._heartbeats.add(announcing)
+        announcing.add_done_callback(self._heartbeats.discard)
 
-    def _say(self, problem: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         self._problem = problem
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         leadership = self.leadership
-        if leadership != self._told:
-            self._told = self._network.leadership = leadership
+        if leadership != self._notified:
+            self._notified = self._network.leadership = leadership
             self._changed(leadership)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from kvtierd.cluster.election.epoch_store import read_sealed
+from kvtierd.cluster.election.epoch_store import read_verified
 from kvtierd.errors import ClusterError
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import MASTER
@@ -45,7 +45,7 @@ class MasterStore:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``.
             StateError: The file cannot be read.
         """
-        content = read_sealed(
+        content = read_verified(
             self._file,
             "master",
             remedy="look at kvtierctl status on the other nodes for the master and its epoch, then move the file away: this "

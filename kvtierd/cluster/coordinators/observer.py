@@ -27,7 +27,7 @@ class ObserverCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """Follows the newest view, however old it is: without a newer one there is nobody else to follow."""
+        """Follows the newest view, regardless of its age."""
         view, problem = self._following.view, self._following.problem
         if problem:
             return LeadershipState("unknown", why=problem)
@@ -43,16 +43,15 @@ class ObserverCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Runs until cancelled."""
 
-        def tell() -> None:
+        def notify() -> None:
             self._network.leadership = self.leadership
             changed(self.leadership)
 
-        tell()
-        await self._following.run(tell)
+        notify()
+        await self._following.run(notify)
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """It never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:
@@ -67,14 +66,14 @@ class ObserverCoordinator:
         )
 
     async def promote(self) -> None:
-        """Raises ``cluster.elects``."""
-        raise elects()
+        """Raises ``cluster.cannot_promote_error``."""
+        raise cannot_promote_error()
 
     async def close(self) -> None:
         await asyncio.sleep(0)
 
 
-def elects() -> ClusterError:
+def cannot_promote_error() -> ClusterError:
     """Why nobody can be promoted in this mode."""
     return ClusterError(
         "the voters of this cluster elect its master; nobody can be promoted",

@@ -14,7 +14,7 @@ REACH_SECONDS = 2.0
 
 
 class Outbox:
-    """Sends, and hands back what the voters answer.
+    """Sends messages to voters and passes their replies to a callback.
 
     Args:
         answered: Takes each answer; may raise ``ClusterError`` when it is not wanted any more.
@@ -51,7 +51,7 @@ class Outbox:
             for answer in await self._network.elect(to, message, self._timeout_seconds):
                 self._answered(answer)
         except ClusterError:
-            return  # the link says why; the elector asks again
+            return  # the link records the error; the elector retries
 
 
 async def check_successor(

@@ -24,7 +24,7 @@ ASK_SECONDS = 3.0
 RETRY_SECONDS = 5.0
 HAND_OVER_SECONDS = 3.0
 REPLACED_STOPS_SECONDS = 2.0  # a replaced master that was reached has killed its MetaService by then
-FIRST_TELL_SECONDS, LONGEST_TELL_SECONDS = 1.0, 10.0
+MIN_ANNOUNCE_SECONDS, MAX_ANNOUNCE_SECONDS = 1.0, 10.0
 
 _log = structlog.get_logger(__name__)
 
@@ -55,20 +55,20 @@ class StaticCoordinator:
         self._store = store
         self._ask_seconds = ask_seconds
         self._now = now
-        self._fit, self._why_unfit = True, ""
+        self._eligible, self._why_ineligible = True, ""
         self._record: MasterRecord | None = None
         self._unsaved = False
         self._serving = False
         self._serve_after_seconds = 0.0
         self._why = ""
-        self._problem = "it has not begun yet"
+        self._problem = "it has not started yet"
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # serializes changes of master
-        self._telling: asyncio.Task[None] | None = None
+        self._announcing: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
-        self._told: LeadershipState | None = None
-        network.handlers.apply_plan = self.apply_plan
+        self._notified: LeadershipState | None = None
+        network.handlers.take_over = self.take_over
         network.leader_cache.listeners.append(self._wake.set)
         network.leader_cache.on_conflict = self._on_conflict
 
@@ -90,9 +90,9 @@ class StaticCoordinator:
                 self._serve_after_seconds,
             )
         if record.master == self._node:
-            return LeadershipState("unknown", record.epoch, "", self._problem or self._why_unfit)
+            return LeadershipState("unknown", record.epoch, "", self._problem or self._why_ineligible)
         if not record.master:
-            why = f"the settings name {self._named} now, from which no word has come yet"
+            why = f"the settings name {self._named} now, which has not announced itself yet"
             return LeadershipState("follower", record.epoch, "", why)
         view = self._network.leader_cache.newest
         why = view.why if view is not None and view.epoch == record.epoch else ""
@@ -102,25 +102,24 @@ class StaticCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Runs until cancelled."""
         self._changed = changed
         try:
             await self._load()
             while True:
                 self._wake.clear()
-                await self._consider()
-                self._tell()
+                await self._reconcile()
+                self._notify()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(RETRY_SECONDS if self._problem else None):
                         await self._wake.wait()
         finally:
-            for task in (self._telling, self._settling):
+            for task in (self._announcing, self._settling):
                 if task is not None:
                     task.cancel()
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """Whether this node may become the master; one that is the master stays it."""
-        self._fit, self._why_unfit = fit, why
+        self._eligible, self._why_ineligible = eligible, why
         self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
@@ -167,7 +166,7 @@ class StaticCoordinator:
             replaced = self._network.leader_cache.newest
             reached = await self._network.greet(self._network.links, self._ask_seconds)
             assert self._record is not None
-            epoch = max(self._record.epoch, self._network.leader_cache.posted.order[0]) + 1
+            epoch = max(self._record.epoch, self._network.leader_cache.entry.order[0]) + 1
             # A reachable old master stops its MetaService when notified; an unreachable one is left to the
             # operator.
             stops = replaced is not None and replaced.master in reached
@@ -180,7 +179,7 @@ class StaticCoordinator:
     async def close(self) -> None:
         await asyncio.sleep(0)
 
-    async def apply_plan(self, sender: str, epoch: int) -> int:
+    async def take_over(self, sender: str, epoch: int) -> int:
         """Accepts a leadership transfer from the current master and returns the new, persisted epoch.
 
         Idempotent, because the first reply may have been lost.
@@ -217,7 +216,7 @@ class StaticCoordinator:
                 if self._problem != str(error):
                     _log.error(error.message, why=error.why, hint=error.hint)
                 self._problem = str(error)
-                self._tell()
+                self._notify()
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 break
@@ -226,7 +225,7 @@ class StaticCoordinator:
         if record.master and record.named == self._named:
             self._network.leader_cache.seed(record.epoch, record.master, "as last known before a restart")
 
-    async def _consider(self) -> None:
+    async def _reconcile(self) -> None:
         """Reconciles the record with the settings and the leader cache."""
         async with self._lock:
             assert self._record is not None
@@ -243,14 +242,14 @@ class StaticCoordinator:
                     _log.warning("replaced as the master", by=view.master, epoch=view.epoch, why=view.why)
                 self._serving = False
                 await self._note(MasterRecord(view.epoch, view.master, self._named))
-            if self._record.master == self._node and not self._serving and self._fit:
+            if self._record.master == self._node and not self._serving and self._eligible:
                 await self._begin()
 
     async def _begin(self) -> None:
         """Resumes as the master unless a peer knows of a later one."""
         assert self._record is not None
         self._problem = "asks the other nodes whether there is a later master"
-        self._tell()
+        self._notify()
         reached = await self._network.greet(self._network.links, self._ask_seconds)
         self._problem = ""
         newest = self._network.leader_cache.newest
@@ -269,15 +268,15 @@ class StaticCoordinator:
         if self._named != self._node:
             await self._note(MasterRecord(record.epoch, "", self._named))
             return
-        if not self._fit:
+        if not self._eligible:
             return
-        self._problem = "named anew in the settings: asks the other nodes for the highest epoch"
-        self._tell()
+        self._problem = "newly named in the settings: asks the other nodes for the highest epoch"
+        self._notify()
         await self._network.greet(self._network.links, self._ask_seconds)
-        epoch = max(record.epoch, self._network.leader_cache.posted.order[0]) + 1
+        epoch = max(record.epoch, self._network.leader_cache.entry.order[0]) + 1
         self._problem = ""
         try:
-            await self._become(epoch, "named anew in the settings", REPLACED_STOPS_SECONDS)
+            await self._become(epoch, "newly named in the settings", REPLACED_STOPS_SECONDS)
         except KvtierError as error:
             self._problem = str(error)
 
@@ -290,7 +289,7 @@ class StaticCoordinator:
         if not self._network.leader_cache.mine:
             raise ClusterError(
                 "a later master has been named at the same time",
-                why=f"epoch {self._network.leader_cache.posted.order[0]} is known now, and this was to be {epoch}",
+                why=f"epoch {self._network.leader_cache.entry.order[0]} is known now, and this was to be {epoch}",
                 hint="see kvtierctl status; try again if it is still wanted",
                 code="cluster.superseded",
             )
@@ -301,29 +300,29 @@ class StaticCoordinator:
         view = ClusterView(record.epoch, self._node, since_unix_seconds=time.time(), why=self._why)
         self._serve_after_seconds = self._now() + wait_seconds if wait_seconds else 0.0
         self._serving = self._network.leader_cache.publish(view)
-        self._tell()
+        self._notify()
         if self._serving:
-            if self._telling is not None:
-                self._telling.cancel()
-            self._telling = asyncio.create_task(self._tell_everybody(record.epoch))
+            if self._announcing is not None:
+                self._announcing.cancel()
+            self._announcing = asyncio.create_task(self._announce(record.epoch))
         else:
             self._wake.set()
 
-    async def _tell_everybody(self, epoch: int) -> None:
+    async def _announce(self, epoch: int) -> None:
         """Announces the epoch until every peer has received it, including a replaced master that returns later."""
-        untold = set(self._network.links)
-        pause = FIRST_TELL_SECONDS
-        while untold and self._serving and self._record is not None and self._record.epoch == epoch:
-            untold -= await self._network.greet(untold)
+        pending = set(self._network.links)
+        pause = MIN_ANNOUNCE_SECONDS
+        while pending and self._serving and self._record is not None and self._record.epoch == epoch:
+            pending -= await self._network.greet(pending)
             await asyncio.sleep(pause)
-            pause = min(2 * pause, LONGEST_TELL_SECONDS)
+            pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
         """Requests the transfer. The reply may be lost, so it retries once and checks the peer's view."""
         network = self._network
         for last in (False, True):
             try:
-                return await network.apply_plan(to, epoch, HAND_OVER_SECONDS)
+                return await network.take_over(to, epoch, HAND_OVER_SECONDS)
             except ClusterError as error:
                 if error.stable_code != "cluster.unreachable":
                     raise
@@ -338,7 +337,7 @@ class StaticCoordinator:
     async def _note(self, record: MasterRecord) -> None:
         """Applies the record before persisting it: a replaced master must step down even if the write fails."""
         self._record, self._unsaved = record, True
-        self._tell()
+        self._notify()
         try:
             await asyncio.to_thread(self._store.save, record)
         except KvtierError as error:
@@ -351,9 +350,9 @@ class StaticCoordinator:
             raise ClusterError(
                 f"{self._node} cannot become the master", why=self._problem, code="cluster.unfit"
             )
-        if not self._fit:
+        if not self._eligible:
             raise ClusterError(
-                f"{self._node} cannot become the master", why=self._why_unfit, code="cluster.unfit"
+                f"{self._node} cannot become the master", why=self._why_ineligible, code="cluster.unfit"
             )
 
     def _on_conflict(self, view: ClusterView, source: str) -> None:
@@ -379,8 +378,8 @@ class StaticCoordinator:
             except KvtierError as error:
                 self._problem = str(error)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         leadership = self.leadership
-        if leadership != self._told:
-            self._told = self._network.leadership = leadership
+        if leadership != self._notified:
+            self._notified = self._network.leadership = leadership
             self._changed(leadership)

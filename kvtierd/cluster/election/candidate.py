@@ -28,11 +28,11 @@ from kvtierd.cluster.election.messages import (
     Send,
     Willing,
 )
-from kvtierd.cluster.election.view import Role, in_words
+from kvtierd.cluster.election.view import Role, describe_refusal
 from kvtierd.cluster.election.voter import Voter
 
 MAX_ROUNDS = 8  # pending renewal rounds that a master tracks
-LONGEST_BACKOFF = 4  # failed attempts after which the back-off stops growing
+MAX_BACKOFF_STEPS = 4  # failed attempts after which the back-off stops growing
 PROBING = -1  # the epoch of a pre-vote round
 
 
@@ -109,7 +109,7 @@ class Candidate:
     # -- time
 
     def next_wake_seconds(self) -> float:
-        """When ``tick`` has something to do; a follower's campaign is handled by the elector."""
+        """The time of the next ``tick``. The elector schedules a follower's campaign."""
         return (
             min(self.until_seconds, self._due_at_seconds) if self.role == "master" else self._due_at_seconds
         )
@@ -145,8 +145,8 @@ class Candidate:
 
     # -- what others do
 
-    def stand_back(self, *, new_term: bool) -> None:
-        """This node's voter has granted a lease to somebody else."""
+    def on_vote_granted(self, *, new_term: bool) -> None:
+        """Postpones this node's campaign after it voted for another node."""
         if new_term:
             self.become_follower()
             self._jitter = next(self._random_source)
@@ -157,7 +157,7 @@ class Candidate:
             self.voter.promise_until_seconds + self._jitter * self.config.spread_seconds
         )
 
-    def let_pass(self, sender: str, now_seconds: float) -> None:
+    def defer_to(self, sender: str, now_seconds: float) -> None:
         """Defers to another candidate's pre-vote, but only once, so that one that cannot win does not block this node.
 
         Of two simultaneous candidates the one whose name sorts first continues; with the third voter down they
@@ -173,7 +173,7 @@ class Candidate:
         first_seconds = now_seconds + 2 * self.config.round_seconds
         self.campaign_at_seconds = max(self.campaign_at_seconds, first_seconds)
 
-    def vacancy(self, successor: str, now_seconds: float) -> None:
+    def on_release(self, successor: str, now_seconds: float) -> None:
         """Schedules a campaign after this node's voter was released from its promise."""
         if self.role == "probing":
             self.become_follower()
@@ -266,16 +266,16 @@ class Candidate:
     def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float, lease_seconds: float) -> None:
         self.number += 1
         self._rounds[self.number] = Round(epoch, now_seconds, self.config.node, idle_seconds, lease_seconds)
-        patience = 1 + min(self._attempts, LONGEST_BACKOFF)
+        patience = 1 + min(self._attempts, MAX_BACKOFF_STEPS)
         self._due_at_seconds = now_seconds + self.config.round_seconds * patience
 
     def on_grant(self, grant: Grant, now_seconds: float, effects: list[Effect]) -> None:
-        """Counts it for the request that it answers; a majority makes or keeps the master."""
+        """Counts a vote for the round that it answers; a majority acquires or renews the lease."""
         config = self.config
         asked = self._rounds.get(grant.number)
         if asked is None or asked.epoch != grant.epoch:
             if grant.epoch > self._may_run and grant.epoch not in {self.epoch, self._asking_epoch}:
-                # Of an attempt that was given up: the voter need not keep a promise that nobody relies on.
+                # A late vote for an abandoned campaign: release it.
                 effects += self._release_to((grant.sender,), grant.epoch, "")
             return
         if grant.sender not in config.others:
@@ -292,10 +292,10 @@ class Candidate:
             self._gained(asked, until_seconds, now_seconds, effects)
 
     def _gained(self, asked: Round, until_seconds: float, now_seconds: float, effects: list[Effect]) -> None:
-        """A majority has promised, so every earlier lease has ended; its MetaService may live for the kill margin.
+        """Starts a term. Every earlier lease has ended, but its MetaService may live for the kill margin.
 
-        The margin runs by the clock of the one that is killed, which may be slow while this one is fast. Some voter of
-        this majority had promised its vote to the last holder too, and knows for how long that has been over.
+        The margin runs on the old master's clock, which may be slower than this one. At least one voter of this
+        majority also backed the old master, and reports how long ago that promise ended.
         """
         config = self.config
         self.role = "master"
@@ -339,7 +339,7 @@ class Candidate:
         wait_seconds = 0.0
         if 0 < missing <= len(hints):
             wait_seconds = min(max(0.0, hints[missing - 1]), config.promise_seconds)
-        spread_seconds = config.spread_seconds * (1 + min(self._attempts, LONGEST_BACKOFF))
+        spread_seconds = config.spread_seconds * (1 + min(self._attempts, MAX_BACKOFF_STEPS))
         self.campaign_at_seconds = now_seconds + wait_seconds + next(self._random_source) * spread_seconds
 
     # -- being the master, and no longer
@@ -413,7 +413,7 @@ class Candidate:
         parts = []
         for voter in self.config.others:
             if voter in newest.no:
-                parts.append(f"{voter} refuses: {in_words(newest.no[voter])}")
+                parts.append(f"{voter} refuses: {describe_refusal(newest.no[voter])}")
             elif voter not in newest.yes:
                 parts.append(f"{voter} does not answer")
         return f"no majority of the {len(self.config.voters)} voters renewed it: " + "; ".join(parts)

@@ -11,9 +11,9 @@ import hashlib
 
 from kvtierd.errors import ClusterError
 
-SHORTEST_LEASE_SECONDS = 1.0
+MIN_LEASE_SECONDS = 1.0
 LONGEST_LEASE_SECONDS = 60.0
-LARGEST_DRIFT = 0.2
+MAX_DRIFT = 0.2
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,17 +65,17 @@ class ElectorConfig:
     def check(self) -> None:
         """Refuses voters and times with which an election would not be safe, or not work."""
         self._check_voters()
-        if not SHORTEST_LEASE_SECONDS <= self.lease_seconds <= LONGEST_LEASE_SECONDS:
+        if not MIN_LEASE_SECONDS <= self.lease_seconds <= LONGEST_LEASE_SECONDS:
             raise ClusterError(
                 f"a lease of {self.lease_seconds:g} s is not possible",
                 why="a short one is lost to every hiccup, a long one leaves the tier without a master for long",
-                hint=f"choose {SHORTEST_LEASE_SECONDS:g} s to {LONGEST_LEASE_SECONDS:g} s; 6s is the default",
+                hint=f"choose {MIN_LEASE_SECONDS:g} s to {LONGEST_LEASE_SECONDS:g} s; 6s is the default",
                 code="cluster.lease",
             )
-        if not 0.0 <= self.drift <= LARGEST_DRIFT:
+        if not 0.0 <= self.drift <= MAX_DRIFT:
             raise ClusterError(
                 f"a clock drift of {self.drift:g} is not possible",
-                hint=f"it is a part of 1, at most {LARGEST_DRIFT:g}; 0.1 covers what chrony does by default",
+                hint=f"it is a part of 1, at most {MAX_DRIFT:g}; 0.1 covers what chrony does by default",
                 code="cluster.lease",
             )
         if not 0.0 < self.kill_margin_seconds <= self.lease_seconds:

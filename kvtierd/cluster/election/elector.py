@@ -35,7 +35,7 @@ from kvtierd.cluster.election.messages import (
     Send,
     Willing,
 )
-from kvtierd.cluster.election.view import ElectorView, in_words
+from kvtierd.cluster.election.view import ElectorView, describe_refusal
 from kvtierd.cluster.election.voter import Voter
 from kvtierd.errors import ClusterError
 
@@ -67,13 +67,13 @@ class Elector:
         self.voter = Voter(config, persisted, booted_at_seconds)
         self.candidate = Candidate(config, self.voter, random_source, booted_at_seconds)
         self._random_source = random_source
-        self._fit = True
-        self._why_unfit = ""
+        self._eligible = True
+        self._why_ineligible = ""
         self._epoch_recovery = EpochRecovery(config)
         self._booted_at_seconds = booted_at_seconds
         self._first_number = self.candidate.number
         self._query_at_seconds = booted_at_seconds
-        if persisted is None:  # what was under way before this moment must have ended before it asks
+        if persisted is None:  # query only after all earlier requests have expired
             self._query_at_seconds = self.voter.promise_until_seconds
         self._first_effects: list[Effect] = []
         if held is not None and not self.candidate.resume(held, booted_at_seconds):
@@ -92,7 +92,7 @@ class Elector:
             return self.candidate.next_wake_seconds()
         if self._must_ask():
             return self._query_at_seconds
-        return self.candidate.campaign_at_seconds if self._fit else math.inf
+        return self.candidate.campaign_at_seconds if self._eligible else math.inf
 
     def tick(self, now_seconds: float) -> list[Effect]:
         effects = self._begin(now_seconds)
@@ -100,7 +100,7 @@ class Elector:
             self.candidate.tick(now_seconds, effects)
         elif self._must_ask():
             self._ask_for_epoch(now_seconds, effects)
-        elif self._fit and now_seconds >= self.candidate.campaign_at_seconds:
+        elif self._eligible and now_seconds >= self.candidate.campaign_at_seconds:
             self.candidate.campaign(now_seconds, effects)
         return effects
 
@@ -124,11 +124,11 @@ class Elector:
             self.candidate.on_refusal(message, now_seconds, effects)
         elif isinstance(message, Release):
             if self.voter.release(message, now_seconds):
-                self.candidate.vacancy(message.successor, now_seconds)
+                self.candidate.on_release(message.successor, now_seconds)
             else:
                 self.candidate.rival_gave_up(message.sender, now_seconds)
         elif isinstance(message, EpochQuery):
-            effects.append(Send(message.sender, self.voter.remembered(message)))
+            effects.append(Send(message.sender, self.voter.answer_epoch_query(message)))
         else:
             self._on_epoch_answer(message, now_seconds, effects)
         return effects
@@ -164,9 +164,9 @@ class Elector:
         self.candidate.extend_lease(now_seconds, effects)
         return effects
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
-        self._fit, self._why_unfit = fit, why
+        self._eligible, self._why_ineligible = eligible, why
 
     def view(self, now_seconds: float) -> ElectorView:
         candidate, state = self.candidate, self.voter.state
@@ -178,7 +178,7 @@ class Elector:
             master, remaining_seconds = self.voter.master(now_seconds)
             if master == self.config.node:  # its own vote does not make it the master
                 master, remaining_seconds = "", 0.0
-        words = {voter: in_words(refusal) for voter, refusal in candidate.refusals.items()}
+        words = {voter: describe_refusal(refusal) for voter, refusal in candidate.refusals.items()}
         return ElectorView(
             candidate.role, epoch, master, remaining_seconds, self._why_not(now_seconds), words
         )
@@ -202,7 +202,7 @@ class Elector:
             # On disk first: a voter that forgets what it answered could give the same epoch to two nodes.
             effects.append(Persist(changed))
         effects.append(Send(request.sender, grant))
-        self.candidate.stand_back(new_term=changed is not None)
+        self.candidate.on_vote_granted(new_term=changed is not None)
 
     def _on_probe(self, probe: Probe, now_seconds: float, effects: list[Effect]) -> None:
         refusal = self.voter.refusal(probe, now_seconds)
@@ -210,10 +210,10 @@ class Elector:
             effects.append(Send(probe.sender, refusal))
             return
         effects.append(Send(probe.sender, self.voter.willing(probe)))
-        self.candidate.let_pass(probe.sender, now_seconds)
+        self.candidate.defer_to(probe.sender, now_seconds)
 
     def _mismatch(self, message: AnyMessage, effects: list[Effect]) -> None:
-        """A voter with other settings may count other voters: its votes do not count here, nor ours there."""
+        """Rejects a peer with a different configuration, since its majority may not overlap with ours."""
         config = self.config
         reason: Literal["cluster-differs", "digest-differs"] = (
             "digest-differs" if message.cluster == config.cluster else "cluster-differs"
@@ -228,7 +228,7 @@ class Elector:
     # -- epoch recovery
 
     def _must_ask(self) -> bool:
-        """The file is missing; or nothing was ever granted, and then all voters must have their files first."""
+        """Whether to query epochs: the file is missing, or a new cluster still waits for all voters' files."""
         state = self.voter.state
         return state is None or (state.epoch == 0 and not self._epoch_recovery.everybody_has_a_file())
 
@@ -275,4 +275,4 @@ class Elector:
             return (
                 f"a new cluster elects its first master when all voters have been up; not yet seen: {missing}"
             )
-        return self._why_unfit if not self._fit else ""
+        return self._why_ineligible if not self._eligible else ""

@@ -112,7 +112,7 @@ class EpochStore:
         self.save(self._state(content))
 
     def _content(self) -> dict[str, Any] | None:
-        content = read_sealed(
+        content = read_verified(
             self._file,
             "voter",
             remedy="move it away and start kvtierd: a voter without a file does not vote until the other voters have told "
@@ -125,7 +125,7 @@ class EpochStore:
             raise ClusterError(
                 f"{self.path} belongs to node {whose[1]} of cluster {whose[0]}; this is {self._config.node} of "
                 f"{self._config.cluster}",
-                why="two nodes with one memory would be one voter that votes twice",
+                why="two nodes with the same epoch file would be one voter that votes twice",
                 hint="if this host was copied from another one or renamed, move the file away: without it the voter asks "
                 "the others",
                 code="cluster.epoch-foreign",
@@ -162,7 +162,7 @@ class SeenEpochStore:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``.
             StateError: The file cannot be read.
         """
-        content = read_sealed(
+        content = read_verified(
             self._file,
             "seen",
             remedy="move it away when the other nodes agree on who the master is; this node then follows the same one",
@@ -192,7 +192,7 @@ class SeenEpochStore:
         return True
 
 
-def read_sealed(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] | None:
+def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] | None:
     """The content, or ``None`` when there is no file. One that is not exactly what was written is refused."""
 
     def of_this_kind(content: dict[str, Any]) -> dict[str, Any]:

@@ -30,7 +30,7 @@ class ElectorView:
     refusals: dict[str, str]
 
 
-def in_words(refusal: LeaseRefusal) -> str:
+def describe_refusal(refusal: LeaseRefusal) -> str:
     """A refusal as an operator reads it."""
     seconds = f"for {refusal.remaining_seconds:.1f} s"
     return {

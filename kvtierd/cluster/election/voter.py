@@ -73,17 +73,17 @@ class Voter:
             )
         if type(message) is LeaseRequest and (
             message.epoch < state.epoch
-            # One epoch goes to one node, and one that was released is over: a request for it comes late.
+            # An epoch is granted to one node only, and never again after its release.
             or (message.epoch == state.epoch and (self.released or not is_holder))
         ):
             return self._refuse(message, "stale-epoch", state.granted_to)
         return None
 
     def free_at_seconds(self) -> float:
-        """From when on this node's own candidacy is not refused by its own voter.
+        """The earliest time at which this node may vote for itself.
 
-        A promise to itself does not bind it, except one from before it started: a lease of that time may still be in
-        use, and an attempt that is released must never cut short what protects an earlier lease.
+        A promise to itself does not block that, unless it predates the restart: its lease may still be in use, and
+        releasing a failed campaign must not end the promise that protects it.
         """
         state, node = self.state, self.config.node
         own = state is not None and (state.granted_to, state.granted_incarnation) == (node, state.incarnation)
@@ -140,7 +140,7 @@ class Voter:
         config = self.config
         return Willing(config.cluster, config.digest, config.node, self.state.epoch, probe.number)
 
-    def remembered(self, query: EpochQuery) -> EpochAnswer:
+    def answer_epoch_query(self, query: EpochQuery) -> EpochAnswer:
         """Replies to an epoch query, also during the start-up wait."""
         config, state = self.config, self.state
         remembers, known = state is not None, state or EpochState()
@@ -157,9 +157,9 @@ class Voter:
     # -- ending promises
 
     def release(self, message: Release, now_seconds: float) -> bool:
-        """Ends the promise that the sender releases. False: it is about another epoch, or another incarnation.
+        """Ends the promise that the sender releases. False if the epoch or incarnation does not match.
 
-        Since the sender says that nothing runs under this epoch, the time without a lease still counts from before it.
+        Nothing runs under a released epoch, so the idle time still counts from before it.
         """
         state = self.state
         if (
@@ -180,10 +180,7 @@ class Voter:
         return True
 
     def own_lease_ended(self, ended_at_seconds: float) -> None:
-        """This node held the lease and it has expired: the promise to itself has no purpose any more.
-
-        It counts as kept until the end of the lease, so that whoever comes next waits for the guard.
-        """
+        """Ends this node's promise to itself at the lease's expiry, so that the next master still waits for the guard."""
         self.promise_until_seconds = ended_at_seconds
 
     def learn(self, epoch: int, incarnation: int, now_seconds: float) -> EpochState:

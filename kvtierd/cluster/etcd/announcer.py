@@ -21,26 +21,26 @@ class Announcer:
 
     def __init__(self, network: PeerNetwork) -> None:
         self._network = network
-        self._said_epoch = 0
-        self._greetings: set[asyncio.Task[set[str]]] = set()
+        self._announced_epoch = 0
+        self._heartbeats: set[asyncio.Task[set[str]]] = set()
 
     def hear(self, leadership: LeadershipState) -> None:
         network = self._network
         network.leadership = leadership
         if leadership.role != "master":
             network.leader_cache.withdraw()
-            self._said_epoch = 0
+            self._announced_epoch = 0
             if leadership.master:
                 network.set_hint(leadership.master)
             return
         # This node's published view is valid only until the lease ends, even if it is withdrawn late.
         network.leader_cache.mine_until_seconds = leadership.until_seconds
-        if leadership.epoch == self._said_epoch:
+        if leadership.epoch == self._announced_epoch:
             return
-        self._said_epoch = leadership.epoch
+        self._announced_epoch = leadership.epoch
         view = ClusterView(leadership.epoch, network.node, since_unix_seconds=time.time(), why=leadership.why)
         if not network.leader_cache.publish(view):
             _log.error("a later epoch than this node's own is known: %s", network.leader_cache.newest)
-        telling = asyncio.create_task(network.greet(network.links))
-        self._greetings.add(telling)
-        telling.add_done_callback(self._greetings.discard)
+        announcing = asyncio.create_task(network.greet(network.links))
+        self._heartbeats.add(announcing)
+        announcing.add_done_callback(self._heartbeats.discard)

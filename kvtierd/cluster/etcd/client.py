@@ -30,7 +30,7 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 1000),
 )
-# A member that is cut off from the others says so instead of waiting for them.
+# Makes a partitioned member fail fast instead of blocking.
 _METADATA = (("hasleader", "true"),)
 # Every member would answer the same. Any other code is about the member that was asked, or the way to it: the next one
 # is tried. That includes FAILED_PRECONDITION, the answer of a learner since etcd 3.6.
@@ -142,7 +142,7 @@ class EtcdClient:
             # Nobody cancelled this task: the connection was given up.
             raise EtcdError(f"etcd {endpoint}: given up") from None
         except _ERRORS as error:
-            raise EtcdError(f"etcd {endpoint}: {_words(endpoint, error)}") from None
+            raise EtcdError(f"etcd {endpoint}: {_describe_error(endpoint, error)}") from None
 
     async def close(self) -> None:
         channel, self._channel = self._channel, None
@@ -180,7 +180,7 @@ class EtcdClient:
         contact.at_seconds, contact.problem = self._clock(), ""
 
     async def _failed(self, endpoint: str, error: Exception) -> EtcdError:
-        words = _words(endpoint, error)
+        words = _describe_error(endpoint, error)
         if words != self.contacts[endpoint].problem:
             _log.info("etcd %s: %s", endpoint, words)
         self.contacts[endpoint].problem = words
@@ -199,7 +199,7 @@ def _is_refusal(error: Exception) -> bool:
     return error.code() in _REFUSALS
 
 
-def _words(endpoint: str, error: Exception) -> str:
+def _describe_error(endpoint: str, error: Exception) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             return "does not answer"

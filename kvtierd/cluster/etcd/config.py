@@ -13,7 +13,7 @@ import math
 
 from kvtierd.errors import ClusterError
 
-SHORTEST_TTL_SECONDS = 2  # etcd's minimum with its default election timeout
+MIN_TTL_SECONDS = 2  # etcd's minimum with its default election timeout
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,13 +53,13 @@ class EtcdConfig:
 
     @property
     def stretch(self) -> float:
-        """How much longer a time may be by one clock than by another."""
+        """The largest ratio between two clocks' measurements of one interval."""
         return (1.0 + self.drift) / (1.0 - self.drift)
 
     @property
     def ttl_seconds(self) -> int:
         """What etcd is asked for."""
-        return max(SHORTEST_TTL_SECONDS, math.floor(self.lease_seconds * self.stretch))
+        return max(MIN_TTL_SECONDS, math.floor(self.lease_seconds * self.stretch))
 
     def term_seconds(self, ttl_seconds: int) -> float:
         """How long a master may go on after it sent the request that etcd granted this TTL for."""
@@ -90,9 +90,9 @@ class EtcdConfig:
     @property
     def head_start_seconds(self) -> int:
         """After a switchover only its target may become the master for this long."""
-        return max(SHORTEST_TTL_SECONDS, math.ceil(self.lease_seconds / 2))
+        return max(MIN_TTL_SECONDS, math.ceil(self.lease_seconds / 2))
 
     @property
-    def longest_pause_seconds(self) -> float:
+    def max_pause_seconds(self) -> float:
         """Between two rounds of all members when none answers."""
         return min(2.0, self.renew_seconds)

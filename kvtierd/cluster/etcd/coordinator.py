@@ -1,17 +1,16 @@
-"""Mode etcd: an etcd that the operator runs names the master. See ``keys`` for what is kept there.
+"""Mode etcd: elects the master through an etcd that the operator runs. ``keys`` describes the data.
 
-What makes it safe, besides the times in ``config``:
+Safety rests on the timings in ``config`` and on these rules:
 
-- Only this node's own clock ends its term. An etcd that is frozen or cut off keeps a renewal waiting and reports nothing,
-  so the end is set when the request is *sent*, and an answer that comes after it revives nothing.
-- A renewal counts only with proof that the right member gave it. A leader of etcd that is stuck (on its disk, say) goes
-  on answering keep-alives while the others have elected another one, who knows nothing of them (etcd issue 15247, fixed
-  in 3.4.31 and 3.5.13). So each keep-alive is followed by a read that a majority of the members must agree to, and the
-  raft terms of both answers must be the same: then no other leader had been elected when the keep-alive was handled.
-- The same stuck leader may, once it is back, end leases that it holds for expired. It cannot know those granted since
-  its time, so after every change of leader the master's key gets a new lease, through consensus.
-- A successor starts its MetaService a kill margin after it has gained, since the guard of the former master kills within
-  that, or at once when the former one has said that it was stopped.
+- A term expires by this node's own clock. A frozen or partitioned etcd blocks a renewal without an error, so the
+  expiry counts from when the request was *sent*, and a later reply does not revive the term.
+- A renewal must come from etcd's current leader. A stalled leader (on its disk, say) keeps answering keep-alives
+  after another has been elected (etcd issue 15247, fixed in 3.4.31 and 3.5.13). So each keep-alive is followed by a
+  linearizable read, and both replies must carry the same raft term.
+- When that stalled leader resumes, it may revoke leases that it considers expired. It does not know newer leases,
+  so the master's key gets a new one, through consensus, after every leader change.
+- A successor starts its MetaService after the kill margin, within which the old master's guard kills, or at once if
+  the old master reported a clean stop.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from kvtierd.settings import Settings
 from kvtierd.settings.cluster import EtcdTlsSettings
 
 _log = logging.getLogger(__name__)
-_SHORTEST_PAUSE_SECONDS = 0.1
+_MIN_PAUSE_SECONDS = 0.1
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -104,17 +103,17 @@ class EtcdCoordinator:
         self._fence, self._heard = fence, heard
         self._leadership = LeadershipState("unknown", highest_epoch, why="etcd has not answered yet")
         self._term: Term | None = None
-        self._fit = True
-        self._why_unfit = ""
+        self._eligible = True
+        self._why_ineligible = ""
         self._former: Term | None = None
         self._in_touch_seconds = float("-inf")
         self._out_of_touch = False
         self._failures = 0
         self._problem = ""
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
-        self._bell = asyncio.Event()
+        self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # one etcd operation at a time; the watch only wakes the loop
-        self._alarm: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
 
     # -- Coordinator
 
@@ -134,17 +133,17 @@ class EtcdCoordinator:
                 with contextlib.suppress(TimeoutError):
                     # wait_for of Python 3.11 may lose a cancellation.
                     async with asyncio.timeout(pause_seconds):
-                        await self._bell.wait()
-                self._bell.clear()
+                        await self._wake.wait()
+                self._wake.clear()
         finally:
             watch.cancel()
             await asyncio.gather(watch, return_exceptions=True)
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """See ``Coordinator``. A master that is no longer eligible stays the master."""
-        if (fit, why) != (self._fit, self._why_unfit):
-            self._fit, self._why_unfit = fit, why
-            self._bell.set()
+        if (eligible, why) != (self._eligible, self._why_ineligible):
+            self._eligible, self._why_ineligible = eligible, why
+            self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
         """The members of etcd, since they decide. Only one is asked at a time, so the others' last contact may be old."""
@@ -187,8 +186,8 @@ class EtcdCoordinator:
         )
 
     async def close(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         await self.client.close()
 
     # -- the main loop
@@ -197,13 +196,13 @@ class EtcdCoordinator:
         """Does what is due; seconds until the next one."""
         async with self._lock:
             self._expire()
-            self._mind_the_fence()
+            self._check_fence()
             sent = self._clock()
             try:
                 if self._term is not None:
                     again = await self._renew(self._term, sent)
                 else:
-                    again = await self._look()
+                    again = await self._poll()
             except EtcdError as error:
                 return self._failed(str(error))
             except ClusterError as error:
@@ -212,13 +211,13 @@ class EtcdCoordinator:
             self._out_of_touch = False
             return 0.0 if again else max(0.0, sent + self.config.renew_seconds - self._clock())
 
-    async def _look(self) -> bool:
+    async def _poll(self) -> bool:
         """Follows the master or campaigns. Returns whether to poll again at once."""
         seen = await self._terms.read()
         self._in_touch_seconds = self._clock()
         holder = seen.holder
         if holder is None:
-            return await self._vacancy(seen)
+            return await self._on_no_leader(seen)
         if self._is_outdated(holder):
             # etcd has gone back in time, or the cluster comes from another mode. Nobody who knows can follow this term.
             self._follow(
@@ -226,9 +225,9 @@ class EtcdCoordinator:
                 f"{holder.node} holds epoch {holder.epoch} in etcd, but {self._highest_epoch} was followed already:"
                 " was etcd emptied, or restored from a backup?",
             )
-            if self._fit:
+            if self._eligible:
                 await self._terms.depose(holder)
-            return self._fit
+            return self._eligible
         if holder.node != self.config.node:
             self._highest_epoch, self._highest_master = holder.epoch, holder.node
             self._follow(holder.node, f"{holder.node} holds the lease in etcd")
@@ -238,14 +237,14 @@ class EtcdCoordinator:
                 "", "the lease is held by this node before its last boot, or by another host of its name"
             )
             return False
-        if self._fit or holder.epoch == self._held_epoch:
+        if self._eligible or holder.epoch == self._held_epoch:
             return await self._resume(holder, seen.last)
-        self._follow("", self._unfit())
+        self._follow("", self._ineligible_reason())
         return False
 
-    async def _vacancy(self, seen: KeyState) -> bool:
-        if not self._fit:
-            self._follow("", self._unfit())
+    async def _on_no_leader(self, seen: KeyState) -> bool:
+        if not self._eligible:
+            self._follow("", self._ineligible_reason())
         elif seen.successor not in {"", self.config.node}:
             self._follow("", f"a switchover to {seen.successor} is under way")
         else:
@@ -280,7 +279,7 @@ class EtcdCoordinator:
         term.until_seconds = max(term.until_seconds, proof.until_seconds)
         self._publish_term(term)
         try:
-            await self._terms.tend(term)
+            await self._terms.confirm_held(term)
         except EtcdError as error:
             _log.warning("writing to etcd: %s", error)
         return False
@@ -293,10 +292,10 @@ class EtcdCoordinator:
         self._expire()
         if self._term is not term:
             raise _unreachable(to, "the lease ran out meanwhile")
-        # From here on it may have happened, so this node is the master no longer, whatever comes back.
+        # etcd may apply the release whatever it replies, so step down first.
         self._held_epoch = term.holder.epoch
         self._lose(f"handing over to {to}")
-        self._bell.set()
+        self._wake.set()
         try:
             released = await self._terms.release(term, to, head_start)
         except EtcdError as error:
@@ -328,25 +327,25 @@ class EtcdCoordinator:
                 serve_after_seconds=term.serve_after_seconds,
             )
         )
-        self._set_alarm(term)
+        self._set_expiry_timer(term)
 
-    def _set_alarm(self, term: Term) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
+    def _set_expiry_timer(self, term: Term) -> None:
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         left = max(0.0, term.until_seconds - self._clock())
-        self._alarm = asyncio.get_running_loop().call_later(left, self._on_alarm)
+        self._expiry_timer = asyncio.get_running_loop().call_later(left, self._on_expiry_timer)
 
-    def _on_alarm(self) -> None:
+    def _on_expiry_timer(self) -> None:
         self._expire()
         if self._term is not None:  # the loop's clock was ahead
-            self._set_alarm(self._term)
+            self._set_expiry_timer(self._term)
 
     def _expire(self) -> None:
         """Expires the term. Runs before any input: a frozen process may wake to replies for an expired term."""
         if self._term is not None and self._clock() >= self._term.until_seconds:
             self._lose(f"its lease was not renewed: {self._problem or 'no answer in time'}")
 
-    def _mind_the_fence(self) -> None:
+    def _check_fence(self) -> None:
         """Steps down if a higher epoch has been followed: nodes that know of it would reject this node's term."""
         epoch, master = self._fence()
         if epoch <= self._highest_epoch:
@@ -359,8 +358,8 @@ class EtcdCoordinator:
         self._former, self._term = self._term, None
         self._publish(LeadershipState("follower", self._highest_epoch, why=why))
 
-    def _unfit(self) -> str:
-        return self._why_unfit or "this node is not fit to be the master"
+    def _ineligible_reason(self) -> str:
+        return self._why_ineligible or "this node is not fit to be the master"
 
     def _follow(self, master: str, why: str) -> None:
         self._publish(LeadershipState("follower", self._highest_epoch, master, why))
@@ -378,9 +377,7 @@ class EtcdCoordinator:
         rounds = self._failures // len(self.config.endpoints)
         if self._failures % len(self.config.endpoints):
             return 0.0  # the next member may answer
-        pause_seconds: float = min(
-            self.config.longest_pause_seconds, _SHORTEST_PAUSE_SECONDS * 2 ** min(rounds, 8)
-        )
+        pause_seconds: float = min(self.config.max_pause_seconds, _MIN_PAUSE_SECONDS * 2 ** min(rounds, 8))
         return pause_seconds * random.uniform(0.5, 1.0)
 
     def _publish(self, leadership: LeadershipState) -> None:
@@ -395,7 +392,7 @@ class EtcdCoordinator:
             with contextlib.suppress(EtcdError):
                 async with contextlib.aclosing(self.client.watch(self._keys.watch())) as answers:
                     async for answer in answers:
-                        self._bell.set()
+                        self._wake.set()
                         if answer.canceled:
                             break
             await asyncio.sleep(random.uniform(0.5, 1.0))

@@ -147,16 +147,15 @@ class Keys:
         return self._transaction(conditions, changes)
 
     def attach(self, holder: KeyHolder, lease: int) -> pb.TxnRequest:
-        """Gives the holder's key another lease; its create revision stays.
+        """Attaches a new lease to the holder's key, keeping its create revision.
 
-        The condition is on the last change: an earlier attempt that was taken for lost and comes through late must not
-        put its older lease in the place of this one.
+        It is conditional on the mod revision, so that a delayed earlier attempt cannot restore an older lease.
         """
         changes = [_put(self.leader, holder.node, lease), _put(self.boot, holder.boot, lease)]
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
     def settle(self, holder: KeyHolder) -> pb.TxnRequest:
-        """The holder has waited long enough for whatever may have been before it."""
+        """Records that the holder has waited out any unknown predecessor."""
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], [_put(self.last, HELD)])
 
     def release(self, holder: KeyHolder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:

@@ -124,10 +124,10 @@ class Terms:
         return term
 
     async def prove(self, term: Term, sent_seconds: float) -> TermProof:
-        """Renews the lease and makes sure that it counts.
+        """Renews the lease and verifies the renewal.
 
-        After a change of etcd's leader it counts only with a new lease: one from before may still be ended by the leader
-        of then, at any moment. An etcd that says that it is full grants none, to nobody; then the old one has to do.
+        After a leader change in etcd a new lease is needed, because the old leader may revoke the old one at any
+        time. A full etcd grants no leases to anyone; the old lease is then kept.
 
         Raises:
             TermOverError: It has ended.
@@ -142,7 +142,7 @@ class Terms:
             raise TermOverError("its key in etcd is gone")
         if holder.create_revision != term.holder.create_revision:
             raise TermOverError(f"{holder.node} holds the lease in etcd")
-        if holder.lease != term.holder.lease:  # a change of lease that was taken for failed
+        if holder.lease != term.holder.lease:  # a lease change that seemed to fail was applied
             term.holder = holder
             raise EtcdError("etcd has changed the lease after all; the new one is renewed next")
         if seen.raft_term != kept.header.raft_term:
@@ -160,16 +160,16 @@ class Terms:
                     raise EtcdError("the key in etcd has changed meanwhile")
         return TermProof(sent_seconds + self._config.term_seconds(kept.TTL))
 
-    async def tend(self, term: Term) -> None:
+    async def confirm_held(self, term: Term) -> None:
         """Changes ``last`` from ``unsure`` to ``held`` after the wait. A failure is harmless and is retried."""
         if term.unsure and self._clock() >= term.serve_after_seconds:
             settled = await self._client.change(self._keys.settle(term.holder))
             term.unsure = not settled.succeeded
 
     async def prepare_release(self) -> int:
-        """A lease for the head start of a successor.
+        """Grants the lease for a successor's head start.
 
-        Every member is asked, if need be, and the first one twice: its connection may be from before it was restarted.
+        Tries every member, and the first one twice, since its connection may predate its restart.
         """
         for _ in self._config.endpoints:
             try:

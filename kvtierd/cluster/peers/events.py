@@ -10,22 +10,22 @@ from kvtierd.events import Event, Severity
 from kvtierd.readable import readable
 
 MAX_EVENTS = 200  # of one node in one answer
-_ROOM_BYTES = MAX_MESSAGE_BYTES - 1024
+_MAX_PAYLOAD_BYTES = MAX_MESSAGE_BYTES - 1024
 _SEVERITIES: dict[str, Severity] = {"info": "info", "warning": "warning", "error": "error"}
 
 
 def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.PeerEventsReply:
     """The newest of them that fit into one message."""
-    most = min(last or MAX_EVENTS, MAX_EVENTS)
+    limit = min(last or MAX_EVENTS, MAX_EVENTS)
     taken: list[pb.PeerEvent] = []
-    room = _ROOM_BYTES
-    for event in reversed([e for e in events if e.id > after_id][-most:]):
+    free_bytes = _MAX_PAYLOAD_BYTES
+    for event in reversed([e for e in events if e.id > after_id][-limit:]):
         wire = pb.PeerEvent(
             id=event.id, at_unix_seconds=event.at_unix_seconds, severity=event.severity, kind=event.kind,
             unit=event.unit, message=_one_line(event.message),
         )  # fmt: skip
-        room -= wire.ByteSize() + 8
-        if room < 0:
+        free_bytes -= wire.ByteSize() + 8
+        if free_bytes < 0:
             break
         taken.append(wire)
     return pb.PeerEventsReply(events=reversed(taken))

@@ -6,7 +6,7 @@ import dataclasses
 from collections import deque
 from typing import NamedTuple
 
-KEPT_SAMPLES = 8
+MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
 
@@ -87,7 +87,7 @@ class NodeFacts:
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts) -> tuple[str, ...]:
-    """Where the two must agree and do not, worst first, for operators. What either does not know is no difference."""
+    """Describes the mismatches between two nodes, worst first. Unknown values are not compared."""
     found = []
     for name, mine_is, theirs_is, matters in (
         ("hash_seed", mine.hash_seed, theirs.hash_seed, "no hit of the one's KV by the other"),
@@ -115,7 +115,7 @@ class ClockOffset:
     """
 
     def __init__(self) -> None:
-        self._samples: deque[_Sample] = deque(maxlen=KEPT_SAMPLES)
+        self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
 
     def add(self, asked: float, received: float, sent: float, elapsed_seconds: float) -> None:
         """Takes an exchange into account.

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from kvtierd.cluster.peers.refusals import Refusals
 
-LOOK_SECONDS = 5.0  # a node calls as soon as it is connected
-KEPT_ADDRESSES = 4096
-STRANGER = "(unknown)"
+CHECK_INTERVAL_SECONDS = 5.0  # a node calls as soon as it is connected
+MAX_ADDRESSES = 4096
+UNKNOWN_CALLER = "(unknown)"
 
 
 class Handshakes:
@@ -36,24 +36,23 @@ class Handshakes:
             del self._callers[address]
         else:
             self._arrived += 1
-            if len(self._callers) >= KEPT_ADDRESSES:
+            if len(self._callers) >= MAX_ADDRESSES:
                 del self._callers[next(iter(self._callers))]
         self._callers[address] = None
 
     async def run(self) -> None:
-        """Runs until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            self.look()
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            self.check()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Counts as failed the handshakes that began before the previous check and have made no call."""
         missing = self._before - self._arrived
         self._before = self._begun()
         for _ in range(min(missing - self._noted, 1000)):
             self._refusals.note(
-                STRANGER,
+                UNKNOWN_CALLER,
                 "no-handshake",
-                "connections came to nothing: no certificate, one that is not accepted here, or a look at the port",
+                "TLS handshakes without a call: a missing or rejected certificate, or a port scan",
             )
         self._noted = max(self._noted, missing)

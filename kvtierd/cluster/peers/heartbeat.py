@@ -18,16 +18,16 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 
 ROUND_SECONDS = 10.0
-MAX_GREETINGS_PER_SECOND = 10.0  # that a master gets from all others together
+MAX_HEARTBEATS_PER_SECOND = 10.0  # that a master gets from all others together
 HELLO_SECONDS = 2.0  # deadline of one
 SMALL_CLUSTER = 8
 OTHERS_PER_ROUND = 2
-AT_ONCE = 32
+MAX_CONCURRENT = 32
 
 
 def round_seconds(nodes: int) -> float:
     """Time between a node's rounds in a cluster of so many."""
-    return max(ROUND_SECONDS, nodes / MAX_GREETINGS_PER_SECOND)
+    return max(ROUND_SECONDS, nodes / MAX_HEARTBEATS_PER_SECOND)
 
 
 class Heartbeat:
@@ -55,14 +55,13 @@ class Heartbeat:
         self._turn: list[str] = []
 
     async def run(self) -> None:
-        """Runs until cancelled."""
         while True:
             await self.greet(self._next())
             await asyncio.sleep(self._round_seconds * random.uniform(0.75, 1.25))
 
     async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
-        gate = asyncio.Semaphore(AT_ONCE)
+        gate = asyncio.Semaphore(MAX_CONCURRENT)
 
         async def one(name: str) -> str:
             async with gate:
@@ -76,14 +75,14 @@ class Heartbeat:
             cluster=self._cluster,
             facts=facts_to_wire(self._facts()),
             view=view_to_wire(
-                self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
+                self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
             ),
         )
         try:
-            greeting = await self._links[name].hello(request, timeout_seconds)
+            heartbeat = await self._links[name].hello(request, timeout_seconds)
         except ClusterError:
             return False  # the link says why
-        offer = greeting.offer
+        offer = heartbeat.offer
         leader_cache.offer(offer.view, offer.revision, offer.age_seconds, name)
         return True
 

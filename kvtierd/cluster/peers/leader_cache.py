@@ -62,8 +62,8 @@ class LeaderCache:
         self._mine = False
         self._confirmed_seconds = now()
         self._highest_of: dict[str, int] = {}
-        self._bell = asyncio.Event()
-        self.posted = CachedView()
+        self._wake = asyncio.Event()
+        self.entry = CachedView()
         self.mine_until_seconds = FOREVER
         self.listeners: list[Callable[[], None]] = []
         self.on_conflict: Callable[[ClusterView, str], None] = lambda view, source: None
@@ -71,7 +71,7 @@ class LeaderCache:
     @property
     def newest(self) -> ClusterView | None:
         """The newest view, ``None`` while no master is known."""
-        return self.posted.view
+        return self.entry.view
 
     @property
     def mine(self) -> bool:
@@ -87,14 +87,14 @@ class LeaderCache:
 
     def publish(self, view: ClusterView) -> bool:
         """Stores this node's own view; idempotent. False if a higher epoch, or another master of this epoch, is known."""
-        current = self.posted.view
+        current = self.entry.view
         if current is not None and (
             view.epoch < current.epoch or (view.epoch == current.epoch and view.master != current.master)
         ):
             return False
         if self._mine and view == current:
             return True
-        revision = self.posted.revision + 1 if current and current.epoch == view.epoch else BARE + 1
+        revision = self.entry.revision + 1 if current and current.epoch == view.epoch else BARE + 1
         self._mine = True
         self._post(view, revision)
         return True
@@ -104,13 +104,13 @@ class LeaderCache:
         if self._mine:
             self._confirmed_seconds = min(self._now(), self.mine_until_seconds)
             self._mine = False
-            self._tell()
+            self._notify()
 
     # -- from elsewhere
 
     def seed(self, epoch: int, master: str, why: str) -> None:
         """Stores an epoch and master that the master has not confirmed yet, such as those restored at start-up."""
-        if epoch > self.posted.order[0]:
+        if epoch > self.entry.order[0]:
             self._confirmed_seconds = self._now() - UNCONFIRMED_SECONDS
             self._post(ClusterView(epoch, master, why=why), BARE)
 
@@ -121,7 +121,7 @@ class LeaderCache:
         if view.master not in self._peers:
             self._refusals.note(source, "unknown-master", f"it names {view.master}, which is not listed")
             return False
-        current = self.posted.view
+        current = self.entry.view
         current_epoch = current.epoch if current is not None else 0
         if view.epoch < current_epoch:
             self._note_lower(view, revision, source, current_epoch)
@@ -141,12 +141,12 @@ class LeaderCache:
             self.on_conflict(view, source)
             return False
         if self._mine:
-            if revision > self.posted.revision:
-                # From before this kvtierd was started: the others wait for a revision after that one.
+            if revision > self.entry.revision:
+                # Published before this daemon restarted: peers accept only a higher revision.
                 self._post(current, revision + 1)
             return False
         self._confirm(age_seconds)
-        if revision <= self.posted.revision:
+        if revision <= self.entry.revision:
             return False
         self._post(view, revision)
         return True
@@ -155,9 +155,9 @@ class LeaderCache:
         """Waits until the entry differs from ``since``, for at most ``seconds``, and returns it."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while self.posted is since:
-                    await self._bell.wait()
-        return self.posted
+                while self.entry is since:
+                    await self._wake.wait()
+        return self.entry
 
     def _note_lower(self, view: ClusterView, revision: int, source: str, current_epoch: int) -> None:
         """Logs a stale view only if the peer claims to be the master or has reported a higher epoch before."""
@@ -170,11 +170,11 @@ class LeaderCache:
         self._confirmed_seconds = max(self._confirmed_seconds, self._now() - age_seconds)
 
     def _post(self, view: ClusterView, revision: int) -> None:
-        self.posted = CachedView(view, revision)
-        bell, self._bell = self._bell, asyncio.Event()
-        bell.set()
-        self._tell()
+        self.entry = CachedView(view, revision)
+        wake, self._wake = self._wake, asyncio.Event()
+        wake.set()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         for listener in self.listeners:
             listener()

@@ -51,7 +51,7 @@ class Offer:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Greeting:
+class HeartbeatReply:
     """A peer's answer to a hello."""
 
     facts: NodeFacts
@@ -64,7 +64,7 @@ class PeerLink:
     Args:
         node: This node.
         name: The peer, as the settings name it.
-        longest_backoff_seconds: Between attempts to connect; short for voters, on whom an election waits.
+        max_backoff_seconds: Between attempts to connect; short for voters, on whom an election waits.
         keepalive_seconds: Between pings, while a call is under way.
 
     Attributes:
@@ -83,7 +83,7 @@ class PeerLink:
         security: PeerSecurity,
         refusals: Refusals,
         *,
-        longest_backoff_seconds: float = 5.0,
+        max_backoff_seconds: float = 5.0,
         keepalive_seconds: float = KEEPALIVE_SECONDS,
         now: Callable[[], float] = boottime_seconds,
         wall: Callable[[], float] = time.time,
@@ -104,11 +104,11 @@ class PeerLink:
         self._channel: grpc.aio.Channel | None = None
         self._methods: Any = None
         self._generation = -1
-        self._longest_backoff_seconds = longest_backoff_seconds
+        self._max_backoff_seconds = max_backoff_seconds
         self._keepalive_seconds = keepalive_seconds
         self._metadata = ((SENDER_KEY, node),)
 
-    def met(self, facts: NodeFacts | None = None) -> None:
+    def record_contact(self, facts: NodeFacts | None = None) -> None:
         """Records a reply or a call from the peer."""
         self.last_contact_seconds = self._now()
         if facts is not None:
@@ -127,19 +127,19 @@ class PeerLink:
                 raise self._bad(malformed(f"an answer that says it is from {answer.sender}"))
         return answers
 
-    async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> Greeting:
+    async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
         """Tells the peer about this node and learns about it, its clock included."""
         asked, started = self._wall(), time.monotonic()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
         elapsed = time.monotonic() - started
-        greeting = self._read(_greeting, reply)
-        if greeting.facts.node != self.name:
-            raise self._bad(malformed(f"it says it is {greeting.facts.node}"))
-        self.met(greeting.facts)
+        heartbeat = self._read(_heartbeat_reply, reply)
+        if heartbeat.facts.node != self.name:
+            raise self._bad(malformed(f"it says it is {heartbeat.facts.node}"))
+        self.record_contact(heartbeat.facts)
         self.clock.add(asked, reply.received_unix_seconds, reply.sent_unix_seconds, elapsed)
-        return greeting
+        return heartbeat
 
-    async def apply_plan(self, under_epoch: int, timeout_seconds: float) -> int:
+    async def take_over(self, under_epoch: int, timeout_seconds: float) -> int:
         """Makes the peer the master after this node; the new epoch, which it has on disk."""
         request = pb.TakeOverRequest(cluster=self._cluster, sender=self._node, epoch=under_epoch)
         reply = await self._call("TakeOver", request, pb.TakeOverReply, timeout_seconds)
@@ -148,7 +148,7 @@ class PeerLink:
         return self._read(lambda r: epoch("epoch", r.epoch), reply)
 
     async def prepare(self, under_epoch: int, seconds: float, timeout_seconds: float) -> None:
-        """Has the peer start a MetaService that nobody uses yet; returns when it answers."""
+        """Asks the peer to start a standby MetaService; returns when that answers."""
         request = pb.PrepareRequest(
             cluster=self._cluster, sender=self._node, epoch=under_epoch, seconds=seconds
         )
@@ -199,7 +199,7 @@ class PeerLink:
         self.calls["WatchView"] += 1
         try:
             async for view in call:
-                self.met()
+                self.record_contact()
                 self.problem = ""
                 if view.cluster != self._cluster:
                     raise self._bad(malformed(f"a view of cluster {view.cluster[:40]!r}"))
@@ -222,7 +222,7 @@ class PeerLink:
         if self._methods is None or generation != self._generation:
             await self.close()  # a channel keeps the certificate that it began with
             options = channel_options(
-                longest_backoff_seconds=self._longest_backoff_seconds,
+                max_backoff_seconds=self._max_backoff_seconds,
                 keepalive_seconds=self._keepalive_seconds,
             )
             try:
@@ -242,7 +242,7 @@ class PeerLink:
             answer = await getattr(methods, method)(request, timeout=timeout_seconds, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             raise self._failed(method, error, timeout_seconds) from None
-        self.met()
+        self.record_contact()
         self.problem = ""
         return cast("Reply", answer)
 
@@ -262,7 +262,7 @@ class PeerLink:
         code, cause, why = explain(error, timeout_seconds)
         self.calls[f"{method} failed"] += 1
         if code == "cluster.refused":
-            self.met()
+            self.record_contact()
         if not (method == "WatchView" and cause == "timeout"):  # streams are reopened from time to time
             self.problem = why
             self._refusals.note(self.name, f"call-{cause}", why, what="call to a peer failed")
@@ -321,7 +321,7 @@ _SIGNS: Sequence[tuple[str, str, str]] = (
 
 
 def _refused(reply: pb.TakeOverReply | pb.PrepareReply | pb.ChangeHoldersReply) -> ClusterError:
-    """Why the peer does not do what it was asked for, in its own words."""
+    """The error in a peer's reply."""
     return ClusterError(
         text("problem", reply.problem), why=text("why", reply.why), hint=text("hint", reply.hint),
         code=text("code", reply.code or "cluster.refused"),
@@ -332,10 +332,10 @@ def _offer(wire: pb.View) -> Offer:
     return Offer(view_from_wire(wire), wire.revision, wire.age_seconds)
 
 
-def _greeting(wire: pb.HelloReply) -> Greeting:
+def _heartbeat_reply(wire: pb.HelloReply) -> HeartbeatReply:
     seconds("received", wire.received_unix_seconds)
     seconds("sent", wire.sent_unix_seconds)
-    return Greeting(facts_from_wire(wire.facts), _offer(wire.view))
+    return HeartbeatReply(facts_from_wire(wire.facts), _offer(wire.view))
 
 
 async def close_all(links: Sequence[PeerLink]) -> None:

@@ -25,7 +25,7 @@ from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings
 
 VOTER_BACKOFF_SECONDS = 1.0
-LONGEST_BACKOFF_SECONDS = 5.0
+MAX_BACKOFF_SECONDS = 5.0
 LISTEN_AGAIN_SECONDS = 2.0
 REACH_AGAIN_SECONDS = 0.2
 
@@ -39,7 +39,7 @@ class PeerNetwork:
         settings: ``[cluster]``; its peers contain this node.
         facts: This node's facts; role, epoch and master are filled in from ``leadership``.
         host: Where to listen; default: this node's address in the settings.
-        greet_seconds: Between two heartbeat rounds.
+        heartbeat_seconds: Between two heartbeat rounds.
 
     Attributes:
         leadership: Set by whoever runs the coordinator, for the facts.
@@ -54,7 +54,7 @@ class PeerNetwork:
         *,
         facts: Callable[[], NodeFacts] | None = None,
         host: str | None = None,
-        greet_seconds: float | None = None,
+        heartbeat_seconds: float | None = None,
         now: Callable[[], float] = boottime_seconds,
     ) -> None:
         self.settings = settings
@@ -75,9 +75,7 @@ class PeerNetwork:
                 peer.name,
                 security,
                 self.refusals,
-                longest_backoff_seconds=(
-                    VOTER_BACKOFF_SECONDS if peer.name in voters else LONGEST_BACKOFF_SECONDS
-                ),
+                max_backoff_seconds=(VOTER_BACKOFF_SECONDS if peer.name in voters else MAX_BACKOFF_SECONDS),
                 keepalive_seconds=(
                     LARGE_CLUSTER_KEEPALIVE_SECONDS
                     if len(settings.peers) > LARGE_CLUSTER
@@ -98,7 +96,7 @@ class PeerNetwork:
         self.hint = ""
         self.heartbeat = Heartbeat(
             settings.name, self.links, self.leader_cache, self.facts,
-            round_seconds=round_seconds(len(settings.peers)) if greet_seconds is None else greet_seconds,
+            round_seconds=round_seconds(len(settings.peers)) if heartbeat_seconds is None else heartbeat_seconds,
         )  # fmt: skip
         self.server = PeerServer(
             settings.name,
@@ -152,13 +150,13 @@ class PeerNetwork:
         facts = self.links[name].facts
         return facts.uptime_seconds if facts is not None else 0.0
 
-    async def apply_plan(self, to: str, epoch: int, timeout_seconds: float) -> int:
+    async def take_over(self, to: str, epoch: int, timeout_seconds: float) -> int:
         """Makes a peer the master after this one; the new epoch.
 
         Raises:
             ClusterError: it refuses, or cannot be reached.
         """
-        return await self.links[to].apply_plan(epoch, timeout_seconds)
+        return await self.links[to].take_over(epoch, timeout_seconds)
 
     async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Has a peer start the MetaService that it will need as the next master; returns when it answers.
@@ -192,10 +190,10 @@ class PeerNetwork:
         """Who is probably the master, before any view says so."""
         if master != self.hint:
             self.hint = master
-            self.stream.look_again()
+            self.stream.wake()
 
     def contact(self, name: str) -> PeerContact:
-        """One peer, as its link sees it."""
+        """The last contact with a peer, and its problem if any."""
         link = self.links[name]
         last = link.last_contact_seconds
         return PeerContact(
@@ -208,7 +206,6 @@ class PeerNetwork:
     # -- what the daemon shows
 
     def facts(self) -> NodeFacts:
-        """This node's facts now."""
         leadership = self.leadership
         return dataclasses.replace(
             self._facts(),
@@ -228,7 +225,7 @@ class PeerNetwork:
         return {name: texts for name, texts in found.items() if texts}
 
     async def _serve(self) -> None:
-        """A node whose address is not there yet (boot) tries until it is."""
+        """Starts the server, retrying while the node's address is not up yet."""
         while not self._listening:
             try:
                 await self.server.start()

@@ -88,13 +88,13 @@ class RpcHandlers:
 
     facts: Callable[[], NodeFacts]
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
-    apply_plan: Callable[[str, int], Awaitable[int]] | None = None
+    take_over: Callable[[str, int], Awaitable[int]] | None = None
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
 
 
-class _Allowance:
+class _TokenBucket:
     """Limits one peer's call rate."""
 
     def __init__(self, now: float) -> None:
@@ -109,8 +109,8 @@ class _Allowance:
         return True
 
 
-class _Arrivals(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not subscriptable when it runs
-    """Notices calls whose message never comes through: gRPC refuses a message that is too large before any of our code."""
+class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not subscriptable when it runs
+    """Counts calls whose request never arrives; gRPC rejects oversized messages without reporting them."""
 
     def __init__(self, refusals: Refusals) -> None:
         self._refusals = refusals
@@ -157,7 +157,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self._refusals = refusals
         self._handshakes = handshakes
         self._now = now
-        self._allowances: dict[str, _Allowance] = {}
+        self._buckets: dict[str, _TokenBucket] = {}
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
@@ -181,7 +181,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             facts, view = facts_from_wire(request.facts), view_from_wire(request.view)
         except ClusterError as error:
             await self._abort(context, peer, error)
-        self._links[peer].met(facts)
+        self._links[peer].record_contact(facts)
         self._leader_cache.offer(view, request.view.revision, request.view.age_seconds, peer)
         return pb.HelloReply(
             facts=facts_to_wire(self._handlers.facts()),
@@ -192,13 +192,11 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)
-        if self._handlers.apply_plan is None:
+        if self._handlers.take_over is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
             # A cancelled call must not leave the transfer partially applied.
-            epoch = await asyncio.shield(
-                asyncio.ensure_future(self._handlers.apply_plan(peer, request.epoch))
-            )
+            epoch = await asyncio.shield(asyncio.ensure_future(self._handlers.take_over(peer, request.epoch)))
         except KvtierError as error:
             return pb.TakeOverReply(**_refusal(error))
         return pb.TakeOverReply(epoch=epoch)
@@ -257,7 +255,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             older.set()
         try:
             while not over.is_set():
-                posted = self._leader_cache.posted
+                entry = self._leader_cache.entry
                 try:
                     async with asyncio.timeout(SLOW_SECONDS):
                         await context.write(self._view())
@@ -267,7 +265,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                     )
                     return
                 # Jitter, so that watchers that connected together are not served in bursts.
-                await self._leader_cache.changed(posted, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
+                await self._leader_cache.changed(entry, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
         finally:
             mine.remove(over)
             if not mine:
@@ -276,7 +274,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     def _view(self) -> pb.View:
         leader_cache = self._leader_cache
         return view_to_wire(
-            self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
+            self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
         )
 
     # -- admission
@@ -298,11 +296,11 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 context, peer, "cluster-differs", f"this node belongs to cluster {self._cluster}"
             )
         now = self._now()
-        if not self._allowances.setdefault(peer, _Allowance(now)).take(now):
+        if not self._buckets.setdefault(peer, _TokenBucket(now)).take(now):
             await self._refuse(
                 context, peer, "too-many-calls", "too many calls", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
-        self._links[peer].met()
+        self._links[peer].record_contact()
         return peer
 
     async def _refuse(
@@ -355,7 +353,7 @@ def _refusal(error: KvtierError) -> dict[str, Any]:
 
 
 def _host(address: str) -> str:
-    """Of a caller's address as gRPC writes it, the part that stays the same when it calls again."""
+    """A gRPC peer address without its port."""
     return address.rpartition(":")[0] or address
 
 
@@ -388,7 +386,7 @@ class PeerServer:
         )
         self._server = grpc.aio.server(
             options=SERVER_OPTIONS,
-            interceptors=(_Arrivals(refusals),),
+            interceptors=(_UnreadCallDetector(refusals),),
             maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * len(links),
         )
         self._health = _Health(self.handshakes)

@@ -20,8 +20,8 @@ from kvtierd.errors import ClusterError
 
 STREAM_SECONDS = 600.0  # then it is reopened; every call has a deadline
 FIRST_BACKOFF_SECONDS = 0.2
-LONGEST_BACKOFF_SECONDS = 10.0
-IGNORANT_SECONDS = 2.0  # as long as no master is known no peer is watched for longer
+MAX_BACKOFF_SECONDS = 10.0
+NO_MASTER_SECONDS = 2.0  # as long as no master is known no peer is watched for longer
 IDLE_SECONDS = 5.0  # polling interval when nothing wakes the loop
 
 
@@ -65,11 +65,10 @@ class ViewStream:
         self.opened = 0
         leader_cache.listeners.append(self._wake.set)
 
-    def look_again(self) -> None:
+    def wake(self) -> None:
         self._wake.set()
 
     async def run(self) -> None:
-        """Runs until cancelled."""
         while True:
             target = "" if self._leader_cache.mine else self._choose()
             if target:
@@ -80,7 +79,7 @@ class ViewStream:
     # -- whom to watch
 
     def _master(self) -> str:
-        """Whom to watch rather than anybody else, as far as is known."""
+        """The likely master, which is the preferred source."""
         for name in (self._hint(), self._leader_cache.newest.master if self._leader_cache.newest else ""):
             if name in self._links:
                 return name
@@ -97,7 +96,7 @@ class ViewStream:
         return ""
 
     def _is_due(self, name: str) -> bool:
-        """It has not failed lately, or has been heard from since."""
+        """Whether the peer's back-off is over, or it has been in contact since the failure."""
         failed = self._failed_seconds.get(name)
         if failed is None or self._now() >= self._retry_seconds[name]:
             return True
@@ -109,7 +108,7 @@ class ViewStream:
             return IDLE_SECONDS
         return min(IDLE_SECONDS, max(0.05, min(self._retry_seconds.values()) - self._now()))
 
-    def _patience_seconds(self, target: str) -> float:
+    def _read_timeout_seconds(self, target: str) -> float:
         """The read timeout for ``target``, capped at the next retry of the master."""
         master = self._master()
         if master in {"", target} or self._is_due(master):
@@ -117,7 +116,7 @@ class ViewStream:
         return min(self._silence_seconds, max(0.0, self._retry_seconds[master] - self._now()))
 
     def _should_move(self, target: str) -> bool:
-        """The master is somebody else and may be reachable, or is this node itself."""
+        """Whether to close this stream: this node is the master, or the master may be reachable."""
         if self._leader_cache.mine:
             return True
         master = self._master()
@@ -132,9 +131,9 @@ class ViewStream:
         opened_seconds = heard_seconds = self._now()
         try:
             while True:
-                ignorant = self._leader_cache.newest is None
+                no_master = self._leader_cache.newest is None
                 await self._sleep(
-                    min(self._patience_seconds(target), IGNORANT_SECONDS if ignorant else math.inf)
+                    min(self._read_timeout_seconds(target), NO_MASTER_SECONDS if no_master else math.inf)
                 )
                 if reading.done():
                     offer = reading.result()
@@ -146,7 +145,7 @@ class ViewStream:
                     # Even a view on which nothing changes comes every few seconds.
                     self._failed(target)
                     return
-                elif ignorant and self._now() - opened_seconds >= IGNORANT_SECONDS:
+                elif no_master and self._now() - opened_seconds >= NO_MASTER_SECONDS:
                     self._failed(target)  # it knows of no master either; somebody else may
                     return
                 if self._should_move(target):
@@ -180,7 +179,7 @@ class ViewStream:
         master = self._master()
         if master != self._last_master:
             self._last_master = master
-            self._failed_seconds.pop(master, None)  # whatever it was before, it is worth a try now
+            self._failed_seconds.pop(master, None)  # a new master is tried without back-off
 
     def _succeeded(self, target: str) -> None:
         self.source = target
@@ -189,6 +188,6 @@ class ViewStream:
 
     def _failed(self, target: str) -> None:
         failures = self._failures[target] = min(self._failures.get(target, 0) + 1, 10)
-        backoff = min(LONGEST_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)
+        backoff = min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)
         self._failed_seconds[target] = self._now()
         self._retry_seconds[target] = self._now() + backoff * random.uniform(0.5, 1.0)

@@ -35,14 +35,14 @@ MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
 MAX_EPOCH = 2**53
-LONGEST_PERMIT_SECONDS = 60.0
+MAX_PERMIT_SECONDS = 60.0
 KEEPALIVE_SECONDS = 1.0  # a dead peer is found within this and the next one
 PING_TIMEOUT_SECONDS = 1.0
 # In a large cluster a master is pinged by hundreds; there it may take two seconds longer.
 LARGE_CLUSTER = 50
 LARGE_CLUSTER_KEEPALIVE_SECONDS = 3.0
-# Of a view stream on which nothing happens. Pings find dead hosts and frozen processes; this finds a kvtierd that hangs
-# while its gRPC threads still answer pings, and says how old the view is.
+# The interval at which an unchanged view is resent. Pings detect dead hosts and frozen processes; this detects a
+# hung daemon whose gRPC threads still answer pings, and refreshes the view's age.
 HEARTBEAT_SECONDS = 20.0
 SILENCE_SECONDS = 50.0  # after this the stream is given up
 
@@ -71,9 +71,7 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 
 
-def channel_options(
-    *, longest_backoff_seconds: float, keepalive_seconds: float
-) -> tuple[tuple[str, Any], ...]:
+def channel_options(*, max_backoff_seconds: float, keepalive_seconds: float) -> tuple[tuple[str, Any], ...]:
     """For a channel to a peer; gRPC connects again by itself, after a time with jitter that grows up to the longest."""
     return (
         *_BOTH,
@@ -86,7 +84,7 @@ def channel_options(
         ("grpc.keepalive_permit_without_calls", 0),
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.min_reconnect_backoff_ms", 2000),  # and so long an attempt may take, TLS included
-        ("grpc.max_reconnect_backoff_ms", _milliseconds(longest_backoff_seconds)),
+        ("grpc.max_reconnect_backoff_ms", _milliseconds(max_backoff_seconds)),
         ("grpc.client_idle_timeout_ms", 60_000),
     )
 
@@ -302,7 +300,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         survivors_missing=wire.survivors_missing,
         clean_epoch=epoch("clean_epoch", wire.clean_epoch),
         memory=_memory_from_wire(wire.memory) if wire.HasField("memory") else None,
-        ranks=tuple(OwnRank(r.rank, text("unit", r.unit)) for r in few("ranks", wire.ranks, MAX_RANKS)),
+        ranks=tuple(OwnRank(r.rank, text("unit", r.unit)) for r in bounded("ranks", wire.ranks, MAX_RANKS)),
         engines=tuple(
             EngineFacts(
                 text("unit", e.unit),
@@ -311,9 +309,9 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
                 text("model", e.model),
                 e.block_tokens if e.HasField("block_tokens") else None,
             )
-            for e in few("engines", wire.engines, MAX_ENGINES)
+            for e in bounded("engines", wire.engines, MAX_ENGINES)
         ),
-        busy_groups=tuple(text("group", g) for g in few("busy groups", wire.busy_groups, MAX_ENGINES)),
+        busy_groups=tuple(text("group", g) for g in bounded("busy groups", wire.busy_groups, MAX_ENGINES)),
     )
 
 
@@ -323,7 +321,7 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
         wire.total_bytes,
         wire.headroom_bytes,
         wire.room_bytes if wire.HasField("room_bytes") else None,
-        tuple(text("holder", h) for h in few("holders", wire.holders, MAX_HOLDERS)),
+        tuple(text("holder", h) for h in bounded("holders", wire.holders, MAX_HOLDERS)),
     )
 
 
@@ -337,9 +335,9 @@ def text(what: str, value: str) -> str:
     return value
 
 
-def few(what: str, values: Sequence[_T], most: int) -> Sequence[_T]:
+def bounded(what: str, values: Sequence[_T], limit: int) -> Sequence[_T]:
     """Validates the length of a repeated field."""
-    if len(values) > most:
+    if len(values) > limit:
         raise malformed(f"{len(values)} {what}")
     return values
 
@@ -360,6 +358,6 @@ def epoch(what: str, value: int) -> int:
 
 def permitted(what: str, value: float) -> float:
     """Validates the duration of a permit from another node."""
-    if not 0.0 < seconds(what, value) <= LONGEST_PERMIT_SECONDS:
+    if not 0.0 < seconds(what, value) <= MAX_PERMIT_SECONDS:
         raise malformed(f"{what} = {value}")
     return value

@@ -1,1 +1,1 @@
-"""Connections between the endpoints of different nodes."""
+"""The protocol, TLS and counters of connections between endpoints."""

@@ -17,7 +17,7 @@ from kvtierd.endpoint.targets import HopTlsFiles
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
-LOOK_EVERY_SECONDS = 1.0
+RELOAD_INTERVAL_SECONDS = 1.0
 
 # OpenSSL's numbers for what is wrong with a certificate.
 _BY_VERIFY_CODE = {
@@ -65,18 +65,18 @@ class Certificates:
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._signature: object = None
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self.loaded_unix_seconds: float | None = None
         self.problem = ""
 
     def server(self) -> ssl.SSLContext:
         """For links that come in. Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read."""
-        self._look()
+        self._reload()
         return self._usable(self._server)
 
     def client(self) -> ssl.SSLContext:
         """For links that go out. Raises ``EndpointError`` as ``server`` does."""
-        self._look()
+        self._reload()
         return self._usable(self._client)
 
     def as_dict(self) -> dict[str, Any]:
@@ -92,11 +92,11 @@ class Certificates:
             )
         return context
 
-    def _look(self) -> None:
+    def _reload(self) -> None:
         now = time.monotonic()
-        if now - self._looked_at < LOOK_EVERY_SECONDS:
+        if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
             return
-        self._looked_at = now
+        self._checked_at = now
         try:
             signature = [
                 (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvtierd.endpoint.clients import ClientCounters
 
-MAX_REMEMBERED_REFUSALS = 256
+MAX_LOGGED_REFUSALS = 256
 LOG_AGAIN_SECONDS = 3600.0
 
 
@@ -33,10 +33,9 @@ class PeerRow:
 
 
 class HopRefusals:
-    """Counts refusals by reason, and says which of them are worth a line in the log.
+    """Counts refusals by reason and rate-limits their logging.
 
-    A line for each pair of reason and sender, and again after an hour. Senders are bounded: what is forgotten may be
-    logged once more.
+    Each (reason, sender) pair is logged once an hour, or sooner if it was evicted from the bounded table.
     """
 
     def __init__(self) -> None:
@@ -44,14 +43,14 @@ class HopRefusals:
         self._logged: dict[tuple[str, str], float] = {}
 
     def count(self, reason: str, sender: str, now: float) -> bool:
-        """One more. True when it should be logged."""
+        """Counts a refusal and returns whether to log it."""
         self.by_reason[reason] += 1
         key = reason, sender
         last = self._logged.get(key)
         if last is not None and now - last < LOG_AGAIN_SECONDS:
             return False
         self._logged.pop(key, None)
-        if len(self._logged) >= MAX_REMEMBERED_REFUSALS:
+        if len(self._logged) >= MAX_LOGGED_REFUSALS:
             del self._logged[next(iter(self._logged))]
         self._logged[key] = now
         return True

@@ -34,7 +34,7 @@ HELLO_BYTES = _HELLO.size
 ANSWER_BYTES = _ANSWER.size
 _HELLO_MAGIC = b"kvth"
 _ANSWER_MAGIC = b"kvta"
-_JOINED, _QUESTION = 1, 2
+_JOINED, _HEALTH_CHECK = 1, 2
 
 
 class Port(enum.IntEnum):
@@ -45,12 +45,12 @@ class Port(enum.IntEnum):
 
 
 class HopVerdict(enum.IntEnum):
-    """What the asked endpoint says. The names, in small letters, are the reasons in ``status``."""
+    """The result of a hello. The names, in lower case, are the reasons in ``status``."""
 
     ACCEPTED = 0
-    STALE_EPOCH = 1  # the asking side is behind
-    DEPOSED = 2  # the asked side is behind: it was master once
-    NOT_MASTER = 3  # it has no MetaService of its own, and never relays for a second time
+    STALE_EPOCH = 1  # the connecting side has an older epoch
+    DEPOSED = 2  # the accepting side is a former master
+    NOT_MASTER = 3  # it has no local MetaService, and hops are never chained
     META_GONE = 4  # it is master and its MetaService is gone
     META_SILENT = 5  # it is master and its MetaService does not answer, or was not asked yet
     OTHER_CLUSTER = 6
@@ -78,21 +78,23 @@ class Hello:
     epoch: int
     cluster: str
     node: str
-    era: int = 0
+    connection_generation: int = 0
     joined: bool = False
-    question: bool = False
+    health_check: bool = False
 
     def encode(self) -> bytes:
-        flags = _JOINED * self.joined | _QUESTION * self.question
+        flags = _JOINED * self.joined | _HEALTH_CHECK * self.health_check
         names = self.cluster.encode(), self.node.encode()
-        return _HELLO.pack(_HELLO_MAGIC, VERSION, self.port, flags, self.epoch, self.era, *names)
+        return _HELLO.pack(
+            _HELLO_MAGIC, VERSION, self.port, flags, self.epoch, self.connection_generation, *names
+        )
 
     @classmethod
     def decode(cls, data: bytes) -> Hello:
         """Raises ``HopProtocolError``: ``not-hop``, ``other-version``."""
         if not _HELLO_MAGIC.startswith(data[:4]) or len(data) != HELLO_BYTES:
             raise HopProtocolError("not-hop")
-        _, version, port, flags, epoch, era, cluster, node = _HELLO.unpack(data)
+        _, version, port, flags, epoch, connection_generation, cluster, node = _HELLO.unpack(data)
         if version != VERSION:
             raise HopProtocolError("other-version")
         try:
@@ -101,9 +103,9 @@ class Hello:
                 epoch,
                 cluster.rstrip(b"\0").decode(),
                 node.rstrip(b"\0").decode(),
-                era=era,
+                connection_generation=connection_generation,
                 joined=bool(flags & _JOINED),
-                question=bool(flags & _QUESTION),
+                health_check=bool(flags & _HEALTH_CHECK),
             )
         except ValueError:
             raise HopProtocolError("not-hop") from None
@@ -115,19 +117,21 @@ class HopReply:
 
     verdict: int
     epoch: int
-    life: int = 0
-    era: int = 0
+    instance_id: int = 0
+    connection_generation: int = 0
 
     def encode(self) -> bytes:
-        return _ANSWER.pack(_ANSWER_MAGIC, VERSION, self.verdict, 0, self.epoch, self.life, self.era)
+        return _ANSWER.pack(
+            _ANSWER_MAGIC, VERSION, self.verdict, 0, self.epoch, self.instance_id, self.connection_generation
+        )
 
     @classmethod
     def decode(cls, data: bytes) -> HopReply:
         """Raises ``HopProtocolError``."""
         if len(data) != ANSWER_BYTES or not data.startswith(_ANSWER_MAGIC):
             raise HopProtocolError("not-hop")
-        _, _, verdict, _, epoch, life, era = _ANSWER.unpack(data)
-        return cls(verdict, epoch, life, era)
+        _, _, verdict, _, epoch, instance_id, connection_generation = _ANSWER.unpack(data)
+        return cls(verdict, epoch, instance_id, connection_generation)
 
     @property
     def reason(self) -> str:

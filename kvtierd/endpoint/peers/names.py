@@ -36,7 +36,7 @@ def certificate_names(node: str, cluster: str) -> tuple[str, str]:
     return node, f"{node}.{cluster}{_SUFFIX}"
 
 
-def speaks_for(dns_names: Iterable[str], node: str, cluster: str) -> bool:
+def matches_node(dns_names: Iterable[str], node: str, cluster: str) -> bool:
     """Whether a (verified) certificate with these DNS names is this node's."""
     carried = {name.lower() for name in dns_names}
     plain, full = certificate_names(node, cluster)

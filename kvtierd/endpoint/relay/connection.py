@@ -28,21 +28,21 @@ class MetaConnection(ClientConnection):
         super().__init__(events)
         self.link: Link | None = None
 
-    def start_link(self, link: Link, server: ServerConnection | None, greeting: bytes) -> None:
-        """The handshake is done: ``greeting`` goes to the client, early bytes into the link."""
+    def start_link(self, link: Link, server: ServerConnection | None, handshake_reply: bytes) -> None:
+        """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link."""
         self.link, self.server = link, server
         link.client.attach(link, self._deliver)
-        self.transport.write(greeting[: framing.SERVER_HANDSHAKE_BYTES])
+        self.transport.write(handshake_reply[: framing.SERVER_HANDSHAKE_BYTES])
         self.run(link.deliver(link.client.take_carried()))
-        if len(greeting) > framing.SERVER_HANDSHAKE_BYTES:
-            self.run(link.server_data(greeting[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic()))
+        if len(handshake_reply) > framing.SERVER_HANDSHAKE_BYTES:
+            self.run(link.server_data(handshake_reply[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic()))
         if self.early:
             early = bytes(self.early)
             self.early.clear()
             self.run(link.client_data(early, time.monotonic()))
         if server is not None:
             server.begin()
-        self.regulate()
+        self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
         link, server = self.link, self.server
@@ -55,7 +55,7 @@ class MetaConnection(ClientConnection):
         else:
             self.run(link.client_data(data, time.monotonic()))
         if link.congested:
-            self.regulate()
+            self.update_flow_control()
 
     def server_data(self, data: bytes) -> None:
         link = self.link
@@ -67,7 +67,7 @@ class MetaConnection(ClientConnection):
         else:
             self.run(link.server_data(data, time.monotonic()))
         if not self.reading:
-            self.regulate()
+            self.update_flow_control()
 
     def server_gone(self) -> None:
         """The MetaService closed this connection."""
@@ -96,12 +96,12 @@ class MetaConnection(ClientConnection):
         blocked = self.write_paused or self.link.congested
         return not blocked and (self.server is None or not self.server.write_paused)
 
-    def cut(self, *, farewell: bool = False) -> None:
+    def cut(self, *, shutdown: bool = False) -> None:
         """Close in a quiet moment."""
         if self.link is None:
             self.transport.close()
         else:
-            self.run(self.link.cut(time.monotonic(), farewell=farewell))
+            self.run(self.link.cut(time.monotonic(), shutdown=shutdown))
 
     def tick(self, now: float) -> None:
         if self.link is not None:
@@ -111,7 +111,7 @@ class MetaConnection(ClientConnection):
                 if self.link.silent or isinstance(actions[0], DropServer):
                     self._events.backend_lost()
             if not self.reading:
-                self.regulate()
+                self.update_flow_control()
 
     def run(self, actions: list[Action]) -> None:
         """Carries out what the link decided."""
@@ -139,7 +139,7 @@ class MetaConnection(ClientConnection):
             case FinishClient():
                 if not self.transport.is_closing():
                     self.transport.write_eof()
-                self.regulate()
+                self.update_flow_control()
             case CloseClient(abort=True):
                 self.transport.abort()
             case CloseClient():

@@ -41,7 +41,7 @@ class InFlightRequests:
         return bool(self.in_flight or self.held)
 
     @property
-    def too_much(self) -> bool:
+    def over_limit(self) -> bool:
         """Whether the limit on pending requests is exceeded."""
         return len(self.in_flight) > MAX_IN_FLIGHT or self._held_bytes > MAX_HELD_BYTES
 
@@ -76,7 +76,7 @@ class InFlightRequests:
         self._given_up.add((sequence, opcode))
         return True
 
-    def is_for_nobody(self, sequence: int, opcode: int) -> bool:
+    def pop_abandoned(self, sequence: int, opcode: int) -> bool:
         """Whether this answer belongs to a request that was given up; true once for each."""
         if (sequence, opcode) not in self._given_up:
             return False

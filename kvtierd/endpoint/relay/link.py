@@ -18,7 +18,7 @@ dial again within milliseconds of a FIN and register again). The close happens w
 never is, answers are withheld until all of its threads wait for one; then comes the FIN, and the answers on the
 client's next connection: a thread that is woken at the very moment of the FIN may take a number for a request
 that never gets out (seen in 3 of 4 runs with four busy threads). What still slips through is caught twice:
-requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that never arrive (``Numbers``).
+requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that never arrive (``SequenceTracker``).
 """
 
 from __future__ import annotations
@@ -51,7 +51,6 @@ class Link:
     Args:
         client: the process, for its counters and carried answers.
         mode: the endpoint's mode; ``set_mode`` changes it.
-        rank: from the handshake; ``None`` for a client without one.
         connected: the handshake with the server is done. False makes an ORPHAN from birth, which exists only to
             deliver carried answers while there is no MetaService.
     """
@@ -77,8 +76,8 @@ class Link:
         self._settles_at: float | None = now + times.settle
         self._has_server = connected
         self._deliveries: list[bytes] = []
-        self._farewell = False
-        self._born_at = now
+        self._shutdown = False
+        self._created_at = now
         # Whether the numbers behind the last one were tried: only on a link that follows another, and not where
         # several processes may be behind one address.
         self._guessed = not (client.identity.is_process and client.numbers.next_ones())
@@ -93,8 +92,8 @@ class Link:
     # -- what the shell may ask ------------------------------------------------------------------
 
     @property
-    def hurried(self) -> bool:
-        """A deadline of milliseconds is running: tick often."""
+    def needs_fast_tick(self) -> bool:
+        """Whether a deadline of a few milliseconds is pending."""
         return (
             self._settles_at is not None
             or not self._guessed
@@ -124,8 +123,8 @@ class Link:
 
     @property
     def congested(self) -> bool:
-        """The client asks more than is answered: stop reading from it for now."""
-        return self._flight.too_much
+        """Whether too many requests are pending, so that reading from the client must pause."""
+        return self._flight.over_limit
 
     @property
     def open(self) -> bool:
@@ -179,10 +178,10 @@ class Link:
         return self._decode(self._from_server, data, self._server_frame, now)
 
     def client_lost(self) -> list[Action]:
-        """The client closed or its connection broke.
+        """Handles the loss of the client.
 
-        What the MetaService has asked it and has no answer to is answered with errors: else the MetaService waits 60 s for
-        each, does not hear that the connection is gone, and hangs.
+        The MetaService's pending requests to it are answered with errors. Otherwise the MetaService waits 60 s for
+        each, misses the disconnect and hangs.
         """
         if self.state is LinkState.CLOSED:
             return []
@@ -211,12 +210,12 @@ class Link:
             self._enter(LinkState.ORPHAN, now)
         return [DropServer(), *self._answer_everything(framing.error_answer)]
 
-    def cut(self, now: float, *, farewell: bool = False) -> list[Action]:
-        """Send the client away so that it reconnects; in-flight requests get their answers first if they can.
+    def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
+        """Makes the client reconnect, after its in-flight requests are answered if possible.
 
-        ``farewell``: nobody will be here for its next connection, so every answer must go out on this one.
+        ``shutdown``: the endpoint is stopping, so every answer must be sent on this connection.
         """
-        self._farewell = farewell
+        self._shutdown = shutdown
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
@@ -347,7 +346,7 @@ class Link:
 
     def _server_frame(self, frame: Frame, now: float) -> list[Action]:
         opcode, raw = frame.opcode, frame.raw
-        if self._flight.abandoned and self._flight.is_for_nobody(frame.sequence, opcode):
+        if self._flight.abandoned and self._flight.pop_abandoned(frame.sequence, opcode):
             return []
         keys = self.in_flight.pop((frame.sequence, opcode), None)
         if keys is None:
@@ -394,12 +393,12 @@ class Link:
         return self._send_answers(self._flight.give_up_calls(framing.error_answer))
 
     def _fill_gaps(self, now: float) -> list[Action]:
-        """Wakes callers whose requests never got out, see ``Numbers``."""
+        """Wakes callers whose requests never got out, see ``SequenceTracker``."""
         client = self.client
         if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
             return []
         numbers = client.numbers.take_missing(now - self._times.missing)
-        if not self._guessed and now - self._born_at > self._times.missing:
+        if not self._guessed and now - self._created_at > self._times.missing:
             self._guessed = True
             if not self.pending and now - self._client_spoke_at > self._times.missing / 2:
                 numbers += client.numbers.next_ones()  # perhaps quiet because its only thread is stuck
@@ -410,7 +409,7 @@ class Link:
     def _leave(self, now: float) -> list[Action]:
         """FIN, and the answers with it or on the client's next link."""
         self.client.detach(self)
-        if self._farewell or not self.client.identity.is_process:
+        if self._shutdown or not self.client.identity.is_process:
             actions = self._answer_everything(framing.miss_answer)
         else:
             actions = []

@@ -1,7 +1,6 @@
-"""Moves bytes: asyncio protocols that pump between a client and a MetaService or its config store.
+"""asyncio protocols that copy bytes between a client and a MetaService or its config store.
 
-Transports and protocols instead of streams: two callbacks a frame, no task switch. Back-pressure goes both
-ways: when one side cannot take more, reading from the other stops.
+Protocols cost two callbacks per frame and, unlike streams, no task switch. Back-pressure works in both directions.
 """
 
 from __future__ import annotations
@@ -10,13 +9,13 @@ import asyncio
 from typing import Protocol, cast
 
 from kvtierd.endpoint.clients import ClientProcess
-from kvtierd.endpoint.relay.greeting import StoreGreeting
+from kvtierd.endpoint.relay.store_handshake import StoreHandshake
 from kvtierd.memcache import framing
 
 EARLY_LIMIT_BYTES = 64 * 1024  # what a client may send before it is connected
 WRITE_HIGH_BYTES = 1024 * 1024
-GREETING_SETTLE_SECONDS = 0.02
-GREETING_LIMIT_SECONDS = 1.0
+HANDSHAKE_SETTLE_SECONDS = 0.02
+HANDSHAKE_LIMIT_SECONDS = 1.0
 
 _receive_buffer = memoryview(bytearray(256 * 1024))
 
@@ -85,7 +84,7 @@ class ClientConnection(Receiver):
             return
         self.early += data
         self.early_arrived.set()
-        self.regulate()
+        self.update_flow_control()
 
     def eof_received(self) -> bool:
         """The client sends no more: what it sent is passed on, then both sides close."""
@@ -105,19 +104,19 @@ class ClientConnection(Receiver):
 
     def pause_writing(self) -> None:
         self.write_paused = True
-        self.regulate()
+        self.update_flow_control()
         if self.server is not None:
-            self.server.regulate()
+            self.server.update_flow_control()
 
     def resume_writing(self) -> None:
         self.write_paused = False
-        self.regulate()
+        self.update_flow_control()
         if self.server is not None:
-            self.server.regulate()
+            self.server.update_flow_control()
 
     # called by the server side and by admission
 
-    def regulate(self) -> None:
+    def update_flow_control(self) -> None:
         """Pauses or resumes reading from the client, for back-pressure."""
         wanted = self.wants_bytes() and not self.transport.is_closing()
         if wanted and not self.reading:
@@ -140,7 +139,7 @@ class ClientConnection(Receiver):
             self.early.clear()
         if self.ended:
             server.finish()
-        self.regulate()
+        self.update_flow_control()
 
     def server_data(self, data: bytes) -> None:
         self.transport.write(data)
@@ -150,8 +149,8 @@ class ClientConnection(Receiver):
         self._events.backend_lost()
         self.transport.close()
 
-    def cut(self, *, farewell: bool = False) -> None:
-        """Close, so that the client reconnects. ``farewell``: this endpoint will not be there."""
+    def cut(self, *, shutdown: bool = False) -> None:
+        """Close, so that the client reconnects. ``shutdown``: this endpoint will not be there."""
         if self.server is not None:
             self.server.abort()
         self.transport.close()
@@ -166,9 +165,9 @@ class ServerConnection(Receiver):
         self.write_paused = False
         self.reading = True
         self._handshake: asyncio.Future[bytes] | None = None
-        self._greeting = bytearray()
+        self._handshake_reply = bytearray()
 
-    async def shake_hands(self, hello: bytes, timeout_seconds: float) -> bytes:
+    async def handshake(self, hello: bytes, timeout_seconds: float) -> bytes:
         """Sends the client's handshake; the server's two bytes, and whatever came with them.
 
         Raises:
@@ -187,16 +186,16 @@ class ServerConnection(Receiver):
         if self._handshake is None:
             self._owner.server_data(data)
             return
-        self._greeting += data
-        if len(self._greeting) >= framing.SERVER_HANDSHAKE_BYTES and not self._handshake.done():
-            self._handshake.set_result(bytes(self._greeting))
+        self._handshake_reply += data
+        if len(self._handshake_reply) >= framing.SERVER_HANDSHAKE_BYTES and not self._handshake.done():
+            self._handshake.set_result(bytes(self._handshake_reply))
             self.transport.pause_reading()  # until the link is there
             self.reading = False
 
     def begin(self) -> None:
         """From now on bytes go to the owner."""
         self._handshake = None
-        self.regulate()
+        self.update_flow_control()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._handshake is not None and not self._handshake.done():
@@ -206,13 +205,13 @@ class ServerConnection(Receiver):
 
     def pause_writing(self) -> None:
         self.write_paused = True
-        self._owner.regulate()
+        self._owner.update_flow_control()
 
     def resume_writing(self) -> None:
         self.write_paused = False
-        self._owner.regulate()
+        self._owner.update_flow_control()
 
-    def regulate(self) -> None:
+    def update_flow_control(self) -> None:
         """Pauses or resumes reading from the backend, for back-pressure."""
         wanted = not self._owner.write_paused
         if self.transport.is_closing() or wanted == self.reading:
@@ -246,32 +245,32 @@ class StoreConnection(ClientConnection):
 
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
-        self._greeting: StoreGreeting | None = StoreGreeting()
+        self._handshake_reply: StoreHandshake | None = StoreHandshake()
 
     def attach(self, server: ServerConnection) -> None:
         super().attach(server)
-        asyncio.get_running_loop().call_later(GREETING_LIMIT_SECONDS, self._greeting_over)
+        asyncio.get_running_loop().call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
 
     def server_data(self, data: bytes) -> None:
         """Bytes from the config store."""
-        greeting = self._greeting
-        if greeting is None:
+        handshake_reply = self._handshake_reply
+        if handshake_reply is None:
             super().server_data(data)
             return
-        was_answered = greeting.answered
-        now = greeting.feed(data)
+        was_answered = handshake_reply.answered
+        now = handshake_reply.feed(data)
         if now:
             self.transport.write(now)
-        if greeting.answered and not was_answered:
-            asyncio.get_running_loop().call_later(GREETING_SETTLE_SECONDS, self._greeting_over)
+        if handshake_reply.answered and not was_answered:
+            asyncio.get_running_loop().call_later(HANDSHAKE_SETTLE_SECONDS, self._finish_handshake)
 
     def server_gone(self) -> None:
         """The config store closed: nothing is kept back any more."""
-        self._greeting_over()
+        self._finish_handshake()
         super().server_gone()
 
-    def _greeting_over(self) -> None:
-        greeting, self._greeting = self._greeting, None
-        rest = greeting.finish() if greeting is not None else b""
+    def _finish_handshake(self) -> None:
+        handshake_reply, self._handshake_reply = self._handshake_reply, None
+        rest = handshake_reply.finish() if handshake_reply is not None else b""
         if rest and not self.transport.is_closing():
             self.transport.write(rest)

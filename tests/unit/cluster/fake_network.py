@@ -27,12 +27,12 @@ class FakeNetwork:
         self.handlers = RpcHandlers(lambda: None)
         self.hint = ""
         self.sent = []
-        self.greeted = []
+        self.heartbeats = []
         self.unreachable = set()
         self.uptimes = {}
         self.answer = lambda to, message: []
         self.on_take_over = None
-        self.on_greet = lambda name: None
+        self.on_heartbeat = lambda name: None
 
     async def elect(self, to, message, timeout_seconds):
         assert 0 < timeout_seconds < 60
@@ -44,10 +44,10 @@ class FakeNetwork:
 
     async def greet(self, names, timeout_seconds=2.0):
         names = list(names)
-        self.greeted.append(set(names))
+        self.heartbeats.append(set(names))
         reached = {name for name in names if name in self.links and name not in self.unreachable}
         for name in sorted(reached):
-            self.on_greet(name)
+            self.on_heartbeat(name)
         return reached
 
     async def reach(self, name, seconds):
@@ -56,7 +56,7 @@ class FakeNetwork:
     def uptime_seconds(self, name):
         return self.uptimes.get(name, 1000.0)
 
-    async def apply_plan(self, to, epoch, timeout_seconds):
+    async def take_over(self, to, epoch, timeout_seconds):
         if to in self.unreachable or self.on_take_over is None:
             raise ClusterError(f"{to} cannot be reached", code="cluster.unreachable")
         return await self.on_take_over(to, epoch)
@@ -78,25 +78,25 @@ class JoinedNetwork(FakeNetwork):
         super().__init__(node, names, master=master)
         self.joined, self.lost = joined, lost
         joined[node] = self
-        self.leader_cache.listeners.append(lambda: asyncio.get_running_loop().call_soon(self.tell))
+        self.leader_cache.listeners.append(lambda: asyncio.get_running_loop().call_soon(self.notify))
 
     def reached(self, name):
         return not {self.node, name} & self.lost
 
-    def tell(self, *names):
+    def notify(self, *names):
         """What its board says goes to everybody in reach, as by the stream of views."""
-        posted = self.leader_cache.posted
+        entry = self.leader_cache.entry
         for name in names or self.links:
             if self.reached(name):
                 self.joined[name].leader_cache.offer(
-                    posted.view, posted.revision, self.leader_cache.age_seconds(), self.node
+                    entry.view, entry.revision, self.leader_cache.age_seconds(), self.node
                 )
 
     async def run(self):
         """Says it again and again, so that a node that was lost hears of it."""
         while True:
             await asyncio.sleep(0.05)
-            self.tell()
+            self.notify()
 
     async def elect(self, to, message, timeout_seconds):
         if not self.reached(to):
@@ -108,11 +108,11 @@ class JoinedNetwork(FakeNetwork):
     async def greet(self, names, timeout_seconds=2.0):
         found = {name for name in names if name in self.links and self.reached(name)}
         for name in found:
-            self.tell(name)
-            self.joined[name].tell(self.node)
+            self.notify(name)
+            self.joined[name].notify(self.node)
         return found
 
-    async def apply_plan(self, to, epoch, timeout_seconds):
+    async def take_over(self, to, epoch, timeout_seconds):
         if not self.reached(to):
             raise ClusterError(f"{to} cannot be reached", code="cluster.unreachable")
-        return await self.joined[to].handlers.apply_plan(self.node, epoch)
+        return await self.joined[to].handlers.take_over(self.node, epoch)

@@ -64,8 +64,58 @@ def settings(names, port, *, mode="lease", observers=(), witnesses=(), tls=None,
 _FILES = {"ca": "ca.pem", "cert": "node.pem", "key": "node.key"}
 
 
+class LabClock:
+    """The clock of the leases. It moves in fixed steps, and not during election calls or epoch writes.
+
+    So a loaded machine makes a test slower, but expires no lease.
+    """
+
+    STEP_SECONDS = 0.01
+
+    def __init__(self):
+        self._seconds = boottime_seconds()
+        self._pauses = []  # a list, because disk threads pause it too
+
+    def __call__(self):
+        return self._seconds
+
+    @contextlib.contextmanager
+    def paused(self):
+        self._pauses.append(None)
+        try:
+            yield
+        finally:
+            self._pauses.pop()
+
+    async def step(self):
+        """Called while a test waits; the clock never runs faster than real time."""
+        await asyncio.sleep(self.STEP_SECONDS)
+        if not self._pauses:
+            self._seconds += self.STEP_SECONDS
+
+
+class LabNetwork(PeerNetwork):
+    """A real network whose election calls take no time on the lab's clock."""
+
+    async def elect(self, to, message, timeout_seconds):
+        with self._now.paused():
+            return await super().elect(to, message, 5.0)
+
+
+class LabEpochStore(EpochStore):
+    """A real epoch file whose writes take no time on the lab's clock."""
+
+    def __init__(self, path, config, clock):
+        super().__init__(path, config)
+        self._clock = clock
+
+    def save(self, state):
+        with self._clock.paused():
+            super().save(state)
+
+
 class LabNode:
-    """One node: its network, its coordinator, and what its standing has been."""
+    """One node: its network, its coordinator, and the history of its leadership state."""
 
     def __init__(self, lab, name):
         self.lab = lab
@@ -79,16 +129,19 @@ class LabNode:
         lab = self.lab
         chosen = lab.settings(self.name, **more)
         state = lab.directory / self.name
-        self.network = PeerNetwork(
+        self.network = LabNetwork(
             chosen,
             self.name,
             PeerTls(chosen),
             facts=lambda: NodeFacts(self.name, **lab.facts.get(self.name, {})),
-            greet_seconds=lab.greet_seconds,
+            heartbeat_seconds=lab.heartbeat_seconds,
+            now=lab.now,
         )
         if chosen.mode == "static":
             store = MasterStore(state / "master", CLUSTER)
-            self.coordinator = StaticCoordinator(self.network, store, ask_seconds=lab.ask_seconds)
+            self.coordinator = StaticCoordinator(
+                self.network, store, ask_seconds=lab.ask_seconds, now=lab.now
+            )
         else:
             following = Following(
                 self.network.leader_cache, SeenEpochStore(state / "seen", CLUSTER), self.network.refusals
@@ -98,9 +151,10 @@ class LabNode:
                 self.coordinator = LeaseCoordinator(
                     config,
                     self.network,
-                    EpochStore(state / "epoch", config),
+                    LabEpochStore(state / "epoch", config, lab.now),
                     following,
                     witness=self.name in lab.witnesses,
+                    now=lab.now,
                 )
             else:
                 self.coordinator = ObserverCoordinator(self.network, following)
@@ -110,7 +164,7 @@ class LabNode:
     async def _run(self):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.network.run())
-            tasks.create_task(self.coordinator.run(lambda s: self.told.append((boottime_seconds(), s))))
+            tasks.create_task(self.coordinator.run(lambda s: self.told.append((self.lab.now(), s))))
 
     async def stop(self):
         if self.task is None:
@@ -153,8 +207,9 @@ class Lab:
         self.port = free_port(len(self.names))
         self.ca = trustme.CA() if secure else None
         self.more = settings_more
+        self.now = LabClock()
         self.facts = {}
-        self.greet_seconds = 0.3
+        self.heartbeat_seconds = 0.3
         self.ask_seconds = 1.0
         self.nodes = {name: LabNode(self, name) for name in self.names}
         self.others = []
@@ -189,14 +244,18 @@ class Lab:
         await asyncio.gather(*(node.stop() for node in self.nodes.values()))
 
     async def until(self, condition, seconds=10.0, what=""):
-        """Waits until the condition holds; its value."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while not (found := condition()):
-                    await asyncio.sleep(0.01)
+        """Waits until the condition holds, for at most ``seconds`` of the lab's clock; its value."""
+        deadline = self.now() + seconds
+        while self.now() < deadline:
+            if found := condition():
                 return found
+            await self.now.step()
         told = "\n".join(f"{n.name}: {n.leadership}" for n in self.nodes.values() if n.task is not None)
         raise AssertionError(f"{what or condition} did not come true within {seconds} s\n{told}")
+
+    async def sleep(self, seconds):
+        end = self.now() + seconds
+        await self.until(lambda: self.now() >= end, seconds + 1.0)
 
     def masters(self):
         return [n for n in self.nodes.values() if n.task is not None and n.leadership.role == "master"]

@@ -21,12 +21,12 @@ async def test_a_new_master_is_told_at_once_and_once():
     assert (view.epoch, view.master, view.tier_state, view.why) == (7, "a", "down", "elected")
     assert network.leader_cache.mine
     await asyncio.sleep(0)
-    assert network.greeted == [{"b", "c"}]
+    assert network.heartbeats == [{"b", "c"}]
     network.leader_cache.publish(ClusterView(7, "a", tier_state="joinable"))  # the daemon
     announcer.hear(master(left=6.0))  # renewed
     await asyncio.sleep(0)
     assert network.leader_cache.newest.tier_state == "joinable"
-    assert len(network.greeted) == 1
+    assert len(network.heartbeats) == 1
     assert network.leadership.role == "master"
 
 
@@ -50,7 +50,7 @@ async def test_the_end_of_a_term_takes_it_down_and_the_next_one_is_told_again():
     announcer.hear(master(9))
     assert network.leader_cache.mine
     await asyncio.sleep(0)
-    assert len(network.greeted) == 2
+    assert len(network.heartbeats) == 2
 
 
 async def test_a_later_epoch_that_is_known_is_not_overwritten():

@@ -1,12 +1,12 @@
 """Whole clusters in one process: real servers, real TLS, real elections with a lease of one second."""
 
-import asyncio
 import itertools
 
 import pytest
 from peer_lab import Lab, running
 from structlog.testing import capture_logs
 
+from kvtierd.cluster.coordinators.lease import elector_config
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.errors import ClusterError
 
@@ -14,7 +14,7 @@ LEASE_SECONDS = 1.0
 
 
 def terms(lab):
-    """(epoch, from, until, name) of every term that a node believed in, by its own standing."""
+    """(epoch, from, until, name) of every term that a node believed in, by its own leadership state."""
     found = []
     for node in lab.nodes.values():
         spans = itertools.pairwise([*node.told, (float("inf"), None)])
@@ -69,12 +69,17 @@ async def test_mastership_moves_to_the_node_that_was_asked_for(tmp_path):
     async with running(lab):
         old = await lab.master()
         target = next(n for n in lab.nodes.values() if n is not old)
-        await lab.until(
-            lambda: old.network.uptime_seconds(target.name) > 1.3, what="the target's first silence"
-        )
+        # A switchover releases only the current epoch: a successor still waits for the promise and kill margin of
+        # the one before. After a split vote the master raises its epoch, which restarts that wait.
+        config = elector_config(lab.settings(old.name), old.name)
+        epoch = None
+        while epoch != old.leadership.epoch:
+            epoch = old.leadership.epoch
+            await lab.sleep(config.promise_seconds + config.kill_margin_seconds * config.stretch + 0.1)
         await old.coordinator.hand_over(target.name)
-        await lab.until(lambda: lab.masters() == [target], seconds=1.0)
-        assert target.leadership.serve_after_seconds - target.told[-1][0] < 0.2  # nothing has to be killed
+        assert await lab.master() is target
+        gained_at, gained = next((at, state) for at, state in target.told if state.role == "master")
+        assert gained.serve_after_seconds <= gained_at  # nothing has to be killed
         await lab.until(lambda: old.leadership.master == target.name)
         assert_one_at_a_time(lab)
 
@@ -154,7 +159,7 @@ async def test_a_voter_with_a_damaged_file_does_not_vote_and_says_why_the_others
         )
         assert lab.masters() == [master]
         await master.stop()  # two left, of which one does not vote
-        await asyncio.sleep(2 * LEASE_SECONDS)
+        await lab.sleep(2 * LEASE_SECONDS)
         assert not lab.masters()
 
 
@@ -198,7 +203,7 @@ async def test_an_observer_remembers_the_epoch_and_refuses_a_lower_one_after_its
         assert f"in epoch {epoch}" in next(line for line in logs if line["event"] == "refused")["why"]
 
 
-async def test_nodes_that_do_not_fit_together_are_found_by_their_greetings(tmp_path):
+async def test_nodes_that_do_not_fit_together_are_found_by_their_heartbeats(tmp_path):
     lab = Lab(tmp_path, "abc", mode="static")
     lab.facts = {"a": {"hash_seed": "0"}, "b": {"hash_seed": "0"}, "c": {"hash_seed": "1"}}
     async with running(lab):
@@ -209,7 +214,7 @@ async def test_nodes_that_do_not_fit_together_are_found_by_their_greetings(tmp_p
 
 
 async def test_a_renewed_certificate_is_taken_up_without_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvtierd.cluster.certificates.tls.LOOK_EVERY_SECONDS", 0.0)
+    monkeypatch.setattr("kvtierd.cluster.certificates.tls.RELOAD_INTERVAL_SECONDS", 0.0)
     lab = Lab(tmp_path, "abc", mode="static", secure=True)
     async with running(lab):
         await lab.master()
@@ -267,7 +272,7 @@ async def test_a_master_that_was_cut_off_follows_when_the_network_is_back(tmp_pa
         for link in links:
             monkeypatch.setattr(link, "hello", _cut, raising=True)
         await lab["b"].coordinator.promote()
-        await asyncio.sleep(0.5)
+        await lab.sleep(0.5)
         assert cut.leadership.role == "master"  # two of them: what --force risks
         monkeypatch.undo()
         await lab.until(lambda: cut.leadership.role == "follower", seconds=5.0)
@@ -295,7 +300,7 @@ async def test_two_that_were_promoted_while_they_could_not_see_each_other_agree_
         await lab.start("a", "b", "c")
         master = await lab.master()
         assert master.leadership.epoch >= max(lab[name].epoch_then for name in "ab")
-        await asyncio.sleep(0.5)
+        await lab.sleep(0.5)
         assert lab.masters() == [master]
     finally:
         await lab.stop()

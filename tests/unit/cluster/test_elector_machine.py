@@ -202,10 +202,10 @@ class ElectionMachine(RuleBasedStateMachine):
                 self.held.pop(name, None)  # stopped first
                 self.carry_out(name, self.electors[name].resign(self.now, to))
 
-    @rule(name=names, fit=st.booleans())
-    def fitness(self, name: str, fit: bool) -> None:
+    @rule(name=names, eligible=st.booleans())
+    def fitness(self, name: str, eligible: bool) -> None:
         if self.has(name):
-            self.electors[name].set_fit(fit, "paused")
+            self.electors[name].set_fit(eligible, "paused")
 
     @rule(name=names, data=st.data())
     def a_message_that_is_not_for_us(self, name: str, data: Any) -> None:

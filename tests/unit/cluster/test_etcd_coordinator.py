@@ -34,11 +34,11 @@ class Stage:
     def now(self):
         return asyncio.get_running_loop().time()
 
-    def start(self, name, *, fit=True, boot="", **more):
+    def start(self, name, *, eligible=True, boot="", **more):
         client = self.clients.setdefault(name, FakeClient(self.etcd))
         config = EtcdConfig("x", name, NAMES, ("etcd:2379",))
         node = EtcdCoordinator(config, boot=boot or f"boot-{name}", client=client, clock=self.now, **more)
-        node.set_fit(fit, "" if fit else "paused")
+        node.set_fit(eligible, "" if eligible else "paused")
         self.nodes[name] = node
         said = self.said.setdefault(name, [])
         self.tasks[name] = asyncio.create_task(node.run(lambda s: said.append((self.now(), s))))
@@ -173,7 +173,7 @@ async def test_the_standing_ends_even_when_the_loop_is_late(stage):
     await stage.serving("a")
     stage.etcd.freeze()
     node, until = stage.nodes["a"], stage.leadership("a").until_seconds
-    node._alarm.cancel()  # a loop that was busy, a host that slept
+    node._expiry_timer.cancel()  # a loop that was busy, a host that slept
     asyncio.get_running_loop().now = until + 0.001
     assert node.leadership.role == "follower"
 
@@ -284,8 +284,8 @@ async def test_a_key_that_somebody_deletes_ends_the_term_at_once(stage):
 
 @scene
 async def test_a_node_that_is_not_fit_never_becomes_the_master(stage):
-    stage.start("a", fit=False)
-    stage.start("b", fit=False)
+    stage.start("a", eligible=False)
+    stage.start("b", eligible=False)
     await asyncio.sleep(60)
     assert stage.master() is None
     assert stage.leadership("a").why == "paused"
@@ -313,7 +313,7 @@ async def test_a_restarted_kvtierd_goes_on_with_its_term(stage):
     epoch = stage.leadership("a").epoch
     await stage.stop("a")
     await asyncio.sleep(2)
-    stage.start("a", fit=False, held_epoch=epoch)  # its MetaService runs on, so it need not be fit
+    stage.start("a", eligible=False, held_epoch=epoch)  # its MetaService runs on, so it need not be fit
     await stage.until(lambda: stage.master() == "a", 1.0)
     assert (stage.leadership("a").epoch, stage.leadership("a").serve_after_seconds) == (epoch, 0.0)
     assert stage.leadership("b").master == "a"
@@ -595,7 +595,7 @@ async def test_one_epoch_has_one_master(stage):
     """An emptied etcd gives out a number again, to a node that did not know of it."""
     await stage.serving("a")
     epoch = stage.leadership("a").epoch
-    node = stage.start("b", highest_epoch=epoch, highest_master="c", fit=False)
+    node = stage.start("b", highest_epoch=epoch, highest_master="c", eligible=False)
     await asyncio.sleep(5)
     assert node.leadership.master == ""
     assert "followed already" in node.leadership.why
@@ -654,7 +654,7 @@ def test_a_cancelled_run_ends_whatever_rings_at_that_moment(rounds):
     async def act(stage):
         node = stage.start("a")
         await asyncio.sleep(1.0)
-        node._bell.set()
+        node._wake.set()
         for _ in range(rounds):
             await asyncio.sleep(0)
         stage.tasks["a"].cancel()

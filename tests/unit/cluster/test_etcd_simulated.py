@@ -48,7 +48,7 @@ class Node:
         self.offset = rng.uniform(0, 1000)
         self.boot = f"boot-{self.host}-0"
         self.highest, self.highest_master = 0, ""
-        self.fit = True
+        self.eligible = True
         faults = {f: rng.choice([0.0, 0.0, 0.02, 0.1]) for f in lab.faults.split()}
         self.client = FakeClient(lab.etcd, **faults)
         self.until = self.serves_from = None  # of the MetaService, by this node's clock
@@ -67,7 +67,7 @@ class Node:
             EtcdConfig("x", self.name, NAMES, ("etcd:2379",)), highest_epoch=self.highest,
             highest_master=self.highest_master, held_epoch=held_epoch, boot=self.boot, client=self.client, clock=self.clock,
         )  # fmt: skip
-        self.coordinator.set_fit(self.fit, "" if self.fit else "paused")
+        self.coordinator.set_fit(self.eligible, "" if self.eligible else "paused")
         self.task = asyncio.create_task(self.coordinator.run(self.changed))
 
     async def stop(self):
@@ -178,8 +178,8 @@ class Lab:
         elif what == "hand-over":
             await self.hand_over()
         elif what == "fit":
-            node.fit = not node.fit
-            node.coordinator.set_fit(node.fit, "paused")
+            node.eligible = not node.eligible
+            node.coordinator.set_fit(node.eligible, "paused")
         elif what == "restart":
             held = node.epoch if node.serves() else 0
             await node.stop()
@@ -214,7 +214,7 @@ class Lab:
         self.etcd.thaw()
         self.etcd.old_leader_is_back()
         for node in self.nodes.values():
-            node.fit = True
+            node.eligible = True
             node.coordinator.set_fit(True)
             client = node.client
             client.cut = client.to_stuck = False

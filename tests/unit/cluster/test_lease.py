@@ -50,7 +50,7 @@ class ScriptedElector:
         self.script = asyncio.Queue()
         self.seen = []
         self.wake = float("inf")
-        self.fit = None
+        self.eligible = None
         self.role = "follower"
         self.master = ""
         MADE.append(self)
@@ -71,8 +71,8 @@ class ScriptedElector:
         self.seen.append(("resign", to))
         return self.script.get_nowait()
 
-    def set_fit(self, fit, why=""):
-        self.fit = fit
+    def set_fit(self, eligible, why=""):
+        self.eligible = eligible
 
     def view(self, now_seconds):
         return ElectorView(self.role, 0, self.master, 0.0, "", {"b": "it says no"})
@@ -325,7 +325,7 @@ async def test_gaining_renewing_raising_and_losing_a_lease_are_told(scene):
     assert (gained.role, gained.epoch, gained.master, gained.until_seconds) == ("master", 5, "a", until)
     assert gained.serve_after_seconds > scene.now()
     assert scene.network.leader_cache.newest.master == "a"
-    await scene.until(lambda: {"b", "c"} in scene.network.greeted)
+    await scene.until(lambda: {"b", "c"} in scene.network.heartbeats)
     await scene.message(LeaseRenewed(5, until + 2))
     assert scene.told[-1].until_seconds == until + 2
     assert scene.told[-1].serve_after_seconds == gained.serve_after_seconds
@@ -455,7 +455,7 @@ async def test_too_much_mail_is_refused(scene, monkeypatch):
     scene.disk.free.clear()
     calls = [asyncio.create_task(scene.message(Persist(STATE)))]
     await scene.until(lambda: len(scene.elector.seen) == 1)
-    calls += [asyncio.create_task(scene.coordinator.receive(query())) for _ in range(module.MAX_MAIL)]
+    calls += [asyncio.create_task(scene.coordinator.receive(query())) for _ in range(module.MAX_INBOX)]
     await asyncio.sleep(0.05)
     with pytest.raises(ClusterError, match="too slow"):
         await scene.coordinator.receive(query())
@@ -511,20 +511,20 @@ async def test_whom_the_voter_believes_in_is_the_hint_for_the_view(scene):
 async def test_a_witness_never_becomes_fit(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "Elector", ScriptedElector)
     async with running(tmp_path, witness=True) as scene:
-        assert scene.elector.fit is False
+        assert scene.elector.eligible is False
         scene.coordinator.set_fit(True)
-        assert scene.elector.fit is False
+        assert scene.elector.eligible is False
 
 
 async def test_fitness_reaches_this_elector_and_the_next(scene):
     scene.coordinator.set_fit(False, "paused")
-    assert scene.elector.fit is False
+    assert scene.elector.eligible is False
     before = scene.elector
     scene.disk.broken = "io"
     await scene.message(Persist(STATE))
     scene.disk.broken = ""
     await scene.until(lambda: scene.elector is not before)
-    assert scene.elector.fit is False
+    assert scene.elector.eligible is False
 
 
 async def test_refusals_of_peers_are_shown_while_there_is_no_master(scene):

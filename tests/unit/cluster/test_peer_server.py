@@ -129,7 +129,7 @@ async def test_a_view_in_a_hello_is_news_for_the_server_too(secure):
     other.leader_cache.offer(ClusterView(9, "c"), 3, 0.0, "c")
     await other.greet(["a"], 5.0)
     assert secure.network.leader_cache.newest == ClusterView(9, "c")
-    assert secure.network.leader_cache.posted.revision == 3
+    assert secure.network.leader_cache.entry.revision == 3
 
 
 async def test_an_election_message_goes_to_the_elector_and_its_answers_come_back(secure):
@@ -180,16 +180,16 @@ async def test_answers_that_are_from_somebody_else_are_refused_by_the_link(secur
 
 
 async def test_taking_over_and_its_refusal_cross_with_code_reason_and_hint(secure):
-    async def apply_plan(sender, epoch):
+    async def take_over(sender, epoch):
         if epoch == 1:
             raise ClusterError("a cannot", why="paused", hint="resume", code="cluster.unfit")
         return epoch + 1
 
-    secure.network.handlers.apply_plan = apply_plan
+    secure.network.handlers.take_over = take_over
     other = secure.link_of("b")
-    assert await other.apply_plan("a", 4, 5.0) == 5
+    assert await other.take_over("a", 4, 5.0) == 5
     with pytest.raises(ClusterError) as raised:
-        await other.apply_plan("a", 1, 5.0)
+        await other.take_over("a", 1, 5.0)
     error = raised.value
     assert (error.stable_code, error.message, error.why, error.hint) == (
         "cluster.unfit", "a cannot", "paused", "resume",
@@ -295,9 +295,9 @@ async def test_a_caller_without_a_right_certificate_gets_no_call_through_and_is_
     with capture_logs() as logs:
         for _ in range(2):
             assert await status_of(stub.Hello(hello(), timeout=3)) == grpc.StatusCode.UNAVAILABLE
-        secure.network.server.handshakes.look()
-        secure.network.server.handshakes.look()
-        secure.network.server.handshakes.look()
+        secure.network.server.handshakes.check()
+        secure.network.server.handshakes.check()
+        secure.network.server.handshakes.check()
     assert set(secure.refused) == {("(unknown)", "no-handshake")}
     assert len(logs) == 1
     assert "certificate" in logs[0]["why"]
@@ -320,7 +320,7 @@ async def test_good_callers_are_not_counted_as_failed_handshakes(secure):
     stub = health_pb2_grpc.HealthStub(secure.caller("c").channel)
     await stub.Check(health_pb2.HealthCheckRequest(), timeout=5)
     for _ in range(3):
-        secure.network.server.handshakes.look()
+        secure.network.server.handshakes.check()
     assert secure.refused == {}
 
 

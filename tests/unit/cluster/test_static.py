@@ -82,7 +82,7 @@ async def started(scene):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.05)
-    monkeypatch.setattr(module, "FIRST_TELL_SECONDS", 0.02)
+    monkeypatch.setattr(module, "MIN_ANNOUNCE_SECONDS", 0.02)
 
 
 # -- starting
@@ -93,7 +93,7 @@ async def test_the_named_master_asks_the_others_first_and_then_serves_at_epoch_1
         await scene.becomes("master", 1, "a")
         assert [s.role for s in scene.told] == ["unknown", "master"]
         assert "asks the other nodes" in scene.told[0].why
-        assert scene.network.greeted[0] == {"b", "c"}
+        assert scene.network.heartbeats[0] == {"b", "c"}
         assert scene.leadership.until_seconds == FOREVER
         assert scene.leadership.serve_after_seconds == 0.0
         assert scene.network.leader_cache.mine
@@ -109,7 +109,7 @@ async def test_with_nobody_reachable_it_serves_and_says_so(tmp_path):
 
 async def test_a_master_that_was_replaced_while_it_was_away_follows_without_serving(tmp_path):
     scene = Scene(tmp_path)
-    scene.network.on_greet = lambda name: scene.offer(2, "b", name)
+    scene.network.on_heartbeat = lambda name: scene.offer(2, "b", name)
     async with started(scene):
         await scene.becomes("follower", 2, "b")
         assert all(leadership.role != "master" for leadership in scene.told)
@@ -150,7 +150,7 @@ async def test_a_damaged_record_is_refused_says_what_to_do_and_is_read_again(tmp
             await scene.coordinator.promote()
         assert "damaged" in raised.value.why
         with pytest.raises(ClusterError):
-            await scene.coordinator.apply_plan("a", 1)
+            await scene.coordinator.take_over("a", 1)
         scene.store.path.unlink()
         await scene.becomes("master", 1, "a")
 
@@ -180,7 +180,7 @@ async def test_a_master_that_is_not_fit_does_not_serve_until_it_is(tmp_path):
 async def test_another_name_in_the_settings_is_an_operators_word(tmp_path):
     scene = Scene(tmp_path, node="b", named="b")
     scene.store.save(MasterRecord(4, "a", "a"))
-    scene.network.on_greet = lambda name: scene.offer(6, "c", name)
+    scene.network.on_heartbeat = lambda name: scene.offer(6, "c", name)
     async with started(scene):
         await scene.becomes("master", 7, "b")
         assert scene.store.saved == MasterRecord(7, "b", "b")
@@ -211,7 +211,7 @@ async def test_the_one_that_is_named_no_more_does_not_serve(tmp_path):
 async def test_promote_takes_an_epoch_above_all_that_this_node_and_the_others_have_seen(tmp_path):
     async with running(tmp_path, node="b") as scene:
         await scene.becomes("follower", 1, "a")
-        scene.network.on_greet = lambda name: scene.offer(6, "c", "c")
+        scene.network.on_heartbeat = lambda name: scene.offer(6, "c", "c")
         await scene.coordinator.promote()
         assert (scene.leadership.role, scene.leadership.epoch) == ("master", 7)
         assert scene.store.saved == MasterRecord(7, "b", "a")
@@ -245,8 +245,9 @@ async def test_promote_gives_a_master_that_was_reached_time_to_stop_and_names_wh
     async with running(tmp_path, node="b") as scene:
         await scene.becomes("follower", 1, "a")
         scene.network.unreachable = {"c"}
+        before = boottime_seconds()
         await scene.coordinator.promote()
-        assert 1.0 < scene.leadership.serve_after_seconds - boottime_seconds() <= 2.0
+        assert before + 2.0 <= scene.leadership.serve_after_seconds <= boottime_seconds() + 2.0
         assert "not reached at that time: c" in scene.leadership.why
 
 
@@ -326,12 +327,12 @@ async def test_everybody_is_told_also_who_comes_back_late(tmp_path):
         await scene.becomes("follower", 1, "a")
         scene.network.unreachable = {"a"}
         await scene.coordinator.promote()
-        await scene.until(lambda: scene.network.greeted.count({"a"}) >= 2)
+        await scene.until(lambda: scene.network.heartbeats.count({"a"}) >= 2)
         scene.network.unreachable = set()
         await asyncio.sleep(0.5)
-        before = len(scene.network.greeted)
+        before = len(scene.network.heartbeats)
         await asyncio.sleep(0.2)
-        assert len(scene.network.greeted) == before
+        assert len(scene.network.heartbeats) == before
 
 
 async def test_two_that_were_promoted_under_one_epoch_the_first_name_goes_on_by_a_new_word(tmp_path):
@@ -365,11 +366,11 @@ async def test_handing_over_makes_the_other_one_the_master_when_it_has_it_on_dis
     async with running(tmp_path) as scene:
         await scene.becomes("master", 1, "a")
 
-        async def apply_plan(to, epoch):
+        async def take_over(to, epoch):
             assert scene.leadership.role == "master"
             return epoch + 1
 
-        scene.network.on_take_over = apply_plan
+        scene.network.on_take_over = take_over
         await scene.coordinator.hand_over("b")
         assert (scene.leadership.role, scene.leadership.epoch, scene.leadership.master) == (
             "follower",
@@ -385,13 +386,13 @@ async def test_an_answer_that_is_lost_is_asked_for_again(tmp_path):
         await scene.becomes("master", 1, "a")
         asked = []
 
-        async def apply_plan(to, epoch):
+        async def take_over(to, epoch):
             asked.append(to)
             if len(asked) == 1:
                 raise ClusterError("lost", code="cluster.unreachable")
             return epoch + 1
 
-        scene.network.on_take_over = apply_plan
+        scene.network.on_take_over = take_over
         await scene.coordinator.hand_over("b")
         assert asked == ["b", "b"]
         assert scene.leadership.master == "b"
@@ -401,11 +402,11 @@ async def test_when_the_answer_is_lost_for_good_it_is_looked_at_what_was_done(tm
     async with running(tmp_path) as scene:
         await scene.becomes("master", 1, "a")
 
-        async def apply_plan(to, epoch):
+        async def take_over(to, epoch):
             raise ClusterError("lost", code="cluster.unreachable")
 
-        scene.network.on_take_over = apply_plan
-        scene.network.on_greet = lambda name: scene.offer(2, "b", "b")
+        scene.network.on_take_over = take_over
+        scene.network.on_heartbeat = lambda name: scene.offer(2, "b", "b")
         await scene.coordinator.hand_over("b")
         assert scene.leadership.master == "b"
 
@@ -429,11 +430,11 @@ async def test_a_target_that_refuses_says_why(tmp_path):
         await scene.becomes("master", 1, "a")
         asked = []
 
-        async def apply_plan(to, epoch):
+        async def take_over(to, epoch):
             asked.append(to)
             raise ClusterError("b cannot become the master", why="paused", code="cluster.unfit")
 
-        scene.network.on_take_over = apply_plan
+        scene.network.on_take_over = take_over
         with pytest.raises(ClusterError, match="b cannot"):
             await scene.coordinator.hand_over("b")
         assert len(asked) == 1
@@ -452,7 +453,7 @@ async def test_taking_over_is_on_disk_before_it_is_confirmed_and_answers_the_sam
     async with running(tmp_path, node="b") as scene:
         await scene.becomes("follower", 1, "a")
         scene.store.free.clear()
-        asking = asyncio.create_task(scene.coordinator.apply_plan("a", 1))
+        asking = asyncio.create_task(scene.coordinator.take_over("a", 1))
         await asyncio.sleep(0.05)
         assert not asking.done()
         assert scene.leadership.role == "follower"
@@ -460,7 +461,7 @@ async def test_taking_over_is_on_disk_before_it_is_confirmed_and_answers_the_sam
         assert await asking == 2
         assert scene.store.saved == MasterRecord(2, "b", "a")
         assert (scene.leadership.role, scene.leadership.serve_after_seconds) == ("master", 0.0)
-        assert await scene.coordinator.apply_plan("a", 1) == 2
+        assert await scene.coordinator.take_over("a", 1) == 2
 
 
 @pytest.mark.parametrize(("sender", "epoch"), [("c", 4), ("a", 3)])
@@ -470,7 +471,7 @@ async def test_only_the_master_of_the_latest_epoch_can_hand_over(tmp_path, sende
         scene.offer(4, "a", "a")
         await scene.becomes("follower", 4, "a")
         with pytest.raises(ClusterError) as raised:
-            await scene.coordinator.apply_plan(sender, epoch)
+            await scene.coordinator.take_over(sender, epoch)
         assert raised.value.stable_code == "cluster.not-master"
         assert scene.leadership.role == "follower"
 
@@ -478,7 +479,7 @@ async def test_only_the_master_of_the_latest_epoch_can_hand_over(tmp_path, sende
 async def test_taking_over_from_a_master_of_which_nothing_was_heard_yet(tmp_path):
     async with running(tmp_path, node="b") as scene:
         await scene.becomes("follower", 1, "a")
-        assert await scene.coordinator.apply_plan("c", 8) == 9
+        assert await scene.coordinator.take_over("c", 8) == 9
         assert scene.leadership.epoch == 9
 
 

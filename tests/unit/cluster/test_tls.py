@@ -61,7 +61,7 @@ def ca():
 
 @pytest.fixture
 def at_once(monkeypatch):
-    monkeypatch.setattr(tls, "LOOK_EVERY_SECONDS", 0.0)
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL_SECONDS", 0.0)
 
 
 def node(directory, name="host-a", **cluster):

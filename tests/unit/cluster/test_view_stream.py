@@ -89,8 +89,8 @@ async def running(*names, **more):
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     monkeypatch.setattr("kvtierd.cluster.peers.view_stream.FIRST_BACKOFF_SECONDS", 0.01)
-    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.LONGEST_BACKOFF_SECONDS", 0.1)
-    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.IGNORANT_SECONDS", 0.1)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.MAX_BACKOFF_SECONDS", 0.1)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.NO_MASTER_SECONDS", 0.1)
 
 
 async def test_it_finds_the_master_by_way_of_any_peer_and_then_watches_the_master():
@@ -145,7 +145,7 @@ async def test_a_master_that_comes_back_is_watched_again_but_not_tried_all_the_t
 
 async def test_a_sign_of_life_ends_the_back_off(monkeypatch):
     monkeypatch.setattr("kvtierd.cluster.peers.view_stream.FIRST_BACKOFF_SECONDS", 1000.0)
-    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.LONGEST_BACKOFF_SECONDS", 1000.0)
+    monkeypatch.setattr("kvtierd.cluster.peers.view_stream.MAX_BACKOFF_SECONDS", 1000.0)
     async with running("b", "c") as scene:
         scene["c"].say(ClusterView(3, "b"))
         scene["b"].say(ClusterView(3, "b"))
@@ -173,7 +173,7 @@ async def test_the_hint_of_an_election_comes_before_the_view():
         await scene.until(lambda: scene.leader_cache.newest is not None and scene.stream.source == "b")
         scene["c"].say(ClusterView(4, "c"))
         scene.hint = "c"
-        scene.stream.look_again()
+        scene.stream.wake()
         await scene.until(lambda: scene.leader_cache.newest.master == "c")
 
 

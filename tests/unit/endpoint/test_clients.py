@@ -3,11 +3,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.endpoint.clients import ClientTable, Identity, Numbers
+from kvtierd.endpoint.clients import ClientTable, Identity, SequenceTracker
 
 
 def test_gaps_are_found_once_and_only_when_old() -> None:
-    numbers = Numbers()
+    numbers = SequenceTracker()
     for number, at in ((100, 1.0), (103, 1.0), (102, 1.1)):
         numbers.note(number, at)
     assert numbers.gaps
@@ -18,7 +18,7 @@ def test_gaps_are_found_once_and_only_when_old() -> None:
 
 
 def test_a_new_count_is_not_a_gap() -> None:
-    numbers = Numbers()
+    numbers = SequenceTracker()
     numbers.note(1, 1.0)
     numbers.note(5_000_000, 1.0)
     assert not numbers.gaps
@@ -26,7 +26,7 @@ def test_a_new_count_is_not_a_gap() -> None:
 
 @given(st.lists(st.integers(0, 2**32), max_size=300))
 def test_hostile_numbers_stay_bounded(sequence: list[int]) -> None:
-    numbers = Numbers()
+    numbers = SequenceTracker()
     for number in sequence:
         numbers.note(number, 1.0)
     assert len(numbers.take_missing(1.0)) <= 1024

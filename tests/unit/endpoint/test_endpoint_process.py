@@ -113,6 +113,7 @@ async def test_relays_counts_and_ends_in_time(rig: Rig) -> None:
 
 
 async def test_a_death_in_mid_call(rig: Rig) -> None:
+    rig.config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
     await rig.start()
     client = await Client.connect(rig.meta)
     await client.greeted()
@@ -120,11 +121,9 @@ async def test_a_death_in_mid_call(rig: Rig) -> None:
     rig.fake.frozen = True
     client.writer.write(exist(2))
     await asyncio.sleep(0.05)
-    started = time.monotonic()
     rig.fake.kill()
     rig.fake.frozen = False
     assert answer_of(await client.frame()) == framing.RESULT_NOT_LINKED
-    assert time.monotonic() - started < 0.3
     await rig.until(lambda s: s["mode"] == "recover" and s["admission"] == "survivors")
     assert answer_of(await client.ask(exist(3))) == framing.RESULT_NOT_FOUND
     await rig.fake.start()
@@ -433,10 +432,10 @@ async def test_control_without_an_endpoint(tmp_path: Path) -> None:
 
 
 async def test_control_has_a_deadline(tmp_path: Path) -> None:
-    gate = asyncio.Event()
+    peer_listener = asyncio.Event()
 
     async def mute(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await gate.wait()
+        await peer_listener.wait()
         writer.close()
 
     server = await asyncio.start_unix_server(mute, str(tmp_path / "mute.sock"))
@@ -445,5 +444,5 @@ async def test_control_has_a_deadline(tmp_path: Path) -> None:
     for call in calls:
         with pytest.raises(EndpointError, match="does not answer"):
             await call()
-    gate.set()
+    peer_listener.set()
     server.close()

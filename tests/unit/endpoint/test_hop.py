@@ -20,16 +20,30 @@ EPOCHS = st.integers(0, 2**64 - 1)
 
 @given(st.sampled_from(Port), EPOCHS, NAMES, NAMES, EPOCHS, st.booleans(), st.booleans())
 def test_a_hello_comes_through(
-    port: Port, epoch: int, cluster: str, node: str, era: int, joined: bool, question: bool
+    port: Port,
+    epoch: int,
+    cluster: str,
+    node: str,
+    connection_generation: int,
+    joined: bool,
+    health_check: bool,
 ) -> None:
-    hello = Hello(port, epoch, cluster, node, era=era, joined=joined, question=question)
+    hello = Hello(
+        port,
+        epoch,
+        cluster,
+        node,
+        connection_generation=connection_generation,
+        joined=joined,
+        health_check=health_check,
+    )
     data = hello.encode()
     assert len(data) == HELLO_BYTES
     assert Hello.decode(data) == hello
 
 
 def test_the_bytes_of_version_1_stay() -> None:
-    data = Hello(Port.CONFIG_STORE, 258, "prod", "node-b", era=3, joined=True).encode()
+    data = Hello(Port.CONFIG_STORE, 258, "prod", "node-b", connection_generation=3, joined=True).encode()
     assert data[:24] == b"kvth\x01\x02\x00\x01" + bytes(6) + b"\x01\x02" + bytes(7) + b"\x03"
     assert data[24:88] == b"prod" + bytes(60)
     assert data[88:] == b"node-b" + bytes(58)

@@ -81,17 +81,18 @@ async def test_a_client_reaches_the_other_node(pair: EndpointCluster) -> None:
     )  # and the question whether the MetaService is there
 
 
-async def test_the_metaservice_dies_and_returns(pair: EndpointCluster) -> None:
+async def test_the_metaservice_dies_and_returns(make: Callable[[str], EndpointCluster]) -> None:
+    pair = make("ab")
+    pair["b"].config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
+    await pair.start()
     client = await pair["b"].client()
     await client.ask(exist(1))
     pair.fake.frozen = True
     client.writer.write(exist(2))
     await asyncio.sleep(0.05)
-    started = time.monotonic()
     pair.fake.kill()
     pair.fake.frozen = False
     assert answer_of(await client.frame()) == LOST
-    assert time.monotonic() - started < 0.3
     status = await pair["b"].until(lambda s: s["backend"]["deaths"] == 1)
     assert (status["mode"], status["admission"]) == ("recover", "survivors")
     assert answer_of(await client.ask(exist(3))) == MISS
@@ -110,7 +111,7 @@ async def test_the_metaservice_dies_and_returns(pair: EndpointCluster) -> None:
 async def test_a_death_that_node_b_did_not_see_is_noticed(make: Callable[[str], EndpointCluster]) -> None:
     cluster = make("ab")
     await cluster.start()
-    life = (await cluster["b"].control.status())["backend"]["life"]
+    instance_id = (await cluster["b"].control.status())["backend"]["life"]
     cluster.fake.kill()  # node-b has no link that could break
     newcomer = asyncio.create_task(Client.connect(cluster["a"].meta))  # node-a has one, and so notices
     await cluster["a"].until(lambda s: s["backend"]["deaths"] == 1)
@@ -127,23 +128,24 @@ async def test_a_death_that_node_b_did_not_see_is_noticed(make: Callable[[str], 
     # Told by the answer to its hello.
     status = await cluster["b"].until(lambda s: s["backend"]["deaths"] == 1 and s["waiting"] == 1)
     assert (status["mode"], status["admission"]) == ("recover", "survivors")
-    assert status["backend"]["life"] not in (life, None)
+    assert status["backend"]["life"] not in (instance_id, None)
     await cluster["b"].control.admit("all")
     assert await link.greeted() == framing.HANDSHAKE_ACCEPTED
     link.writer.close()
 
 
-async def test_the_masters_endpoint_is_killed(pair: EndpointCluster) -> None:
+async def test_the_masters_endpoint_is_killed(make: Callable[[str], EndpointCluster]) -> None:
+    pair = make("ab")
+    pair["b"].config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
+    await pair.start()
     client = await pair["b"].client()
     await client.ask(exist(1))
     await asyncio.sleep(0.7)  # the state is saved in the background
     pair.fake.frozen = True
     client.writer.write(exist(2))
     await asyncio.sleep(0.05)
-    started = time.monotonic()
     pair["a"].kill()
     assert answer_of(await client.frame()) == LOST
-    assert time.monotonic() - started < 0.3
     pair.fake.frozen = False
     assert answer_of(await client.ask(exist(3))) == MISS
     status = await pair["b"].until(lambda s: not s["backend"]["reachable"])
@@ -166,9 +168,7 @@ async def test_a_frozen_master_blocks_nobody_and_costs_no_link(pair: EndpointClu
     started = time.monotonic()
     assert answer_of(await client.ask(exist(2))) == LOST
     assert 0.7 < time.monotonic() - started < 1.2
-    started = time.monotonic()
-    assert answer_of(await client.ask(exist(3))) == MISS
-    assert time.monotonic() - started < 0.2
+    assert answer_of(await client.ask(exist(3))) == MISS  # at once: a timeout would answer LOST
     status = await pair["b"].until(lambda s: not s["backend"]["reachable"])
     assert (status["silent"], status["mode"], status["backend"]["deaths"]) == (1, "serve", 0)
     pair["a"].process.send_signal(signal.SIGCONT)
@@ -179,6 +179,7 @@ async def test_a_frozen_master_blocks_nobody_and_costs_no_link(pair: EndpointClu
 
 async def test_another_master(make: Callable[[str], EndpointCluster]) -> None:
     cluster = make("abc")
+    cluster["b"].config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
     await cluster.start()
     other = FakeMeta(*free_ports(2))
     await other.start()
@@ -191,11 +192,9 @@ async def test_another_master(make: Callable[[str], EndpointCluster]) -> None:
         cluster.fake.frozen = True
         client.writer.write(exist(2))
         await asyncio.sleep(0.05)
-        started = time.monotonic()
         await cluster["c"].control.set_target(target, epoch=2)
         await cluster["b"].control.set_target({"peer": "node-c"}, epoch=2)
         assert answer_of(await client.frame()) == LOST
-        assert time.monotonic() - started < 0.5
         cluster.fake.frozen = False
         status = await cluster["b"].control.status()
         assert (status["mode"], status["admission"], status["epoch"]) == ("recover", "survivors", 2)
@@ -397,7 +396,7 @@ async def test_memory_that_comes_back_alone_is_not_taken_back(pair: EndpointClus
     status = await pair["b"].until(lambda s: s["stranded"] == 1)
     assert status["survivors"] == {"expected": 0, "back": 0}
     assert status["clients"][0]["stranded"]
-    assert pair["b"].log.count("started anew") == 1
+    assert pair["b"].log.count("is fenced") == 1
     assert (await pair["a"].control.status())["inbound"]["peers"][0]["refused"]["late-return"] == 1
     await asyncio.sleep(0.7)
     pair["b"].kill()

@@ -176,7 +176,7 @@ async def test_verdicts(cluster: EndpointCluster) -> None:
     for changes, verdict in cases:
         answer = HopReply.decode(await check(cluster["a"], verdict.reason, tls, hello(**changes)))
         assert answer.verdict == verdict
-        assert answer.life == 0
+        assert answer.instance_id == 0
     check_log(cluster["a"])
 
 
@@ -187,7 +187,7 @@ async def test_another_version_is_told_so(cluster: EndpointCluster) -> None:
     assert answer.verdict == HopVerdict.OTHER_VERSION
 
 
-async def test_a_crowd_at_the_door_is_bounded_and_does_not_keep_others_out(cluster: EndpointCluster) -> None:
+async def test_a_connection_flood_is_bounded_and_does_not_keep_others_out(cluster: EndpointCluster) -> None:
     node = cluster["a"]
     assert node.process is not None
     descriptors = Path(f"/proc/{node.process.pid}/fd")

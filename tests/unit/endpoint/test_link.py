@@ -234,10 +234,10 @@ def test_busy_orphan_is_sent_away_while_all_its_threads_wait() -> None:
     assert answers(successor.tick(now + 0.026)) == [(901, Opcode.IS_EXIST), (902, Opcode.BATCH_UPDATE)]
 
 
-def test_farewell_answers_with_the_fin() -> None:
+def test_shutdown_answers_with_the_fin() -> None:
     link = make()
     link.client_data(request(Opcode.IS_EXIST, 1), 1.0)
-    link.cut(1.0, farewell=True)
+    link.cut(1.0, shutdown=True)
     assert link.tick(1.1) == []  # the server may still answer
     link.tick(1.31)
     actions = link.tick(1.33)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.endpoint.peers.names import certificate_names, dns_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, dns_names, matches_node
 from kvtierd.errors import EndpointError
 
 
@@ -36,7 +36,7 @@ def test_what_cannot_be_a_name(node: str, cluster: str) -> None:
     ],
 )
 def test_whose_certificate_it_is(carried: tuple[str, ...], speaks: bool) -> None:
-    assert speaks_for(carried, "node-a", "prod") is speaks
+    assert matches_node(carried, "node-a", "prod") is speaks
 
 
 def test_names_from_what_ssl_gives() -> None:

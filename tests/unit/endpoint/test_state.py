@@ -8,8 +8,8 @@ import pytest
 
 from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.relay.actions import Mode
+from kvtierd.endpoint.saver import is_of_this_boot, save_state
 from kvtierd.endpoint.state import Admission, EndpointState
-from kvtierd.endpoint.statefile import is_of_this_boot, save_state
 from kvtierd.endpoint.targets import Address, AnyTarget, PeerTarget, Target
 from kvtierd.errors import EndpointError
 from kvtierd.state_file import StateFile, as_stored
@@ -129,14 +129,14 @@ def test_a_changed_configuration_beats_a_saved_target() -> None:
 PEER, OTHER = PeerTarget("node-a"), PeerTarget("node-c")
 
 
-def told(state: EndpointState, epoch: int, target: AnyTarget | None) -> bool:
-    return state.set_target(target, state.epochs.told_target(epoch, target))
+def assigned(state: EndpointState, epoch: int, target: AnyTarget | None) -> bool:
+    return state.set_target(target, state.epochs.assign(epoch, target))
 
 
-def behind_a_hop(*, life: int = 11) -> EndpointState:
+def behind_a_hop(*, instance_id: int = 11) -> EndpointState:
     state = EndpointState(None, purge_on_unclean=True, cluster="prod")
-    assert told(state, 1, PEER)
-    state.backend_found(100.0, life=life, era=1)
+    assert assigned(state, 1, PEER)
+    state.backend_found(100.0, instance_id=instance_id, connection_generation=1)
     state.serve()
     state.admit(Admission.ALL)
     return state
@@ -144,9 +144,9 @@ def behind_a_hop(*, life: int = 11) -> EndpointState:
 
 def test_a_change_of_master_counts_like_a_death() -> None:
     state = behind_a_hop()
-    generation = state.generation
-    assert told(state, 2, OTHER)
-    assert (state.mode, state.admission, state.generation > generation) == (
+    target_generation = state.target_generation
+    assert assigned(state, 2, OTHER)
+    assert (state.mode, state.admission, state.target_generation > target_generation) == (
         Mode.RECOVER,
         Admission.SURVIVORS,
         True,
@@ -158,29 +158,29 @@ def test_a_planned_change_of_master_needs_no_purge() -> None:
     state = make()
     state.quiesce(1.0)
     state.mark_quiesced()
-    assert told(state, 1, PEER)
+    assert assigned(state, 1, PEER)
     assert (state.mode, state.quiesced) == (Mode.QUIESCE, True)
 
 
 def test_the_same_master_under_a_higher_epoch_changes_nothing() -> None:
     state = behind_a_hop()
-    assert not told(state, 2, PEER)
-    assert (state.mode, state.backend.reachable, state.epochs.told) == (Mode.SERVE, True, 2)
+    assert not assigned(state, 2, PEER)
+    assert (state.mode, state.backend.reachable, state.epochs.assigned) == (Mode.SERVE, True, 2)
 
 
 def test_a_master_that_is_away_suspends() -> None:
     state = behind_a_hop()
-    assert not told(state, 1, None)
+    assert not assigned(state, 1, None)
     assert (state.route, state.link_mode, state.mode) == (None, Mode.RECOVER, Mode.SERVE)
-    assert not told(state, 1, PEER)
+    assert not assigned(state, 1, PEER)
     assert (state.route, state.link_mode) == (PEER, Mode.SERVE)
-    state.backend_found(101.0, life=11, era=1)
+    state.backend_found(101.0, instance_id=11, connection_generation=1)
     assert state.backend.deaths == 0
-    assert not told(state, 2, None)  # an election without a result
+    assert not assigned(state, 2, None)  # an election without a result
     assert (state.route, state.suspended) == (None, True)
-    assert not told(state, 2, PEER)
-    assert not told(state, 3, None)
-    assert told(state, 3, OTHER)  # only now are the links of before of no use
+    assert not assigned(state, 2, PEER)
+    assert not assigned(state, 3, None)
+    assert assigned(state, 3, OTHER)  # only now are the links of before of no use
     assert (state.route, state.mode) == (OTHER, Mode.RECOVER)
 
 
@@ -188,62 +188,64 @@ def test_a_higher_epoch_that_was_only_seen_ends_the_old_one() -> None:
     state = behind_a_hop()
     state.see_epoch(state.epochs.saw(5))
     assert (state.route, state.link_mode, state.backend.reachable) == (None, Mode.RECOVER, False)
-    assert not told(state, 5, PEER)  # the same master, elected again: its links are good
+    assert not assigned(state, 5, PEER)  # the same master, elected again: its links are good
     assert (state.route, state.link_mode) == (PEER, Mode.SERVE)
     state.see_epoch(state.epochs.saw(6))
-    assert told(state, 6, OTHER)
+    assert assigned(state, 6, OTHER)
     assert (state.route, state.mode) == (OTHER, Mode.RECOVER)
 
 
 def test_another_life_behind_the_hop_is_a_death() -> None:
-    state = behind_a_hop(life=11)
+    state = behind_a_hop(instance_id=11)
     state.backend_silent("unreachable")
-    state.backend_found(101.0, life=11, era=2)
-    assert (state.backend.deaths, state.mode, state.backend.era) == (0, Mode.SERVE, 2)
-    state.backend_found(102.0, life=12, era=3)
-    assert (state.backend.deaths, state.mode, state.backend.life) == (1, Mode.RECOVER, 12)
+    state.backend_found(101.0, instance_id=11, connection_generation=2)
+    assert (state.backend.deaths, state.mode, state.backend.connection_generation) == (0, Mode.SERVE, 2)
+    state.backend_found(102.0, instance_id=12, connection_generation=3)
+    assert (state.backend.deaths, state.mode, state.backend.instance_id) == (1, Mode.RECOVER, 12)
 
 
 def test_a_metaservice_that_was_replaced_while_nobody_looked_has_died() -> None:
     state = EndpointState(TARGET, purge_on_unclean=True)
-    state.backend_found(100.0, process=Identity(5, 50), life=1, era=1)
-    state.backend_found(101.0, process=Identity(5, 50), life=2, era=2)
-    state.backend_found(102.0, process=None, life=3, era=3)  # it could not be found out
-    assert (state.backend.deaths, state.backend.life, state.backend.era) == (0, 1, 1)
-    state.backend_found(103.0, process=Identity(6, 60), life=4, era=4)
-    assert (state.backend.deaths, state.backend.life, state.backend.era) == (1, 4, 4)
+    state.backend_found(100.0, process=Identity(5, 50), instance_id=1, connection_generation=1)
+    state.backend_found(101.0, process=Identity(5, 50), instance_id=2, connection_generation=2)
+    state.backend_found(
+        102.0, process=None, instance_id=3, connection_generation=3
+    )  # it could not be found out
+    assert (state.backend.deaths, state.backend.instance_id, state.backend.connection_generation) == (0, 1, 1)
+    state.backend_found(103.0, process=Identity(6, 60), instance_id=4, connection_generation=4)
+    assert (state.backend.deaths, state.backend.instance_id, state.backend.connection_generation) == (1, 4, 4)
     assert state.mode is Mode.RECOVER
 
 
 def test_a_restarted_endpoint_knows_the_life_it_saw_and_begins_an_era() -> None:
     state = EndpointState(TARGET, purge_on_unclean=True)
-    state.backend_found(100.0, process=Identity(5, 50), life=1, era=1)
+    state.backend_found(100.0, process=Identity(5, 50), instance_id=1, connection_generation=1)
     saved = json.loads(json.dumps(state.to_save()))
     same = EndpointState(TARGET, purge_on_unclean=True)
     same.restore(saved, 1.0, 200.0)
-    same.backend_found(201.0, process=Identity(5, 50), life=7, era=7)
-    assert (same.backend.life, same.backend.era, same.backend.deaths) == (1, 7, 0)
+    same.backend_found(201.0, process=Identity(5, 50), instance_id=7, connection_generation=7)
+    assert (same.backend.instance_id, same.backend.connection_generation, same.backend.deaths) == (1, 7, 0)
     other = EndpointState(TARGET, purge_on_unclean=True)
     other.restore(saved, 1.0, 200.0)
-    other.backend_found(201.0, process=Identity(6, 60), life=7, era=7)
-    assert other.backend.life == 7
+    other.backend_found(201.0, process=Identity(6, 60), instance_id=7, connection_generation=7)
+    assert other.backend.instance_id == 7
 
 
 def test_a_restarted_endpoint_behind_a_hop() -> None:
     state = behind_a_hop()
     client = state.clients.obtain(Identity(7, 70), "pool", 0.0)
-    client.provider, client.eras = True, {1: 4, 2: 4}
+    client.provider, client.connection_generations = True, {1: 4, 2: 4}
     state.joined(client)
-    state.strand(client)
+    state.fence(client)
     saved = json.loads(json.dumps(state.to_save()))
     again = EndpointState(None, purge_on_unclean=True, cluster="prod")
     again.restore(saved, 1.0, 200.0)
-    assert (again.target, again.epochs.told, again.mode) == (PEER, 1, Mode.SERVE)
+    assert (again.target, again.epochs.assigned, again.mode) == (PEER, 1, Mode.SERVE)
     restored = again.clients.get(Identity(7, 70))
     assert restored is not None
-    assert (restored.provider, restored.stranded, restored.eras) == (True, True, {1: 4, 2: 4})
+    assert (restored.provider, restored.fenced, restored.connection_generations) == (True, True, {1: 4, 2: 4})
     assert not again.admits(restored)
-    again.backend_found(201.0, life=12, era=9)
+    again.backend_found(201.0, instance_id=12, connection_generation=9)
     assert (again.backend.deaths, again.mode) == (1, Mode.RECOVER)
 
 
@@ -251,13 +253,13 @@ def test_epochs_outlive_a_reboot_and_another_configuration() -> None:
     saved = behind_a_hop().to_save()
     rebooted = EndpointState(None, purge_on_unclean=True, cluster="prod")
     rebooted.restore_epochs(saved)
-    assert (rebooted.epochs.told, rebooted.epochs.master, rebooted.target) == (1, PEER, None)
+    assert (rebooted.epochs.assigned, rebooted.epochs.master, rebooted.target) == (1, PEER, None)
     configured = EndpointState(TARGET, purge_on_unclean=True, cluster="prod")
     configured.restore(saved, 1.0, 200.0)
-    assert (configured.epochs.told, configured.epochs.master, configured.target) == (1, None, None)
+    assert (configured.epochs.assigned, configured.epochs.master, configured.target) == (1, None, None)
     elsewhere = EndpointState(TARGET, purge_on_unclean=True, cluster="test")
     elsewhere.restore_epochs(saved)
-    assert (elsewhere.epochs.told, elsewhere.target) == (0, TARGET)
+    assert (elsewhere.epochs.assigned, elsewhere.target) == (0, TARGET)
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.endpoint.relay.greeting import StoreGreeting
+from kvtierd.endpoint.relay.store_handshake import StoreHandshake
 from kvtierd.memcache import framing
 
 # As recorded when rank 1 connected again: the question for its role, 67 bytes.
@@ -22,22 +22,25 @@ ANSWER = b"\x00\x00"
     ],
 )
 def test_the_answer_comes_first_in_every_recorded_order(chunks: list[bytes]) -> None:
-    greeting = StoreGreeting()
-    now = b"".join(greeting.feed(chunk) for chunk in chunks)
+    handshake_reply = StoreHandshake()
+    now = b"".join(handshake_reply.feed(chunk) for chunk in chunks)
     assert now == ANSWER
-    assert greeting.answered
-    assert greeting.finish() == QUESTION
-    assert greeting.finish() == b""
+    assert handshake_reply.answered
+    assert handshake_reply.finish() == QUESTION
+    assert handshake_reply.finish() == b""
 
 
 def test_a_refusal_passes_at_once() -> None:
-    greeting = StoreGreeting()
-    assert greeting.feed(b"\xff\xff") == b"\xff\xff"
-    assert greeting.finish() == b""
+    handshake_reply = StoreHandshake()
+    assert handshake_reply.feed(b"\xff\xff") == b"\xff\xff"
+    assert handshake_reply.finish() == b""
 
 
 def test_no_byte_of_something_unknown_is_lost() -> None:
-    greeting = StoreGreeting()
-    assert greeting.feed(b"HTTP") + greeting.feed(b"/1.1") + greeting.finish() == b"HTTP/1.1"
-    greeting = StoreGreeting()
-    assert greeting.feed(QUESTION) + greeting.finish() == QUESTION  # the answer never came
+    handshake_reply = StoreHandshake()
+    assert (
+        handshake_reply.feed(b"HTTP") + handshake_reply.feed(b"/1.1") + handshake_reply.finish()
+        == b"HTTP/1.1"
+    )
+    handshake_reply = StoreHandshake()
+    assert handshake_reply.feed(QUESTION) + handshake_reply.finish() == QUESTION  # the answer never came

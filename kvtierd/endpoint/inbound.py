@@ -40,7 +40,7 @@ from kvtierd.memcache import framing
 _log = logging.getLogger(__name__)
 MAX_UNKNOWN = 256  # connections that are not authenticated yet
 MAX_UNKNOWN_PER_HOST = 128
-ROOM_FOR_QUESTIONS = 8
+HEALTH_CHECK_RESERVE = 8
 LISTEN_AGAIN_SECONDS = 1.0
 LOCAL_DIAL_SECONDS = 1.0
 _NEVER_SECONDS = 1e9  # the client's own endpoint applies the timeouts
@@ -54,14 +54,14 @@ class _Refusal(Exception):  # noqa: N818
         self.verdict = verdict
 
 
-class _Doorstep(Receiver):
+class _PendingConnection(Receiver):
     """An accepted connection that is not authenticated yet."""
 
     def __init__(self, host: str) -> None:
         self.host = host
         self.transport = cast("asyncio.Transport", None)
         self.received = bytearray()
-        self.news = asyncio.Event()
+        self.activity = asyncio.Event()
         self.connected = self.lost = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -70,21 +70,21 @@ class _Doorstep(Receiver):
 
     def data_received(self, data: bytes) -> None:
         self.received += data
-        self.news.set()
+        self.activity.set()
         if len(self.received) >= HELLO_BYTES:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
-        self.news.set()
+        self.activity.set()
 
     async def hello(self) -> Hello:
         """Waits for it. Raises ``_Refusal``."""
         while len(self.received) < HELLO_BYTES and not self.lost:
             if self.received and not self.received.startswith(b"kvth"[: len(self.received)]):
                 raise _Refusal("not-hop")
-            self.news.clear()
-            await self.news.wait()
+            self.activity.clear()
+            await self.activity.wait()
         if self.lost:
             raise _Refusal("hung-up")
         if len(self.received) > HELLO_BYTES:
@@ -106,7 +106,7 @@ class InboundMeta(MetaConnection):
         super().server_gone()
         self.transport.close()
 
-    def cut(self, *, farewell: bool = False) -> None:
+    def cut(self, *, shutdown: bool = False) -> None:
         """Ends it at once, on both sides."""
         if self.link is None:
             super().cut()
@@ -138,7 +138,7 @@ class InboundStore(ClientConnection):
         return False
 
 
-class PeerGate:
+class PeerListener:
     """Listens for peers and keeps their links.
 
     Args:
@@ -168,7 +168,7 @@ class PeerGate:
         self._rows: dict[str, PeerRow] = {}
         self._refusals = HopRefusals()
         self._listen_error = "" if config.peer_listen is None else "not tried yet"
-        self._unknown: dict[_Doorstep, asyncio.Task[None]] = {}
+        self._unknown: dict[_PendingConnection, asyncio.Task[None]] = {}
         self.links: set[InboundMeta | InboundStore] = set()
 
     # -- lifecycle -------------------------------------------------------------------------------
@@ -189,7 +189,7 @@ class PeerGate:
                 self._arrived(accepted, str(address[0]))
 
     async def _bind(self, address: Address) -> socket.socket:
-        """Tries again and again: the node's address may come late."""
+        """Binds, retrying while the node's address is not up yet."""
         while True:
             try:
                 listener = bind(address)
@@ -217,7 +217,7 @@ class PeerGate:
         return len(going)
 
     def peers_changed(self, config: EndpointConfig) -> None:
-        """The list was read again: who is not on it any more loses its links."""
+        """Applies a reloaded peer list and drops the links of removed peers."""
         self.config = config
         for name in [name for name in self._rows if config.peer(name) is None]:
             self.drop(only=name)
@@ -226,49 +226,49 @@ class PeerGate:
     # -- admission -------------------------------------------------------------------------------
 
     def _arrived(self, accepted: socket.socket, host: str) -> None:
-        doorstep = _Doorstep(host)
+        pending = _PendingConnection(host)
         same_host = sum(other.host == host for other in self._unknown)
         if len(self._unknown) >= MAX_UNKNOWN or same_host >= MAX_UNKNOWN_PER_HOST:
-            self._refused("crowded", "", doorstep)
+            self._refused("crowded", "", pending)
             accepted.close()
             return
-        task = asyncio.create_task(self._let_in(accepted, doorstep))
-        self._unknown[doorstep] = task
-        task.add_done_callback(lambda _: self._unknown.pop(doorstep, None))
+        task = asyncio.create_task(self._admit(accepted, pending))
+        self._unknown[pending] = task
+        task.add_done_callback(lambda _: self._unknown.pop(pending, None))
 
-    async def _let_in(self, accepted: socket.socket, doorstep: _Doorstep) -> None:
+    async def _admit(self, accepted: socket.socket, pending: _PendingConnection) -> None:
         peer = ""
         try:
             async with asyncio.timeout(self.config.handshake_seconds):
-                await self._secure(accepted, doorstep)
-                hello = await doorstep.hello()
-            peer = self._identify(doorstep, hello)
-            await self._judge(hello)
-            connection, server = await self._connect(doorstep, hello)
+                await self._secure(accepted, pending)
+                hello = await pending.hello()
+            peer = self._identify(pending, hello)
+            await self._check_admission(hello)
+            connection, server = await self._connect(pending, hello)
             if isinstance(connection, InboundMeta):
                 await self._start_meta(connection, server)
         except _Refusal as refusal:
-            self._refused(str(refusal), peer, doorstep)
-            if refusal.verdict is not None and not doorstep.lost:
+            self._refused(str(refusal), peer, pending)
+            if refusal.verdict is not None and not pending.lost:
                 seen = self._state.epochs.seen
-                doorstep.transport.write(HopReply(refusal.verdict, seen).encode())
-            doorstep.transport.close()
+                pending.transport.write(HopReply(refusal.verdict, seen).encode())
+            pending.transport.close()
         except BaseException as error:
-            if doorstep.connected:
-                doorstep.transport.abort()
+            if pending.connected:
+                pending.transport.abort()
             else:
                 accepted.close()
             if isinstance(error, OSError | EndpointError):
                 self._refused(
-                    "no-tls" if isinstance(error, EndpointError) else refusal_of(error), peer, doorstep
+                    "no-tls" if isinstance(error, EndpointError) else refusal_of(error), peer, pending
                 )
             elif isinstance(error, Exception):  # one peer's trouble must not be everyone's
                 _log.exception("a link from a peer could not be let in")
             else:
                 raise
 
-    async def _secure(self, accepted: socket.socket, doorstep: _Doorstep) -> None:
-        """TLS, with whoever it is. Raises ``OSError`` (``SSLError``), ``EndpointError`` without certificates."""
+    async def _secure(self, accepted: socket.socket, pending: _PendingConnection) -> None:
+        """Performs the TLS handshake. Raises ``OSError`` (``SSLError``), or ``EndpointError`` without certificates."""
         extra: dict[str, Any] = {}
         if self._certificates is not None:
             extra = {
@@ -278,13 +278,13 @@ class PeerGate:
             }
         tune(accepted, self.config.hop_seconds)
         loop = asyncio.get_running_loop()
-        await loop.connect_accepted_socket(lambda: doorstep, accepted, **extra)
+        await loop.connect_accepted_socket(lambda: pending, accepted, **extra)
         if self._certificates is not None:
-            tls = doorstep.transport.get_extra_info("ssl_object")
+            tls = pending.transport.get_extra_info("ssl_object")
             if tls.selected_alpn_protocol() != ALPN:
                 raise _Refusal("not-hop")
 
-    def _identify(self, doorstep: _Doorstep, hello: Hello) -> str:
+    def _identify(self, pending: _PendingConnection, hello: Hello) -> str:
         """The peer's name, when the hello, the list and the certificate agree."""
         if hello.cluster != self.config.cluster:
             raise _Refusal(HopVerdict.OTHER_CLUSTER.reason, HopVerdict.OTHER_CLUSTER)
@@ -292,18 +292,18 @@ class PeerGate:
         if peer is None:
             raise _Refusal(HopVerdict.UNKNOWN_PEER.reason, HopVerdict.UNKNOWN_PEER)
         if self._certificates is not None:
-            certificate = doorstep.transport.get_extra_info("ssl_object").getpeercert()
-            if not names.speaks_for(names.dns_names(certificate), peer.name, self.config.cluster):
+            certificate = pending.transport.get_extra_info("ssl_object").getpeercert()
+            if not names.matches_node(names.dns_names(certificate), peer.name, self.config.cluster):
                 raise _Refusal("wrong-name", HopVerdict.UNKNOWN_PEER)
         row = self._rows.setdefault(peer.name, PeerRow(peer.name, str(peer.address)))
         row.last_seen_unix_seconds = time.time()
         return peer.name
 
-    async def _judge(self, hello: Hello) -> None:
+    async def _check_admission(self, hello: Hello) -> None:
         state = self._state
         if hello.epoch < state.epochs.seen:
             raise _refusal(HopVerdict.STALE_EPOCH)
-        if hello.epoch > state.epochs.told:
+        if hello.epoch > state.epochs.assigned:
             was_master = isinstance(state.target, Target)
             await self._saw_epoch(hello.epoch)
             raise _refusal(HopVerdict.DEPOSED if was_master else HopVerdict.NOT_MASTER)
@@ -312,26 +312,26 @@ class PeerGate:
         if self._is_full(hello):
             raise _refusal(HopVerdict.TOO_MANY)
         if state.backend.process is not None and not is_alive(state.backend.process):
-            self._watcher.doubt()  # with no link of its own this endpoint has not noticed
+            self._watcher.request_check()  # with no link of its own this endpoint has not noticed
             raise _refusal(HopVerdict.META_SILENT)
         if not state.backend.reachable:
             raise _refusal(HopVerdict.META_GONE if state.backend.gone else HopVerdict.META_SILENT)
-        if state.admission is not Admission.ALL and not (hello.joined or hello.question):
+        if state.admission is not Admission.ALL and not (hello.joined or hello.health_check):
             raise _refusal(HopVerdict.NOT_ADMITTED)
-        if hello.era and hello.era == state.backend.era:
+        if hello.connection_generation and hello.connection_generation == state.backend.connection_generation:
             raise _refusal(HopVerdict.LATE_RETURN)
 
     def _is_full(self, hello: Hello) -> bool:
-        most = self.config.max_peer_links + (ROOM_FOR_QUESTIONS if hello.question else 0)
-        return self._rows[hello.node].links >= most
+        limit = self.config.max_peer_links + (HEALTH_CHECK_RESERVE if hello.health_check else 0)
+        return self._rows[hello.node].links >= limit
 
     async def _connect(
-        self, doorstep: _Doorstep, hello: Hello
+        self, pending: _PendingConnection, hello: Hello
     ) -> tuple[InboundMeta | InboundStore, ServerConnection]:
         """Connects to the MetaService, says yes, and hands the connection over to its protocol."""
         state, route = self._state, self._state.route
         assert isinstance(route, Target)
-        generation = state.generation
+        target_generation = state.target_generation
         connection: InboundMeta | InboundStore
         connection = InboundMeta(self) if hello.port is Port.META else InboundStore(self)
         server = ServerConnection(connection)
@@ -339,12 +339,12 @@ class PeerGate:
             async with asyncio.timeout(LOCAL_DIAL_SECONDS):
                 await connect(route.meta if hello.port is Port.META else route.config_store, lambda: server)
         except OSError as error:
-            self._watcher.doubt()
+            self._watcher.request_check()
             gone = isinstance(error, ConnectionRefusedError)
             raise _refusal(HopVerdict.META_GONE if gone else HopVerdict.META_SILENT) from None
-        if doorstep.lost or generation != state.generation or route != state.route:
+        if pending.lost or target_generation != state.target_generation or route != state.route:
             server.abort()
-            raise _Refusal("hung-up") if doorstep.lost else _refusal(HopVerdict.NOT_MASTER)
+            raise _Refusal("hung-up") if pending.lost else _refusal(HopVerdict.NOT_MASTER)
         if self._is_full(hello):  # others came while this one was connected
             server.abort()
             raise _refusal(HopVerdict.TOO_MANY)
@@ -352,12 +352,17 @@ class PeerGate:
         row.links += 1
         row.links_total += 1
         connection.row = row
-        connection.connection_made(doorstep.transport)
-        doorstep.transport.set_protocol(connection)
-        doorstep.transport.write(
-            HopReply(HopVerdict.ACCEPTED, state.epochs.told, state.backend.life, state.backend.era).encode()
+        connection.connection_made(pending.transport)
+        pending.transport.set_protocol(connection)
+        pending.transport.write(
+            HopReply(
+                HopVerdict.ACCEPTED,
+                state.epochs.assigned,
+                state.backend.instance_id,
+                state.backend.connection_generation,
+            ).encode()
         )
-        doorstep.transport.resume_reading()
+        pending.transport.resume_reading()
         self.links.add(connection)
         if isinstance(connection, InboundStore):
             connection.attach(server)
@@ -376,25 +381,25 @@ class PeerGate:
                 link = Link.plain(client, now(), self._times, str(error))
                 connection.start_link(link, server, b"")
                 return
-            greeting = await server.shake_hands(handshake, self.config.silence_seconds)
+            handshake_reply = await server.handshake(handshake, self.config.silence_seconds)
             if connection.gone:
                 raise _Refusal("hung-up")
-            if not greeting.startswith(framing.HANDSHAKE_ACCEPTED):
-                connection.transport.write(greeting)
+            if not handshake_reply.startswith(framing.HANDSHAKE_ACCEPTED):
+                connection.transport.write(handshake_reply)
                 raise _Refusal("meta-refused")
             link = Link(client, self._state.link_mode, now(), self._times)
-            connection.start_link(link, server, greeting)
+            connection.start_link(link, server, handshake_reply)
         except BaseException as error:
             server.abort()
             connection.transport.close()
             if isinstance(error, OSError):
-                self._watcher.doubt()
+                self._watcher.request_check()
             if isinstance(error, OSError | NotAdmitted):
                 raise _Refusal("meta-silent" if isinstance(error, OSError) else "slow") from None
             raise
 
-    def _refused(self, reason: str, peer: str, doorstep: _Doorstep) -> None:
-        sender = peer or doorstep.host
+    def _refused(self, reason: str, peer: str, pending: _PendingConnection) -> None:
+        sender = peer or pending.host
         if peer in self._rows:
             self._rows[peer].refused[reason] += 1
         if self._refusals.count(reason, sender, time.monotonic()):
@@ -413,7 +418,7 @@ class PeerGate:
 
     def backend_lost(self) -> None:
         """The MetaService closed a link."""
-        self._watcher.doubt()
+        self._watcher.request_check()
 
     def meta_links(self) -> list[tuple[MetaConnection, Link]]:
         """Links on the meta port, for mode, time and quiet."""

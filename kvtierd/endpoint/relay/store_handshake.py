@@ -13,7 +13,7 @@ from kvtierd.memcache import framing
 _MAX_BODY_BYTES = 0xFFFF  # of the role request; a leading two-byte reply shifts the length beyond this
 
 
-class StoreGreeting:
+class StoreHandshake:
     """Splits what the server sends at first into what the client gets now and what it gets after a moment."""
 
     __slots__ = ("_buffer", "answered")
@@ -40,7 +40,7 @@ class StoreGreeting:
         return answer
 
     def finish(self) -> bytes:
-        """Everything that is left: the moment is over."""
+        """Returns the bytes that were held back."""
         rest, self._buffer = self._buffer, b""
         return rest
 

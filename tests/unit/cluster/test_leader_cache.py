@@ -104,7 +104,7 @@ def test_the_age_is_that_of_the_masters_word_whoever_passed_it_on(leader_cache, 
 def test_the_master_publishes_and_its_view_never_grows_old(leader_cache, now):
     assert leader_cache.publish(view(5, "a", why="bare"))
     assert leader_cache.publish(view(5, "a", why="full"))
-    assert (leader_cache.newest.why, leader_cache.posted.revision, leader_cache.mine) == ("full", 2, True)
+    assert (leader_cache.newest.why, leader_cache.entry.revision, leader_cache.mine) == ("full", 2, True)
     now[0] += 100.0
     assert leader_cache.age_seconds() == 0.0
     leader_cache.withdraw()
@@ -133,7 +133,7 @@ def test_publishing_what_is_posted_already_wakes_nobody(leader_cache):
     leader_cache.listeners.append(lambda: told.append(1))
     assert leader_cache.publish(view(5, "a"))
     assert told == []
-    assert leader_cache.posted.revision == 1
+    assert leader_cache.entry.revision == 1
 
 
 def test_a_replaced_master_can_not_publish_any_more(leader_cache):
@@ -148,7 +148,7 @@ def test_a_replaced_master_can_not_publish_any_more(leader_cache):
 def test_a_master_whose_process_was_restarted_gets_past_its_old_revision(leader_cache):
     leader_cache.publish(view(5, "a", why="new"))
     leader_cache.offer(view(5, "a", why="old"), 7, 3.0, "b")
-    assert (leader_cache.newest.why, leader_cache.posted.revision) == ("new", 8)
+    assert (leader_cache.newest.why, leader_cache.entry.revision) == ("new", 8)
 
 
 def test_a_memory_gives_way_to_any_word_in_the_same_epoch(leader_cache):
@@ -161,7 +161,7 @@ def test_a_memory_gives_way_to_any_word_in_the_same_epoch(leader_cache):
 
 
 async def test_waiting_for_a_change(leader_cache):
-    first = leader_cache.posted
+    first = leader_cache.entry
     assert await leader_cache.changed(first, 0.01) is first
     waiting = asyncio.create_task(leader_cache.changed(first, 10.0))
     await asyncio.sleep(0)

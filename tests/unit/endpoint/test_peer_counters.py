@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from kvtierd.endpoint.clients import ClientCounters
-from kvtierd.endpoint.peers.counters import MAX_REMEMBERED_REFUSALS, HopRefusals, PeerRow, row_dict
+from kvtierd.endpoint.peers.counters import MAX_LOGGED_REFUSALS, HopRefusals, PeerRow, row_dict
 
 
 def test_a_refusal_is_said_once_and_counted_always() -> None:
@@ -16,10 +16,10 @@ def test_a_refusal_is_said_once_and_counted_always() -> None:
 
 def test_what_is_remembered_of_senders_is_bounded() -> None:
     refusals = HopRefusals()
-    for number in range(10 * MAX_REMEMBERED_REFUSALS):
+    for number in range(10 * MAX_LOGGED_REFUSALS):
         refusals.count("not-tls", f"10.0.{number // 256}.{number % 256}", 0.0)
-    assert len(refusals._logged) == MAX_REMEMBERED_REFUSALS
-    assert refusals.as_dict() == {"not-tls": 10 * MAX_REMEMBERED_REFUSALS}
+    assert len(refusals._logged) == MAX_LOGGED_REFUSALS
+    assert refusals.as_dict() == {"not-tls": 10 * MAX_LOGGED_REFUSALS}
 
 
 def test_bytes_of_links_that_ended_stay_counted() -> None:

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority as certs
 from kvtierd.cluster.certificates.identity import check_identity
-from kvtierd.endpoint.peers.names import speaks_for
+from kvtierd.endpoint.peers.names import matches_node
 from kvtierd.errors import ClusterError, EndpointError
 
 SETTINGS = """\
@@ -125,8 +125,8 @@ def test_two_clusters_of_one_authority_do_not_mix(ca):
     names = certs.Authority.load(ca).issue("host-a", "other").certificate
     carried = names.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     dns = carried.get_values_for_type(x509.DNSName)
-    assert speaks_for(dns, "host-a", "other")
-    assert not speaks_for(dns, "host-a", "prod")
+    assert matches_node(dns, "host-a", "other")
+    assert not matches_node(dns, "host-a", "prod")
 
 
 def test_a_certificate_does_not_outlive_its_authority(tmp_path):
