@@ -204,11 +204,15 @@ def test_the_endpoint_s_epochs_and_clients(cluster: Path) -> None:
     state = EndpointState(None, purge_on_unclean=True, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
     stored = json.loads((cluster / "endpoint-state.json").read_text())
-    assert (state.epochs.told, state.epochs.seen, state.backend.life) == (1, 1, 3348572870971850219)
+    assert (state.epochs.assigned, state.epochs.seen, state.backend.instance_id) == (
+        1,
+        1,
+        3348572870971850219,
+    )
     assert target_dict(state.epochs.master) == target_dict(state.target) == stored["target"]
     assert state.backend.process == Identity(2247, 52708)
     clients = {
-        c.identity: (c.name, c.joined, c.has_rank, c.rank, c.provider, c.stranded) for c in state.clients
+        c.identity: (c.name, c.joined, c.has_rank, c.rank, c.provider, c.fenced) for c in state.clients
     }
     assert clients == {
         Identity(22095, 38541): ("python", True, True, 0, True, False),
