@@ -1,7 +1,7 @@
-"""Client processes as the endpoint knows them: identity, counters, bounded table. Pure.
+"""The endpoint's bounded table of client processes, with their identities and counters. Pure.
 
-MemCache numbers requests per process and not per connection, a process has one client at most, and only a
-process that already has a rank may come back before the others: so the process is what is remembered.
+State is kept per process, not per connection: MemCache numbers requests per process, a process has at most one
+client, and only a process that already has a rank may reconnect ahead of the others.
 """
 
 from __future__ import annotations
@@ -50,27 +50,25 @@ class ClientCounters:
     lookup_hits: int = 0
     reads: int = 0
     read_hits: int = 0
-    writes: int = 0  # keys that were given room
+    writes: int = 0  # keys that were allocated space
     requests: int = 0
     synthetic_answers: int = 0
     bytes_from_client: int = 0
     bytes_to_client: int = 0
 
     def add(self, other: ClientCounters) -> None:
-        """Adds ``other`` to this."""
         for field in dataclasses.fields(ClientCounters):
             setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
 
     def as_dict(self) -> dict[str, int]:
-        """The counters by name."""
         return dataclasses.asdict(self)
 
 
-class Numbers:
-    """The sequence numbers of one process: which were given out and never arrived.
+class SequenceTracker:
+    """Detects gaps in one process's request sequence numbers.
 
-    A thread that takes a number just as its connection closes may never get the request out, and then waits 60 s
-    for an answer. The process counts up by one for all its threads and links, so such a request is a gap.
+    A thread that takes a number just as its connection closes may never send the request, and then waits 60 s for
+    an answer. The process has one counter for all threads and links, so such a request leaves a gap.
     """
 
     __slots__ = ("_highest", "_missing")
@@ -98,7 +96,7 @@ class Numbers:
         return bool(self._missing)
 
     def take_missing(self, older_than: float) -> list[int]:
-        """Numbers whose gap was noticed before that time, once."""
+        """Removes and returns the gaps noticed before that time."""
         if not self._missing:
             return []
         taken = [number for number, since in self._missing.items() if since <= older_than]
@@ -107,7 +105,7 @@ class Numbers:
         return taken
 
     def next_ones(self) -> range:
-        """Numbers that may have been given out behind the highest one that arrived."""
+        """The numbers after the highest received, which may have been taken without being sent."""
         return range(self._highest + 1, self._highest + 1 + GUESS_AHEAD) if self._highest else range(0)
 
 
@@ -115,14 +113,15 @@ class Numbers:
 class ClientProcess:
     """One client process.
 
-    ``joined``: the MetaService once shook hands with it on the meta port, so it has (or, for S clients, needs
-    no) rank: such a process is a survivor when the MetaService comes back. ``deliver`` is set while one of its
-    links can take answers; answers to requests that crossed a close wait in ``carried`` until then.
-
-    ``rank``: its rank in the pool, as it says when it connects; ``None`` for S clients and before that. ``provider``: it
-    brings memory into the pool. ``eras`` says, for each port, in which era (see ``hop``) of a master's
-    endpoint it was connected last. ``stranded``: a provider whose link broke while those of others did not. The others
-    have let go of its memory and never take the same process back: it has to be restarted.
+    - ``joined``: it has completed a handshake on the meta port, so it has a rank (S clients need none) and is a
+      survivor when the MetaService restarts.
+    - ``deliver``: set while one of its links can take answers. Until then, answers to requests that crossed a close
+      wait in ``carried``.
+    - ``rank``: from its handshake; ``None`` for S clients and before the handshake.
+    - ``provider``: it contributes memory to the pool.
+    - ``connection_generations``: that of its last connection to each port (see ``peers.hop``).
+    - ``fenced``: a provider whose link broke while the others' did not. They have released its memory and never
+      accept the same process again, so it must be restarted.
     """
 
     identity: Identity
@@ -135,15 +134,15 @@ class ClientProcess:
     has_rank: bool | None = None
     rank: int | None = None
     provider: bool = False
-    stranded: bool = False
-    eras: dict[int, int] = dataclasses.field(default_factory=dict)  # port -> era
+    fenced: bool = False
+    connection_generations: dict[int, int] = dataclasses.field(default_factory=dict)  # by port
     seen_data_request: bool = False
     counters: ClientCounters = dataclasses.field(default_factory=ClientCounters)
     carried: collections.deque[bytes] = dataclasses.field(
         default_factory=lambda: collections.deque(maxlen=MAX_CARRIED_ANSWERS)
     )
     carried_since: float | None = None
-    numbers: Numbers = dataclasses.field(default_factory=Numbers)
+    numbers: SequenceTracker = dataclasses.field(default_factory=SequenceTracker)
     deliver: Callable[[bytes], None] | None = None
     _deliverer: object = None
 
@@ -176,14 +175,12 @@ class ClientProcess:
             self.carried_since = now
 
     def take_carried(self) -> bytes:
-        """All waiting answers, once."""
         answers = b"".join(self.carried)
         self.carried.clear()
         self.carried_since = None
         return answers
 
     def as_dict(self) -> dict[str, Any]:
-        """One row of ``status``."""
         return {
             "pid": self.identity.pid,
             "address": self.identity.address,
@@ -195,7 +192,7 @@ class ClientProcess:
             "waiting": self.waiting,
             "rank": self.rank,
             "provider": self.provider,
-            "stranded": self.stranded,
+            "stranded": self.fenced,
             "connected_since_unix_seconds": self.connected_unix_seconds,
             **self.counters.as_dict(),
         }
@@ -220,14 +217,13 @@ class ClientTable:
         return len(self._clients)
 
     def get(self, identity: Identity) -> ClientProcess | None:
-        """The entry, if known."""
         return self._clients.get(identity)
 
     def obtain(self, identity: Identity, name: str, unix_seconds: float) -> ClientProcess:
         """The entry for this identity, made if need be."""
         client = self._clients.get(identity)
         if client is None:
-            self._make_room()
+            self._evict()
             client = ClientProcess(identity, name=name, connected_unix_seconds=unix_seconds)
             self._clients[identity] = client
         return client
@@ -250,7 +246,7 @@ class ClientTable:
             totals.add(client.counters)
         return totals
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         while len(self._clients) >= self._limit:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
             if not idle:

@@ -1,8 +1,8 @@
-"""Opens connections to where the MetaService is: on this host, or through the endpoint of the node that is master.
+"""Connects to the MetaService, directly or through the master's endpoint.
 
-Between nodes: mutual TLS, then hello and answer (see ``hop``), then the bytes as they are. Whether the other side is
-still there is the kernel's business: ``TCP_USER_TIMEOUT`` and keep-alive give a hop up after ``hop_seconds``. That is
-long on purpose. A network that is away for some seconds costs misses and no connection.
+A hop starts with mutual TLS and a hello (see ``peers.hop``), then relays bytes unchanged. ``TCP_USER_TIMEOUT`` and
+keep-alive close a dead hop after ``hop_seconds``. That timeout is deliberately long, so that a short network outage
+costs cache misses but no connections.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvtierd.endpoint.targets import Address, Peer, PeerTarget, Target
 from kvtierd.errors import EndpointError
 
 SHUTDOWN_SECONDS = 1.0
-_TCP_RTO_MAX_MS = 44  # Linux 6.15; without it a link speaks again up to as long after a cut as the cut was
+_TCP_RTO_MAX_MS = 44  # Linux 6.15; without it, recovery from an outage can take as long as the outage
 _RTO_MAX_MS = 1000
 _ANY_NAME = "kvtierd"  # asyncio wants one; names are checked here and not by ssl
 
@@ -50,7 +50,7 @@ class MetaGoneError(ConnectionRefusedError):
 
 
 def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
-    """Makes a silent hop break after that time. What the kernel does not know is left out."""
+    """Sets the TCP timeouts of a hop, skipping options that the kernel lacks."""
     keep_alives = max(1, int(hop_seconds))
     for level, option, value in (
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -65,8 +65,8 @@ def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
             hop_socket.setsockopt(level, option, value)
 
 
-class _Asker(Receiver):
-    """The asking side until the answer is there."""
+class _HopClient(Receiver):
+    """The connecting side of a hop, until the reply to its hello arrives."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -108,13 +108,13 @@ class Dialer:
         opener: Callable[[], asyncio.BaseProtocol],
         timeout_seconds: float,
         *,
-        era: int = 0,
+        connection_generation: int = 0,
         joined: bool = False,
-        question: bool = False,
+        health_check: bool = False,
     ) -> HopReply | None:
         """Opens one connection; ``opener`` makes its protocol. What the master's endpoint said, ``None`` without a hop.
 
-        ``era``, ``joined``, ``question``: see ``Hello``.
+        ``connection_generation``, ``joined``, ``health_check``: see ``Hello``.
 
         Raises:
             OSError: ``MetaGoneError``, ``HopRefused``, ``HopError``, ``NoRoute``, ``TimeoutError``, or what the kernel said.
@@ -128,12 +128,12 @@ class Dialer:
                 return None
             hello = Hello(
                 port,
-                self._state.epochs.told,
+                self._state.epochs.assigned,
                 self.config.cluster,
                 self.config.node,
-                era=era,
+                connection_generation=connection_generation,
                 joined=joined,
-                question=question,
+                health_check=health_check,
             )
             return await self._hop(route, hello, opener)
 
@@ -143,29 +143,29 @@ class Dialer:
         peer = self.config.peer(route.peer)
         if peer is None:
             raise HopError(f"{route.peer} is not among the peers")
-        asker = await self._reach(peer)
+        hop_client = await self._reach(peer)
         handed_over = False
         try:
-            answer = await self._ask(peer, asker, hello)
-            if asker.lost:
+            answer = await self._ask(peer, hop_client, hello)
+            if hop_client.lost:
                 raise self._failed(peer, "closed behind its answer")
             protocol = opener()
-            protocol.connection_made(asker.transport)
-            asker.transport.set_protocol(protocol)
-            rest = bytes(asker.received[ANSWER_BYTES:])
+            protocol.connection_made(hop_client.transport)
+            hop_client.transport.set_protocol(protocol)
+            rest = bytes(hop_client.received[ANSWER_BYTES:])
             if rest:
                 cast("Receiver", protocol).data_received(rest)
-            asker.transport.resume_reading()
+            hop_client.transport.resume_reading()
             handed_over = True
         finally:
             if not handed_over:
-                asker.transport.abort()
+                hop_client.transport.abort()
         self.last_refusal = ""
         return answer
 
-    async def _reach(self, peer: Peer) -> _Asker:
-        """A connection to the peer's endpoint, which is who it should be."""
-        asker = _Asker()
+    async def _reach(self, peer: Peer) -> _HopClient:
+        """Connects to the peer's endpoint and verifies its certificate."""
+        hop_client = _HopClient()
         extra: dict[str, Any] = {}
         try:
             if self._certificates is not None:
@@ -175,7 +175,7 @@ class Dialer:
                     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
                 }
             loop = asyncio.get_running_loop()
-            await loop.create_connection(lambda: asker, peer.address.host, peer.address.port, **extra)
+            await loop.create_connection(lambda: hop_client, peer.address.host, peer.address.port, **extra)
         except EndpointError as error:
             raise self._failed(peer, error.message) from None
         except TimeoutError:
@@ -183,24 +183,24 @@ class Dialer:
         except OSError as error:
             why = refusal_of(error) if isinstance(error, ssl.SSLError) else error.strerror or str(error)
             raise self._failed(peer, why) from error
-        tune(asker.transport.get_extra_info("socket"), self.config.hop_seconds)
+        tune(hop_client.transport.get_extra_info("socket"), self.config.hop_seconds)
         if self._certificates is not None:
-            certificate = asker.transport.get_extra_info("ssl_object").getpeercert()
-            if not names.speaks_for(names.dns_names(certificate), peer.name, self.config.cluster):
-                asker.transport.abort()
+            certificate = hop_client.transport.get_extra_info("ssl_object").getpeercert()
+            if not names.matches_node(names.dns_names(certificate), peer.name, self.config.cluster):
+                hop_client.transport.abort()
                 raise self._failed(peer, f"its certificate is not {peer.name}'s")
-        return asker
+        return hop_client
 
-    async def _ask(self, peer: Peer, asker: _Asker, hello: Hello) -> HopReply:
-        asker.transport.write(hello.encode())
+    async def _ask(self, peer: Peer, hop_client: _HopClient, hello: Hello) -> HopReply:
+        hop_client.transport.write(hello.encode())
         try:
-            answer = HopReply.decode(await asker.answer)
+            answer = HopReply.decode(await hop_client.answer)
         except HopProtocolError as error:
             raise self._failed(peer, str(error)) from None
         except TimeoutError:
             raise
         except OSError as error:
-            # With TLS 1.3 the other side looks at our certificate when our side of the handshake is over already.
+            # With TLS 1.3 the other side verifies our certificate when our side of the handshake is over already.
             why = (
                 refusal_of(error)
                 if isinstance(error, ssl.SSLError)

@@ -1,8 +1,8 @@
-"""Which master counts: the rules of epochs. Pure.
+"""Epoch fencing in the endpoint. Pure.
 
-An epoch is a number that an election gives to a master; a higher one always wins. This endpoint is *told* a target
-with its epoch by the daemon, and may *see* a higher one in what another endpoint says. From then on what it was told
-is out of date, and it relays for nobody until it is told anew. The highest epoch is kept over restarts and reboots.
+Each master has an epoch, and the higher one wins. The daemon *assigns* the endpoint a target with its epoch. If the
+endpoint *sees* a higher epoch from a peer, it stops relaying until the next assignment. The highest epoch persists
+across restarts and reboots.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from kvtierd.errors import EndpointError
 
 @dataclasses.dataclass(slots=True)
 class Epochs:
-    """``told``: the epoch of the target that was set, 0 before the first. ``seen``: the highest known from anywhere.
+    """``assigned``: the current target's epoch, 0 before the first. ``seen``: the highest from any source.
 
-    ``master`` is the target that was set under ``told``; ``None`` when none was, or when the configuration has changed
-    since, so that it may be set once more.
+    ``master`` is the target of the assigned epoch. It is ``None``, and may be set again, if there was none or the
+    configuration has changed since.
     """
 
     cluster: str = ""
-    told: int = 0
+    assigned: int = 0
     seen: int = 0
     master: AnyTarget | None = None
 
     @property
     def outdated(self) -> bool:
-        """Somebody has a higher epoch than the one this endpoint was told."""
-        return self.seen > self.told
+        """Whether a higher epoch than the assigned one has been seen."""
+        return self.seen > self.assigned
 
-    def told_target(self, epoch: int | None, target: AnyTarget | None) -> Epochs:
-        """What holds after ``set_target`` with this epoch. Nothing changes here: it is to be saved first.
+    def assign(self, epoch: int | None, target: AnyTarget | None) -> Epochs:
+        """Returns the state after ``set_target``, which the caller must persist before using it.
 
-        Without an epoch everything stays, and that is allowed only before the first one. ``None`` as a target is
-        allowed under the same epoch (its master is away), and so is the way back to that master.
+        Omitting the epoch changes nothing, and is allowed only before the first epoch. Within an epoch the target
+        may change to ``None`` (its master is away) and back.
 
         Raises:
             EndpointError: ``endpoint.stale-epoch``, or ``endpoint.epoch-conflict`` for two masters of one epoch.
@@ -53,12 +53,12 @@ class Epochs:
         if epoch < self.seen:
             raise EndpointError(
                 f"epoch {epoch} is over: epoch {self.seen} is known here",
-                hint="ask the cluster who is master now. After founding the cluster anew, stop the endpoint and remove "
+                hint="ask the cluster who is master now. After recreating the cluster, stop the endpoint and remove "
                 "its state file",
                 code="endpoint.stale-epoch",
             )
-        if epoch > self.told:
-            return dataclasses.replace(self, told=epoch, seen=epoch, master=target)
+        if epoch > self.assigned:
+            return dataclasses.replace(self, assigned=epoch, seen=epoch, master=target)
         if target is not None and self.master is not None and target != self.master:
             raise EndpointError(
                 f"epoch {epoch} has another master: {self.master}",
@@ -68,14 +68,13 @@ class Epochs:
         return dataclasses.replace(self, master=self.master or target)
 
     def saw(self, epoch: int) -> Epochs:
-        """What holds after another endpoint named this epoch."""
+        """Returns the state after a peer reported this epoch."""
         return dataclasses.replace(self, seen=max(self.seen, min(epoch, MAX_EPOCH)))
 
     def to_save(self) -> dict[str, Any]:
-        """For the state file."""
         return {
             "cluster": self.cluster,
-            "told": self.told,
+            "told": self.assigned,
             "seen": self.seen,
             "master": target_dict(self.master),
         }
@@ -86,11 +85,11 @@ class Epochs:
         fresh = cls(cluster)
         if not isinstance(saved, dict) or saved.get("cluster") != cluster:
             return fresh
-        told, seen = saved.get("told"), saved.get("seen")
-        if not (isinstance(told, int) and isinstance(seen, int) and 0 <= told <= seen <= MAX_EPOCH):
+        assigned, seen = saved.get("told"), saved.get("seen")
+        if not (isinstance(assigned, int) and isinstance(seen, int) and 0 <= assigned <= seen <= MAX_EPOCH):
             return fresh
         try:
             master = parse_target(saved.get("master")) if same_configuration else None
         except EndpointError:
             master = None
-        return cls(cluster, told, seen, master)
+        return cls(cluster, assigned, seen, master)

@@ -1,8 +1,13 @@
-"""Keeps the state file in step with the state: soon after a change, or at once when a change must not be forgotten."""
+"""Saves and restores the endpoint's state file.
+
+Epochs are saved before they take effect, other changes shortly afterwards. Only the epochs stay valid across a
+reboot.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from pathlib import Path
@@ -10,9 +15,8 @@ from typing import Any
 
 from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.state import EndpointState
-from kvtierd.endpoint.statefile import is_of_this_boot, save_state
 from kvtierd.endpoint.targets import AnyTarget, target_dict
-from kvtierd.errors import EndpointError
+from kvtierd.errors import EndpointError, StateError
 from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import ENDPOINT
 
@@ -30,7 +34,7 @@ class StateSaver:
         self._saved: object = None
 
     def restore(self) -> None:
-        """What an earlier endpoint wrote. A damaged file costs its survivors, but not its epochs."""
+        """Restores the saved state. From a damaged file or an earlier boot, only the epochs."""
         saved = self._file.load(as_stored, None)
         if saved is None:
             return
@@ -44,7 +48,6 @@ class StateSaver:
         self._state.restore_epochs(saved)
 
     async def run(self) -> None:
-        """For ever."""
         while True:
             await asyncio.sleep(SAVE_EVERY_SECONDS)
             async with self._lock:
@@ -52,12 +55,11 @@ class StateSaver:
                     await asyncio.to_thread(self._save, value)
 
     def save_now(self) -> None:
-        """At the end, on the loop."""
         if (value := self._unsaved()) is not None:
             self._save(value)
 
     async def save_epochs(self, epochs: Epochs, target: AnyTarget | None) -> None:
-        """Has the file say this already. Only when this has returned may it be acted upon.
+        """Persists new epochs. They may take effect only after this returns.
 
         Raises:
             EndpointError: (``endpoint.state-file``) it could not be written; nothing has changed.
@@ -71,7 +73,7 @@ class StateSaver:
             await asyncio.to_thread(save_state, self._file, value)
 
     def _unsaved(self) -> dict[str, Any] | None:
-        """What has to be saved, taken on the loop: beside it, clients could come and go while it is collected."""
+        """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
         state = self._state
         mark = state.revision, sum(client.provider for client in state.clients)
         if mark == self._saved:
@@ -84,3 +86,28 @@ class StateSaver:
             save_state(self._file, value)
         except EndpointError as error:
             _log.error("%s", error)
+
+
+def boot_id() -> str:
+    """Differs after every boot, so that process ids of an earlier boot are never believed."""
+    with contextlib.suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return ""
+
+
+def is_of_this_boot(saved: dict[str, Any]) -> bool:
+    """Whether the processes it names can be running."""
+    return saved.get("boot_id") == boot_id()
+
+
+def save_state(file: StateFile, value: dict[str, Any]) -> None:
+    """Writes, syncs and renames. Raises ``EndpointError`` (``endpoint.state-file``)."""
+    try:
+        file.write(value | {"boot_id": boot_id()})
+    except StateError as error:
+        raise EndpointError(
+            error.message,
+            why=error.why,
+            hint="free disk space or fix the directory; until then a restarted endpoint forgets its clients",
+            code="endpoint.state-file",
+        ) from error

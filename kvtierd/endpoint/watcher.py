@@ -1,9 +1,9 @@
-"""Knows whether the MetaService is there: asks once when a connection breaks, then often until it is back.
+"""Health-checks the MetaService: once when a connection breaks, then repeatedly until it is back.
 
-An open port is not an answer: a MetaService whose metrics port is taken opens its ports and then gives up, a
-frozen one lets the kernel accept. So the question is a whole handshake, as a client without a rank. It takes the
-way that a client's connection takes: to another node it goes through that node's endpoint, which says whether its
-MetaService is gone; that the endpoint cannot be reached says nothing about the MetaService.
+An open port proves nothing: a MetaService whose metrics port is taken opens its ports and then exits, and the
+kernel accepts for a frozen one. So the check is a full handshake, as a client without a rank, along the clients'
+route. Across a hop the master's endpoint reports whether its MetaService is gone; an unreachable endpoint implies
+nothing about it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 FAST_SECONDS = 0.03
 SLOW_SECONDS = 0.25
 FAST_TRIES = 300
-# Every node asks the master's endpoint, and each question is a TLS handshake there.
+# Every node checks the master's endpoint, and each check costs it a TLS handshake.
 HOP_FAST_SECONDS = 0.25
 HOP_SLOW_SECONDS = 1.0
 HOP_FAST_TRIES = 20
@@ -57,12 +57,12 @@ class _Probe(Receiver):
 
 
 class BackendWatcher:
-    """Keeps ``state.backend`` true.
+    """Keeps ``state.backend`` up to date.
 
     Args:
         state: told of what is found.
         dialer: opens the connections.
-        timeout_seconds: how long one question may take.
+        timeout_seconds: how long one health check may take.
         on_change: called after the MetaService was found or found missing.
     """
 
@@ -73,24 +73,22 @@ class BackendWatcher:
         self._dialer = dialer
         self._timeout_seconds = timeout_seconds
         self._on_change = on_change
-        self._doubt = asyncio.Event()
-        self._doubt.set()
+        self._check_requested = asyncio.Event()
+        self._check_requested.set()
 
-    def doubt(self) -> None:
-        """Something broke: ask now."""
-        self._doubt.set()
+    def request_check(self) -> None:
+        self._check_requested.set()
 
     async def run(self) -> None:
-        """For ever."""
         while True:
-            await self._doubt.wait()
-            self._doubt.clear()
+            await self._check_requested.wait()
+            self._check_requested.clear()
             await self._until_answered()
 
     async def _until_answered(self) -> None:
         tries, silent = 0, False
         while True:
-            target, generation = self._state.target, self._state.generation
+            target, target_generation = self._state.target, self._state.target_generation
             started = time.monotonic()
             try:
                 answer, process = await self._ask()
@@ -102,18 +100,18 @@ class BackendWatcher:
                     return
             except TimeoutError:
                 silent = True
-                self._lost(target, generation, f"{target} does not answer a handshake", gone=False)
+                self._lost(target, target_generation, f"{target} does not answer a handshake", gone=False)
             except MetaGoneError as error:
                 silent = False
-                self._lost(target, generation, str(error), gone=True)
+                self._lost(target, target_generation, str(error), gone=True)
             except HopError as error:
-                self._lost(target, generation, str(error), gone=False)
+                self._lost(target, target_generation, str(error), gone=False)
             except OSError as error:
                 if tries:  # the first time it may be about to close its port
                     gone = not isinstance(target, PeerTarget)
-                    self._lost(target, generation, f"{target}: {error.strerror or error}", gone=gone)
+                    self._lost(target, target_generation, f"{target}: {error.strerror or error}", gone=gone)
             else:
-                if (target, generation) != (self._state.target, self._state.generation):
+                if (target, target_generation) != (self._state.target, self._state.target_generation):
                     continue
                 if silent:
                     await asyncio.sleep(SETTLE_SECONDS)
@@ -123,26 +121,30 @@ class BackendWatcher:
             pause = _pause(tries, hop=isinstance(target, PeerTarget)) - (time.monotonic() - started)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, pause)):
-                    await self._target_changes(target, generation)
+                    await self._target_changes(target, target_generation)
 
-    async def _target_changes(self, target: object, generation: int) -> None:
-        while (target, generation) == (self._state.target, self._state.generation):
-            self._doubt.clear()
-            await self._doubt.wait()
+    async def _target_changes(self, target: object, target_generation: int) -> None:
+        while (target, target_generation) == (self._state.target, self._state.target_generation):
+            self._check_requested.clear()
+            await self._check_requested.wait()
 
     def _found(self, answer: HopReply | None, process: Identity | None) -> None:
         deaths = self._state.backend.deaths
-        life = answer.life if answer is not None else secrets.randbits(63) | 1
-        era = answer.era if answer is not None else secrets.randbits(63) | 1
-        found = self._state.backend_found(time.time(), process=process, life=life, era=era)
+        instance_id = answer.instance_id if answer is not None else secrets.randbits(63) | 1
+        connection_generation = (
+            answer.connection_generation if answer is not None else secrets.randbits(63) | 1
+        )
+        found = self._state.backend_found(
+            time.time(), process=process, instance_id=instance_id, connection_generation=connection_generation
+        )
         if self._state.backend.deaths > deaths:
             _log.warning("%s: another MetaService answers than before", self._state.target)
         if found:
             _log.info("MetaService at %s answers", self._state.target)
         self._on_change()
 
-    def _lost(self, target: object, generation: int, why: str, *, gone: bool) -> None:
-        if (target, generation) != (self._state.target, self._state.generation):
+    def _lost(self, target: object, target_generation: int, why: str, *, gone: bool) -> None:
+        if (target, target_generation) != (self._state.target, self._state.target_generation):
             return
         if gone:
             if self._state.backend.reachable or self._state.backend.since is not None:
@@ -155,7 +157,7 @@ class BackendWatcher:
         self._on_change()
 
     async def _ask(self) -> tuple[HopReply | None, Identity | None]:
-        """What the master's endpoint said, or, without a hop, the process that answered, if it can be found."""
+        """Runs one health check. Returns the hop's reply or, without a hop, the process that answered."""
         probe: _Probe | None = None
 
         def opener() -> _Probe:
@@ -164,12 +166,12 @@ class BackendWatcher:
             return probe
 
         try:
-            answer = await self._dialer.open(Port.META, opener, self._timeout_seconds, question=True)
+            answer = await self._dialer.open(Port.META, opener, self._timeout_seconds, health_check=True)
             assert probe is not None
             async with asyncio.timeout(self._timeout_seconds):
-                greeting = await probe.answer
-            if greeting[: framing.SERVER_HANDSHAKE_BYTES] != framing.HANDSHAKE_ACCEPTED:
-                raise ConnectionError(f"handshake refused with {greeting[:2].hex()}")
+                handshake_reply = await probe.answer
+            if handshake_reply[: framing.SERVER_HANDSHAKE_BYTES] != framing.HANDSHAKE_ACCEPTED:
+                raise ConnectionError(f"handshake refused with {handshake_reply[:2].hex()}")
             if answer is not None:
                 return answer, None
             return None, await self._process_behind(probe.transport)

@@ -1,7 +1,7 @@
-"""What is wrong with this node's own certificate, found before another node finds it.
+"""Validates this node's certificate before a peer rejects it.
 
-The node shakes hands with itself in memory, once in each role: what OpenSSL says there is what the other nodes' OpenSSL
-would say. Only the standard library is needed, so the daemon can afford to look every hour.
+An in-memory TLS handshake, as both client and server, gives the result that a peer's OpenSSL would give. It needs
+only the standard library, so the daemon can run it every hour.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 
 import psutil
 
-from kvtierd.endpoint.peers.names import certificate_names, dns_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, dns_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import TlsSettings
@@ -27,14 +27,14 @@ _DAY_SECONDS = 86400.0
 _IGNORE_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which ssl has no name for
 _MAX_FLIGHTS = 20
 _RENEW = "issue a new one with kvtierctl certs issue, and put it in place; no restart is needed"
-# OpenSSL's numbers for "no way from this certificate to one that is trusted".
+# OpenSSL verify codes for "no chain to a trusted CA".
 _WRONG_CA = frozenset({2, 18, 19, 20, 21})
 _WRONG_PURPOSE = 26
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class IdentityProblem:
-    """One thing that is wrong. ``fatal``: other nodes refuse this one because of it, or anybody could be this one."""
+    """A certificate problem. ``fatal``: peers reject this node, or it can be impersonated."""
 
     code: str
     message: str
@@ -43,7 +43,7 @@ class IdentityProblem:
 
 
 def own_name(settings: Settings) -> str:
-    """This node's name, found as the plan finds it: as written, by its address among the peers, else the host's."""
+    """This node's name, resolved as the planner does: from the settings, by address, else the host name."""
     if settings.node.name:
         return settings.node.name
     mine = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
@@ -55,7 +55,7 @@ def own_name(settings: Settings) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OwnCertificate:
-    """This node's certificate as another node sees it; ``ssl``'s form of certificates.
+    """This node's certificate and trusted CAs, in the format of ``ssl``.
 
     Attributes:
         certificate: ``SSLSocket.getpeercert()``.
@@ -101,7 +101,7 @@ def check_identity(
 
 
 def read_identity(tls: TlsSettings) -> OwnCertificate:
-    """Shakes hands with itself. Whether the certificate is valid at this time is not looked at.
+    """Loads the certificate through an in-memory handshake, ignoring its validity period.
 
     Raises:
         ClusterError: ``certs.missing``, ``certs.unreadable``, ``certs.key-mismatch``, ``certs.wrong-ca``,
@@ -112,7 +112,7 @@ def read_identity(tls: TlsSettings) -> OwnCertificate:
             raise ClusterError(problem.message, hint=problem.hint, code=problem.code)
     server, client = _contexts(tls)
     try:
-        certificate = _shake_hands(server, client)
+        certificate = _handshake(server, client)
     except ssl.SSLError as error:
         raise _refused(error, tls) from None
     return OwnCertificate(certificate, client.get_ca_certs())
@@ -133,7 +133,7 @@ def _exposed(path: str) -> list[IdentityProblem]:
     mode = stat.S_IMODE(Path(path).stat().st_mode)
     if not mode & 0o077:
         return []
-    message = f"{path} has mode {mode:04o}: who can read it can be this node"
+    message = f"{path} has mode {mode:04o}: anyone who can read it can impersonate this node"
     return [IdentityProblem("certs.key-readable", message, f"chmod 600 {path}")]
 
 
@@ -172,7 +172,7 @@ def _no_pair(tls: TlsSettings, error: Exception) -> ClusterError:
     )
 
 
-def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
+def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
     """The certificate as a client sees it. Raises ``ssl.SSLError`` when either side refuses it."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     asks = client.wrap_bio(to_client, to_server, server_side=False)
@@ -217,7 +217,7 @@ def _times(path: str, certificate: dict[str, Any], now: float) -> list[IdentityP
 
 
 def _authority_times(path: str, own: OwnCertificate, now: float) -> list[IdentityProblem]:
-    """The authority that signed ours; others in the file may be on their way in or out."""
+    """Checks the expiry of the issuing CA only; others in the bundle may be part of a rotation."""
     issuers = [a for a in own.authorities if a.get("subject") == own.certificate.get("issuer")]
     if not issuers:
         return []
@@ -234,7 +234,7 @@ def _authority_times(path: str, own: OwnCertificate, now: float) -> list[Identit
 def _names(path: str, own: OwnCertificate, node: str, cluster: str) -> list[IdentityProblem]:
     try:
         wanted = certificate_names(node, cluster)[1]
-        if speaks_for(own.dns_names, node, cluster):
+        if matches_node(own.dns_names, node, cluster):
             return []
     except EndpointError as error:
         return [IdentityProblem("certs.name", error.message, error.hint)]

@@ -1,8 +1,8 @@
-"""gRPC between nodes over mutual TLS: this node's credentials, and whose call it is that comes in.
+"""Mutual TLS for gRPC between nodes: credentials and caller authentication.
 
-Who a node is, its certificate says, not its message: a caller must be one of the peers of the settings, by the names
-in its certificate (``kvtierd.endpoint.peers.names``). Certificate files that change are read again without a restart. With
-``[cluster] insecure = true`` there is no TLS, and a caller is who it claims to be.
+The names in a caller's certificate (``kvtierd.endpoint.peers.names``) must match a configured peer. Changed
+certificate files are reloaded without a restart. With ``[cluster] insecure = true`` there is no TLS and the claimed
+name is trusted.
 """
 
 from __future__ import annotations
@@ -17,21 +17,20 @@ from typing import Any
 import grpc
 
 from kvtierd.cluster.certificates.identity import read_identity
-from kvtierd.endpoint.peers.names import certificate_names, speaks_for
+from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError, KvtierError
 from kvtierd.settings.cluster import ClusterSettings, TlsSettings
 
 _log = logging.getLogger(__name__)
-LOOK_EVERY_SECONDS = 1.0
-OURS = ".kvtierd"
+RELOAD_INTERVAL_SECONDS = 1.0
+NAME_SUFFIX = ".kvtierd"
 
 
 class PeerTls:
-    """What this node shows the others and what it asks of them.
+    """This node's TLS credentials, and the authentication of peers.
 
-    ``generation`` grows when other files have been read. A channel keeps the certificate that it began with, so whoever
-    holds one makes a new one then. ``problem`` says why files could not be read the last time, "" when they could; what
-    was read before stays in use.
+    ``generation`` increases with each reload. A channel keeps its original certificate, so its owner must then
+    recreate it. ``problem`` is the last reload error, or ""; after an error the previous files stay in use.
     """
 
     def __init__(self, cluster: ClusterSettings) -> None:
@@ -45,21 +44,21 @@ class PeerTls:
         self._generation = 0
         self.handshakes = 0
         self._files: _Files | None = None
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._lock = threading.Lock()  # gRPC asks for certificates in a thread of its own
 
     @property
     def generation(self) -> int:
-        """Looks at the files, once a second at most."""
+        """The number of reloads. Checks the files at most once a second."""
         if not self.cluster.insecure:
-            self._look()
+            self._poll()
         return self._generation
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
         """Lets the server listen at ``host:port``; the port, when that was 0.
 
         Raises:
-            ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port cannot be had.
+            ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port is unavailable.
         """
         try:
             if self.cluster.insecure:
@@ -75,7 +74,7 @@ class PeerTls:
     def channel(
         self, peer: str, *, port: int | None = None, options: Sequence[tuple[str, Any]] = ()
     ) -> grpc.aio.Channel:
-        """A channel to a listed peer, which nobody else can answer on.
+        """An authenticated channel to a configured peer.
 
         Args:
             peer: Its name.
@@ -99,7 +98,7 @@ class PeerTls:
         return grpc.aio.secure_channel(target, credentials, options=arguments)
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
-        """Which listed peer a caller is, by ``ServicerContext.auth_context()``.
+        """Authenticates a caller and returns its peer name.
 
         Args:
             auth_context: Of the call.
@@ -119,14 +118,14 @@ class PeerTls:
                 )  # fmt: skip
             return claimed
         names = _texts(auth_context.get("peer_dns", ()))
-        # A resumed session is one whose certificate was looked at some other time.
+        # A resumed session does not verify the certificate again.
         if not _texts(auth_context.get("x509_pem_cert", ())) or "true" in _texts(
             auth_context.get("ssl_session_reused", ())
         ):
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
-        if claimed and speaks_for(names, claimed, self.cluster.name):
-            return claimed  # without a look at the others: it is asked with every call
-        known_by = [name for name in listed if speaks_for(names, name, self.cluster.name)]
+        if claimed and matches_node(names, claimed, self.cluster.name):
+            return claimed  # fast path: this runs for every call
+        known_by = [name for name in listed if matches_node(names, name, self.cluster.name)]
         shown = ", ".join(names) or "no names"
         if claimed:
             raise ClusterError(
@@ -138,17 +137,17 @@ class PeerTls:
             raise _not_listed(shown)
         return known_by[0]
 
-    # -- inside
+    # -- internals
 
     def _server_credentials(self) -> grpc.ServerCredentials:
         served = self._usable()
 
         def renewed() -> grpc.ServerCertificateConfiguration | None:
-            """Asked with every handshake; ``None``: as before."""
+            """Called for every handshake; ``None`` keeps the current certificate."""
             nonlocal served
             self.handshakes += 1
             try:
-                self._look()
+                self._poll()
                 files = self._files
                 if files is None or files is served:
                     return None
@@ -166,18 +165,18 @@ class PeerTls:
         )
 
     def _usable(self) -> _Files:
-        self._look()
+        self._poll()
         if self._files is None:
             self._files = _Files.read(self.cluster.tls)  # says what is wrong
             self._generation += 1
         return self._files
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         with self._lock:
             now = time.monotonic()
-            if now - self._looked_at < LOOK_EVERY_SECONDS:
+            if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
                 return
-            self._looked_at = now
+            self._checked_at = now
             tls = self.cluster.tls
             if self._files is not None and self._files.stamp == _stamp(tls):
                 self.problem = ""
@@ -197,7 +196,7 @@ class PeerTls:
 
 
 class _Files:
-    """Three files that belong together, as they were at one time."""
+    """A consistent snapshot of the CA, certificate and key files."""
 
     def __init__(
         self, stamp: object, ca: bytes, certificate: bytes, key: bytes, dns: tuple[str, ...]
@@ -206,7 +205,7 @@ class _Files:
         self.ca = ca
         self.certificate = certificate
         self.key = key
-        self._ours = any(name.endswith(OURS) for name in dns)
+        self._ours = any(name.endswith(NAME_SUFFIX) for name in dns)
 
     @classmethod
     def read(cls, tls: TlsSettings) -> _Files:
@@ -222,7 +221,6 @@ class _Files:
         return cls(stamp, ca, certificate, key, own.dns_names)
 
     def configuration(self) -> grpc.ServerCertificateConfiguration:
-        """For a server."""
         return grpc.ssl_server_certificate_configuration(
             [(self.key, self.certificate)], root_certificates=self.ca
         )
@@ -230,8 +228,8 @@ class _Files:
     def name_of(self, peer: str, cluster: str) -> str:
         """The name that a peer's certificate must carry.
 
-        With certificates of ours it is the one with the cluster in it: a node of another cluster of the same authority
-        may have the same plain name. Certificates from elsewhere have the plain one only.
+        With kvtierd's certificates it includes the cluster, since clusters that share a CA may have nodes of the
+        same name. Externally issued certificates have only the plain name.
         """
         try:
             plain, full = certificate_names(peer, cluster)

@@ -1,11 +1,11 @@
-"""Mode static: who the master is, in a file that survives. What it holds outlives the settings' word for epoch 1."""
+"""Mode static: persists the current master. The record overrides the settings, which name the master of epoch 1."""
 
 from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
 
-from kvtierd.cluster.election.epoch_store import read_sealed
+from kvtierd.cluster.election.epoch_store import read_verified
 from kvtierd.errors import ClusterError
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import MASTER
@@ -17,7 +17,7 @@ class MasterRecord:
 
     Attributes:
         master: Its node; "" when the settings name another one now that has not been heard of as the master yet.
-        named: Whom the settings named when this was written; another name there later is an operator's word.
+        named: Whom the settings named when this was written; another name there later counts as a promotion.
     """
 
     epoch: int
@@ -26,7 +26,7 @@ class MasterRecord:
 
 
 class MasterStore:
-    """A node's file.
+    """Reads and writes this node's ``MasterRecord``.
 
     Args:
         path: The file; its directory is made when needed.
@@ -45,7 +45,7 @@ class MasterStore:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``.
             StateError: The file cannot be read.
         """
-        content = read_sealed(
+        content = read_verified(
             self._file,
             "master",
             remedy="look at kvtierctl status on the other nodes for the master and its epoch, then move the file away: this "

@@ -1,4 +1,4 @@
-"""A node that takes no part in naming the master: it follows whatever view the others have."""
+"""Mode lease on a non-voting node: follows the view that its peers report."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ObserverCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """Follows the newest view, however old it is: without a newer one there is nobody else to follow."""
+        """Follows the newest view, regardless of its age."""
         view, problem = self._following.view, self._following.problem
         if problem:
             return LeadershipState("unknown", why=problem)
@@ -43,20 +43,18 @@ class ObserverCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Works until it is cancelled."""
 
-        def tell() -> None:
+        def notify() -> None:
             self._network.leadership = self.leadership
             changed(self.leadership)
 
-        tell()
-        await self._following.run(tell)
+        notify()
+        await self._following.run(notify)
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """It never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """The voters."""
         voters = self._network.settings.voters
         return tuple(self._network.contact(name) for name in voters if name != self._network.node)
 
@@ -68,15 +66,14 @@ class ObserverCoordinator:
         )
 
     async def promote(self) -> None:
-        """Raises ``cluster.elects``."""
-        raise elects()
+        """Raises ``cluster.cannot_promote_error``."""
+        raise cannot_promote_error()
 
     async def close(self) -> None:
-        """Nothing is held."""
         await asyncio.sleep(0)
 
 
-def elects() -> ClusterError:
+def cannot_promote_error() -> ClusterError:
     """Why nobody can be promoted in this mode."""
     return ClusterError(
         "the voters of this cluster elect its master; nobody can be promoted",

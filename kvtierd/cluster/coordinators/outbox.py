@@ -1,4 +1,4 @@
-"""Election messages on their way to voters: each in a task of its own, a bounded number to each voter."""
+"""Sends election messages, one task each, with a bounded number in flight per voter."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
-MAX_SENDS = (
-    8  # to one voter that have not been answered; one too many gets lost, as the network might lose it
-)
+MAX_SENDS = 8  # unanswered, per voter; further messages are dropped, which the protocol tolerates
 REACH_SECONDS = 2.0
 
 
 class Outbox:
-    """Sends, and hands back what the voters answer.
+    """Sends messages to voters and passes their replies to a callback.
 
     Args:
         answered: Takes each answer; may raise ``ClusterError`` when it is not wanted any more.
@@ -39,7 +37,7 @@ class Outbox:
         task.add_done_callback(lambda done: self._sends.pop(done, None))
 
     async def settle(self, seconds: float) -> None:
-        """Waits until what is on its way has been answered, or the time is up."""
+        """Waits for the messages in flight, for at most ``seconds``."""
         if self._sends:
             await asyncio.wait(list(self._sends), timeout=seconds)
 
@@ -53,13 +51,13 @@ class Outbox:
             for answer in await self._network.elect(to, message, self._timeout_seconds):
                 self._answered(answer)
         except ClusterError:
-            return  # the link says why; the elector asks again
+            return  # the link records the error; the elector retries
 
 
 async def check_successor(
     network: PeerNetwork, others: tuple[str, ...], to: str, promise_seconds: float
 ) -> None:
-    """Whether a voter can take mastership over now; better known before anything is given up.
+    """Checks that a voter can become the master now, before the lease is released.
 
     Args:
         network: This node's.

@@ -1,9 +1,8 @@
-"""Mode static: the settings name the master, and an operator names another one by ``promote --force``.
+"""Mode static: the settings name the master, and an operator replaces it with ``promote --force``.
 
-Nobody is elected, so nobody can tell a dead master from one that cannot be reached: that judgement is the operator's.
-What is done here is that the word once given holds: every word has an epoch higher than all before it, on disk before
-it counts; the latest is told to everybody, and whoever hears of a later one than its own follows at once. A master
-that starts asks the others first whether it has been replaced.
+Without an election a dead master cannot be distinguished from an unreachable one, so the operator decides. Each
+promotion gets a higher epoch, is persisted before it takes effect and is announced to all peers. A node that sees a
+higher epoch follows it at once. A starting master first asks its peers whether it has been replaced.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ ASK_SECONDS = 3.0
 RETRY_SECONDS = 5.0
 HAND_OVER_SECONDS = 3.0
 REPLACED_STOPS_SECONDS = 2.0  # a replaced master that was reached has killed its MetaService by then
-FIRST_TELL_SECONDS, LONGEST_TELL_SECONDS = 1.0, 10.0
+MIN_ANNOUNCE_SECONDS, MAX_ANNOUNCE_SECONDS = 1.0, 10.0
 
 _log = structlog.get_logger(__name__)
 
@@ -56,20 +55,20 @@ class StaticCoordinator:
         self._store = store
         self._ask_seconds = ask_seconds
         self._now = now
-        self._fit, self._why_unfit = True, ""
+        self._eligible, self._why_ineligible = True, ""
         self._record: MasterRecord | None = None
         self._unsaved = False
         self._serving = False
         self._serve_after_seconds = 0.0
         self._why = ""
-        self._problem = "it has not begun yet"
+        self._problem = "it has not started yet"
         self._wake = asyncio.Event()
-        self._lock = asyncio.Lock()  # one word at a time
-        self._telling: asyncio.Task[None] | None = None
+        self._lock = asyncio.Lock()  # serializes changes of master
+        self._announcing: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
-        self._told: LeadershipState | None = None
-        network.handlers.apply_plan = self.apply_plan
+        self._notified: LeadershipState | None = None
+        network.handlers.take_over = self.take_over
         network.leader_cache.listeners.append(self._wake.set)
         network.leader_cache.on_conflict = self._on_conflict
 
@@ -77,7 +76,7 @@ class StaticCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """Where this node stands now."""
+        """This node's current role, epoch and master."""
         record = self._record
         if record is None:
             return LeadershipState("unknown", why=self._problem)
@@ -91,9 +90,9 @@ class StaticCoordinator:
                 self._serve_after_seconds,
             )
         if record.master == self._node:
-            return LeadershipState("unknown", record.epoch, "", self._problem or self._why_unfit)
+            return LeadershipState("unknown", record.epoch, "", self._problem or self._why_ineligible)
         if not record.master:
-            why = f"the settings name {self._named} now, from which no word has come yet"
+            why = f"the settings name {self._named} now, which has not announced itself yet"
             return LeadershipState("follower", record.epoch, "", why)
         view = self._network.leader_cache.newest
         why = view.why if view is not None and view.epoch == record.epoch else ""
@@ -103,29 +102,27 @@ class StaticCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Works until it is cancelled."""
         self._changed = changed
         try:
             await self._load()
             while True:
                 self._wake.clear()
-                await self._consider()
-                self._tell()
+                await self._reconcile()
+                self._notify()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(RETRY_SECONDS if self._problem else None):
                         await self._wake.wait()
         finally:
-            for task in (self._telling, self._settling):
+            for task in (self._announcing, self._settling):
                 if task is not None:
                     task.cancel()
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_fit(self, eligible: bool, why: str = "") -> None:
         """Whether this node may become the master; one that is the master stays it."""
-        self._fit, self._why_unfit = fit, why
+        self._eligible, self._why_ineligible = eligible, why
         self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """All other nodes."""
         return tuple(self._network.contact(name) for name in self._network.links)
 
     async def hand_over(self, to: str) -> None:
@@ -169,8 +166,9 @@ class StaticCoordinator:
             replaced = self._network.leader_cache.newest
             reached = await self._network.greet(self._network.links, self._ask_seconds)
             assert self._record is not None
-            epoch = max(self._record.epoch, self._network.leader_cache.posted.order[0]) + 1
-            # Who was reached stops what it runs when it hears of this; who was not is the operator's concern.
+            epoch = max(self._record.epoch, self._network.leader_cache.entry.order[0]) + 1
+            # A reachable old master stops its MetaService when notified; an unreachable one is left to the
+            # operator.
             stops = replaced is not None and replaced.master in reached
             unreached = sorted(set(self._network.links) - reached)
             why = "promoted by an operator"
@@ -179,13 +177,12 @@ class StaticCoordinator:
             await self._become(epoch, why, REPLACED_STOPS_SECONDS if stops else 0.0)
 
     async def close(self) -> None:
-        """Nothing is held."""
         await asyncio.sleep(0)
 
-    async def apply_plan(self, sender: str, epoch: int) -> int:
-        """The present master wants this node to be the next one. The epoch that is on disk now.
+    async def take_over(self, sender: str, epoch: int) -> int:
+        """Accepts a leadership transfer from the current master and returns the new, persisted epoch.
 
-        Asked twice, it answers the same: the first answer may have been lost.
+        Idempotent, because the first reply may have been lost.
 
         Raises:
             ClusterError: ``cluster.not-master``: it is not the master as far as is known here; ``cluster.unfit``.
@@ -205,10 +202,10 @@ class StaticCoordinator:
             await self._become(epoch + 1, f"{sender} handed over to it", 0.0)
             return epoch + 1
 
-    # -- inside
+    # -- internals
 
     async def _load(self) -> None:
-        """The record, or what the settings say. While the file cannot be read this node is nobody's master."""
+        """Loads the record, or creates it from the settings. Retries, without serving, while the file is unreadable."""
         while True:
             try:
                 record = await asyncio.to_thread(self._store.load)
@@ -219,7 +216,7 @@ class StaticCoordinator:
                 if self._problem != str(error):
                     _log.error(error.message, why=error.why, hint=error.hint)
                 self._problem = str(error)
-                self._tell()
+                self._notify()
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 break
@@ -228,8 +225,8 @@ class StaticCoordinator:
         if record.master and record.named == self._named:
             self._network.leader_cache.seed(record.epoch, record.master, "as last known before a restart")
 
-    async def _consider(self) -> None:
-        """What the record, the settings and the board say, and what follows from it."""
+    async def _reconcile(self) -> None:
+        """Reconciles the record with the settings and the leader cache."""
         async with self._lock:
             assert self._record is not None
             if self._unsaved:
@@ -245,14 +242,14 @@ class StaticCoordinator:
                     _log.warning("replaced as the master", by=view.master, epoch=view.epoch, why=view.why)
                 self._serving = False
                 await self._note(MasterRecord(view.epoch, view.master, self._named))
-            if self._record.master == self._node and not self._serving and self._fit:
+            if self._record.master == self._node and not self._serving and self._eligible:
                 await self._begin()
 
     async def _begin(self) -> None:
-        """Serves by the record, unless one of the others knows better."""
+        """Resumes as the master unless a peer knows of a later one."""
         assert self._record is not None
         self._problem = "asks the other nodes whether there is a later master"
-        self._tell()
+        self._notify()
         reached = await self._network.greet(self._network.links, self._ask_seconds)
         self._problem = ""
         newest = self._network.leader_cache.newest
@@ -265,26 +262,26 @@ class StaticCoordinator:
         self._serve(0.0)
 
     async def _renamed(self) -> None:
-        """The settings name another master than when the record was written: that is an operator's word too."""
+        """Treats a changed ``master`` in the settings as a promotion."""
         record = self._record
         assert record is not None
         if self._named != self._node:
             await self._note(MasterRecord(record.epoch, "", self._named))
             return
-        if not self._fit:
+        if not self._eligible:
             return
-        self._problem = "named anew in the settings: asks the other nodes for the highest epoch"
-        self._tell()
+        self._problem = "newly named in the settings: asks the other nodes for the highest epoch"
+        self._notify()
         await self._network.greet(self._network.links, self._ask_seconds)
-        epoch = max(record.epoch, self._network.leader_cache.posted.order[0]) + 1
+        epoch = max(record.epoch, self._network.leader_cache.entry.order[0]) + 1
         self._problem = ""
         try:
-            await self._become(epoch, "named anew in the settings", REPLACED_STOPS_SECONDS)
+            await self._become(epoch, "newly named in the settings", REPLACED_STOPS_SECONDS)
         except KvtierError as error:
             self._problem = str(error)
 
     async def _become(self, epoch: int, why: str, wait_seconds: float) -> None:
-        """On disk first; then it counts, and everybody is told."""
+        """Persists the new epoch, then serves and announces it."""
         record = MasterRecord(epoch, self._node, self._named)
         await asyncio.to_thread(self._store.save, record)
         self._record, self._unsaved, self._problem, self._why = record, False, "", why
@@ -292,7 +289,7 @@ class StaticCoordinator:
         if not self._network.leader_cache.mine:
             raise ClusterError(
                 "a later master has been named at the same time",
-                why=f"epoch {self._network.leader_cache.posted.order[0]} is known now, and this was to be {epoch}",
+                why=f"epoch {self._network.leader_cache.entry.order[0]} is known now, and this was to be {epoch}",
                 hint="see kvtierctl status; try again if it is still wanted",
                 code="cluster.superseded",
             )
@@ -303,29 +300,29 @@ class StaticCoordinator:
         view = ClusterView(record.epoch, self._node, since_unix_seconds=time.time(), why=self._why)
         self._serve_after_seconds = self._now() + wait_seconds if wait_seconds else 0.0
         self._serving = self._network.leader_cache.publish(view)
-        self._tell()
+        self._notify()
         if self._serving:
-            if self._telling is not None:
-                self._telling.cancel()
-            self._telling = asyncio.create_task(self._tell_everybody(record.epoch))
+            if self._announcing is not None:
+                self._announcing.cancel()
+            self._announcing = asyncio.create_task(self._announce(record.epoch))
         else:
             self._wake.set()
 
-    async def _tell_everybody(self, epoch: int) -> None:
-        """Until each of the others has heard of this epoch: a replaced master above all, whenever it comes back."""
-        untold = set(self._network.links)
-        pause = FIRST_TELL_SECONDS
-        while untold and self._serving and self._record is not None and self._record.epoch == epoch:
-            untold -= await self._network.greet(untold)
+    async def _announce(self, epoch: int) -> None:
+        """Announces the epoch until every peer has received it, including a replaced master that returns later."""
+        pending = set(self._network.links)
+        pause = MIN_ANNOUNCE_SECONDS
+        while pending and self._serving and self._record is not None and self._record.epoch == epoch:
+            pending -= await self._network.greet(pending)
             await asyncio.sleep(pause)
-            pause = min(2 * pause, LONGEST_TELL_SECONDS)
+            pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
-        """The call may have done its work and its answer be lost, so it is asked twice, and looked at in the end."""
+        """Requests the transfer. The reply may be lost, so it retries once and checks the peer's view."""
         network = self._network
         for last in (False, True):
             try:
-                return await network.apply_plan(to, epoch, HAND_OVER_SECONDS)
+                return await network.take_over(to, epoch, HAND_OVER_SECONDS)
             except ClusterError as error:
                 if error.stable_code != "cluster.unreachable":
                     raise
@@ -338,9 +335,9 @@ class StaticCoordinator:
         raise AssertionError
 
     async def _note(self, record: MasterRecord) -> None:
-        """Follows at once; that it cannot be written down is no reason to go on serving."""
+        """Applies the record before persisting it: a replaced master must step down even if the write fails."""
         self._record, self._unsaved = record, True
-        self._tell()
+        self._notify()
         try:
             await asyncio.to_thread(self._store.save, record)
         except KvtierError as error:
@@ -353,15 +350,15 @@ class StaticCoordinator:
             raise ClusterError(
                 f"{self._node} cannot become the master", why=self._problem, code="cluster.unfit"
             )
-        if not self._fit:
+        if not self._eligible:
             raise ClusterError(
-                f"{self._node} cannot become the master", why=self._why_unfit, code="cluster.unfit"
+                f"{self._node} cannot become the master", why=self._why_ineligible, code="cluster.unfit"
             )
 
     def _on_conflict(self, view: ClusterView, source: str) -> None:
-        """Two nodes were promoted while they could not see each other, and both took the same epoch.
+        """Resolves two promotions that took the same epoch during a partition.
 
-        The one whose name sorts first goes on, by a new word; the other one hears of that.
+        The node whose name sorts first continues under a new epoch, which the other then follows.
         """
         record = self._record
         if record is None or not self._serving or view.epoch != record.epoch or view.master < self._node:
@@ -381,8 +378,8 @@ class StaticCoordinator:
             except KvtierError as error:
                 self._problem = str(error)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         leadership = self.leadership
-        if leadership != self._told:
-            self._told = self._network.leadership = leadership
+        if leadership != self._notified:
+            self._notified = self._network.leadership = leadership
             self._changed(leadership)

@@ -1,12 +1,12 @@
-"""PURE: one voter's part in electing the master. Values in, effects out; no I/O, no clock, no random numbers of its own.
+"""One voter's election state machine: messages in, effects out. No I/O, clock or random source of its own.
 
-The lease in short. A candidate asks every voter for a promise; with the promises of a majority it is the master for
-one lease, counted from when it *sent* the request, and it renews well before the end (``candidate``). Voters promise
-for longer than the lease, by what clocks may be apart (``voter``). A guard outside this process kills the MetaService
-when the lease is not renewed, within the kill margin, and a new master starts its own only after that margin.
+A candidate asks every voter for a promise. With a majority it is the master for one lease, counted from when it
+*sent* the request, and renews well before expiry (``candidate``). A promise outlasts the lease by the possible
+clock drift (``voter``). When the lease expires, a guard process kills the MetaService within the kill margin; a new
+master starts its own only after that margin.
 
-The driver calls ``step`` with every message, ``tick`` when ``next_wake_seconds`` has come, and carries out the effects
-in order before it calls again. All times are seconds of ``CLOCK_BOOTTIME``.
+The driver calls ``step`` for every message and ``tick`` at ``next_wake_seconds``, and executes the effects in order
+before the next call. Times are seconds of ``CLOCK_BOOTTIME``.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from kvtierd.cluster.election.messages import (
     Send,
     Willing,
 )
-from kvtierd.cluster.election.view import ElectorView, in_words
+from kvtierd.cluster.election.view import ElectorView, describe_refusal
 from kvtierd.cluster.election.voter import Voter
 from kvtierd.errors import ClusterError
 
-QUERY_SECONDS = 1.0  # a voter without a memory asks the others this often
+QUERY_SECONDS = 1.0  # a voter without an epoch file asks the others this often
 
 
 class Elector:
-    """One voter of a cluster; it may become the master if it is fit."""
+    """One voter of a cluster; it may become the master if it is eligible."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Elector:
         random_source: Iterator[float],
         held: HeldLease | None = None,
     ) -> None:
-        """A voter that starts.
+        """Creates the state of a voter that has just started.
 
         Args:
             config: The same on every voter but for ``node`` and the lease.
@@ -67,13 +67,13 @@ class Elector:
         self.voter = Voter(config, persisted, booted_at_seconds)
         self.candidate = Candidate(config, self.voter, random_source, booted_at_seconds)
         self._random_source = random_source
-        self._fit = True
-        self._why_unfit = ""
+        self._eligible = True
+        self._why_ineligible = ""
         self._epoch_recovery = EpochRecovery(config)
         self._booted_at_seconds = booted_at_seconds
         self._first_number = self.candidate.number
         self._query_at_seconds = booted_at_seconds
-        if persisted is None:  # what was under way before this moment must have ended before it asks
+        if persisted is None:  # query only after all earlier requests have expired
             self._query_at_seconds = self.voter.promise_until_seconds
         self._first_effects: list[Effect] = []
         if held is not None and not self.candidate.resume(held, booted_at_seconds):
@@ -92,21 +92,20 @@ class Elector:
             return self.candidate.next_wake_seconds()
         if self._must_ask():
             return self._query_at_seconds
-        return self.candidate.campaign_at_seconds if self._fit else math.inf
+        return self.candidate.campaign_at_seconds if self._eligible else math.inf
 
     def tick(self, now_seconds: float) -> list[Effect]:
-        """Does what is due."""
         effects = self._begin(now_seconds)
         if self.candidate.role != "follower":
             self.candidate.tick(now_seconds, effects)
         elif self._must_ask():
             self._ask_for_epoch(now_seconds, effects)
-        elif self._fit and now_seconds >= self.candidate.campaign_at_seconds:
+        elif self._eligible and now_seconds >= self.candidate.campaign_at_seconds:
             self.candidate.campaign(now_seconds, effects)
         return effects
 
     def step(self, message: AnyMessage, now_seconds: float) -> list[Effect]:
-        """Takes a message into account, which may be late, doubled or not meant for this cluster at all."""
+        """Handles a message, which may be late, duplicated or meant for another cluster."""
         effects = self._begin(now_seconds)
         config = self.config
         if message.sender == config.node:
@@ -125,11 +124,11 @@ class Elector:
             self.candidate.on_refusal(message, now_seconds, effects)
         elif isinstance(message, Release):
             if self.voter.release(message, now_seconds):
-                self.candidate.vacancy(message.successor, now_seconds)
+                self.candidate.on_release(message.successor, now_seconds)
             else:
                 self.candidate.rival_gave_up(message.sender, now_seconds)
         elif isinstance(message, EpochQuery):
-            effects.append(Send(message.sender, self.voter.remembered(message)))
+            effects.append(Send(message.sender, self.voter.answer_epoch_query(message)))
         else:
             self._on_epoch_answer(message, now_seconds, effects)
         return effects
@@ -165,12 +164,11 @@ class Elector:
         self.candidate.extend_lease(now_seconds, effects)
         return effects
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
-        """A node that is not fit votes but never campaigns: a witness, a paused cluster. A lease it holds it keeps."""
-        self._fit, self._why_unfit = fit, why
+    def set_fit(self, eligible: bool, why: str = "") -> None:
+        """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
+        self._eligible, self._why_ineligible = eligible, why
 
     def view(self, now_seconds: float) -> ElectorView:
-        """For ``status``."""
         candidate, state = self.candidate, self.voter.state
         if candidate.role == "master" and now_seconds < candidate.until_seconds:
             epoch, master = candidate.epoch, self.config.node
@@ -180,12 +178,12 @@ class Elector:
             master, remaining_seconds = self.voter.master(now_seconds)
             if master == self.config.node:  # its own vote does not make it the master
                 master, remaining_seconds = "", 0.0
-        words = {voter: in_words(refusal) for voter, refusal in candidate.refusals.items()}
+        words = {voter: describe_refusal(refusal) for voter, refusal in candidate.refusals.items()}
         return ElectorView(
             candidate.role, epoch, master, remaining_seconds, self._why_not(now_seconds), words
         )
 
-    # -- inside
+    # -- internals
 
     def _begin(self, now_seconds: float) -> list[Effect]:
         effects: list[Effect] = []
@@ -204,7 +202,7 @@ class Elector:
             # On disk first: a voter that forgets what it answered could give the same epoch to two nodes.
             effects.append(Persist(changed))
         effects.append(Send(request.sender, grant))
-        self.candidate.stand_back(new_term=changed is not None)
+        self.candidate.on_vote_granted(new_term=changed is not None)
 
     def _on_probe(self, probe: Probe, now_seconds: float, effects: list[Effect]) -> None:
         refusal = self.voter.refusal(probe, now_seconds)
@@ -212,10 +210,10 @@ class Elector:
             effects.append(Send(probe.sender, refusal))
             return
         effects.append(Send(probe.sender, self.voter.willing(probe)))
-        self.candidate.let_pass(probe.sender, now_seconds)
+        self.candidate.defer_to(probe.sender, now_seconds)
 
     def _mismatch(self, message: AnyMessage, effects: list[Effect]) -> None:
-        """A voter with other settings may count other voters: its votes do not count here, nor ours there."""
+        """Rejects a peer with a different configuration, since its majority may not overlap with ours."""
         config = self.config
         reason: Literal["cluster-differs", "digest-differs"] = (
             "digest-differs" if message.cluster == config.cluster else "cluster-differs"
@@ -227,10 +225,10 @@ class Elector:
             refusal = LeaseRefusal(config.cluster, config.digest, message.sender, 0, message.number, reason)
             self.candidate.refusals[message.sender] = refusal
 
-    # -- without a memory
+    # -- epoch recovery
 
     def _must_ask(self) -> bool:
-        """The file is missing; or nothing was ever granted, and then all voters must have their files first."""
+        """Whether to query epochs: the file is missing, or a new cluster still waits for all voters' files."""
         state = self.voter.state
         return state is None or (state.epoch == 0 and not self._epoch_recovery.everybody_has_a_file())
 
@@ -244,14 +242,14 @@ class Elector:
         effects += [Send(voter, query) for voter in config.others]
 
     def _on_epoch_answer(self, answer: EpochAnswer, now_seconds: float, effects: list[Effect]) -> None:
-        # Only this process's questions count: those of an earlier one were asked before the silence.
+        # Ignore replies to an earlier process: its queries predate the start-up wait.
         if not self._first_number < answer.number <= self.candidate.number:
             return
         self._epoch_recovery.note(answer)
         if self.voter.state is not None:
             return
         silent_until_seconds = self._booted_at_seconds + self._epoch_recovery.promise_seconds
-        if now_seconds < silent_until_seconds:  # the lease was longer once: the silence must be too
+        if now_seconds < silent_until_seconds:  # an earlier lease was longer, so wait longer
             self._epoch_recovery.forget()
             self._first_number = self.candidate.number
             self._query_at_seconds = self.voter.promise_until_seconds = silent_until_seconds
@@ -277,4 +275,4 @@ class Elector:
             return (
                 f"a new cluster elects its first master when all voters have been up; not yet seen: {missing}"
             )
-        return self._why_unfit if not self._fit else ""
+        return self._why_ineligible if not self._eligible else ""

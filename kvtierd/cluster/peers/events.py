@@ -1,4 +1,4 @@
-"""Events on their way between nodes: bounded, and checked like everything else that another node says."""
+"""Converts events to and from protobuf for peers, with size limits and validation."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from kvtierd.events import Event, Severity
 from kvtierd.readable import readable
 
 MAX_EVENTS = 200  # of one node in one answer
-_ROOM_BYTES = MAX_MESSAGE_BYTES - 1024
+_MAX_PAYLOAD_BYTES = MAX_MESSAGE_BYTES - 1024
 _SEVERITIES: dict[str, Severity] = {"info": "info", "warning": "warning", "error": "error"}
 
 
 def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.PeerEventsReply:
     """The newest of them that fit into one message."""
-    most = min(last or MAX_EVENTS, MAX_EVENTS)
+    limit = min(last or MAX_EVENTS, MAX_EVENTS)
     taken: list[pb.PeerEvent] = []
-    room = _ROOM_BYTES
-    for event in reversed([e for e in events if e.id > after_id][-most:]):
+    free_bytes = _MAX_PAYLOAD_BYTES
+    for event in reversed([e for e in events if e.id > after_id][-limit:]):
         wire = pb.PeerEvent(
             id=event.id, at_unix_seconds=event.at_unix_seconds, severity=event.severity, kind=event.kind,
             unit=event.unit, message=_one_line(event.message),
         )  # fmt: skip
-        room -= wire.ByteSize() + 8
-        if room < 0:
+        free_bytes -= wire.ByteSize() + 8
+        if free_bytes < 0:
             break
         taken.append(wire)
     return pb.PeerEventsReply(events=reversed(taken))
@@ -49,6 +49,6 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
 
 
 def _one_line(message: str) -> str:
-    """As the other side takes it: no control characters, not without end."""
+    """Removes control characters and truncates, as the receiver requires."""
     shown = "".join(c if c.isprintable() else " " for c in readable(message))
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

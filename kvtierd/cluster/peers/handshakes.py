@@ -1,6 +1,6 @@
-"""Connections that never came to a call: gRPC refuses a caller without a right certificate before any of our code.
+"""Counts failed TLS handshakes, which gRPC does not report.
 
-What can be seen is that a handshake began (the server asks for its certificate then) and that no call followed.
+They are inferred from handshakes that began (gRPC fetched the server certificate) and were not followed by a call.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from collections.abc import Callable
 
 from kvtierd.cluster.peers.refusals import Refusals
 
-LOOK_SECONDS = 5.0  # a node calls as soon as it is connected
-KEPT_ADDRESSES = 4096
-STRANGER = "(unknown)"
+CHECK_INTERVAL_SECONDS = 5.0  # a node calls as soon as it is connected
+MAX_ADDRESSES = 4096
+UNKNOWN_CALLER = "(unknown)"
 
 
 class Handshakes:
-    """Compares how many began with how many callers came.
+    """Compares the number of handshakes with the number of callers.
 
     Args:
         begun: How many handshakes have begun so far.
@@ -36,24 +36,23 @@ class Handshakes:
             del self._callers[address]
         else:
             self._arrived += 1
-            if len(self._callers) >= KEPT_ADDRESSES:
+            if len(self._callers) >= MAX_ADDRESSES:
                 del self._callers[next(iter(self._callers))]
         self._callers[address] = None
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            self.look()
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            self.check()
 
-    def look(self) -> None:
-        """Those that had begun when this was called the last time have had their time."""
+    def check(self) -> None:
+        """Counts as failed the handshakes that began before the previous check and have made no call."""
         missing = self._before - self._arrived
         self._before = self._begun()
         for _ in range(min(missing - self._noted, 1000)):
             self._refusals.note(
-                STRANGER,
+                UNKNOWN_CALLER,
                 "no-handshake",
-                "connections came to nothing: no certificate, one that is not accepted here, or a look at the port",
+                "TLS handshakes without a call: a missing or rejected certificate, or a port scan",
             )
         self._noted = max(self._noted, missing)

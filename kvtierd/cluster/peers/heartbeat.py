@@ -1,8 +1,7 @@
-"""Says hello to other nodes from time to time: each learns what the other is, what time it has, and the newer view.
+"""Periodic heartbeats (the ``Hello`` RPC) that exchange node facts, wall clock time and the newest view.
 
-In a small cluster everybody greets everybody. In a large one a node greets the master and a few others in turn, and less
-often, so that what it costs a node, the master too, does not grow with the cluster; news still gets around since every
-greeting carries it.
+In a small cluster every node contacts every other. In a large one a node contacts the master and a few others in
+turn, less often, so the load per node does not grow with the cluster. Views still spread by gossip.
 """
 
 from __future__ import annotations
@@ -19,24 +18,24 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 
 ROUND_SECONDS = 10.0
-MAX_GREETINGS_PER_SECOND = 10.0  # that a master gets from all others together
+MAX_HEARTBEATS_PER_SECOND = 10.0  # that a master gets from all others together
 HELLO_SECONDS = 2.0  # deadline of one
 SMALL_CLUSTER = 8
 OTHERS_PER_ROUND = 2
-AT_ONCE = 32
+MAX_CONCURRENT = 32
 
 
 def round_seconds(nodes: int) -> float:
     """Time between a node's rounds in a cluster of so many."""
-    return max(ROUND_SECONDS, nodes / MAX_GREETINGS_PER_SECOND)
+    return max(ROUND_SECONDS, nodes / MAX_HEARTBEATS_PER_SECOND)
 
 
 class Heartbeat:
-    """One node's greetings.
+    """Sends this node's heartbeats.
 
     Args:
         links: By name, all peers.
-        facts: What this node says of itself.
+        facts: This node's facts.
     """
 
     def __init__(
@@ -56,14 +55,13 @@ class Heartbeat:
         self._turn: list[str] = []
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
         while True:
             await self.greet(self._next())
             await asyncio.sleep(self._round_seconds * random.uniform(0.75, 1.25))
 
     async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
-        """Greets these peers; those that answered. Their views are on the board then."""
-        gate = asyncio.Semaphore(AT_ONCE)
+        """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
+        gate = asyncio.Semaphore(MAX_CONCURRENT)
 
         async def one(name: str) -> str:
             async with gate:
@@ -77,19 +75,19 @@ class Heartbeat:
             cluster=self._cluster,
             facts=facts_to_wire(self._facts()),
             view=view_to_wire(
-                self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
+                self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
             ),
         )
         try:
-            greeting = await self._links[name].hello(request, timeout_seconds)
+            heartbeat = await self._links[name].hello(request, timeout_seconds)
         except ClusterError:
             return False  # the link says why
-        offer = greeting.offer
+        offer = heartbeat.offer
         leader_cache.offer(offer.view, offer.revision, offer.age_seconds, name)
         return True
 
     def _next(self) -> list[str]:
-        """Whom to greet in this round."""
+        """The peers to contact in this round."""
         if len(self._links) <= SMALL_CLUSTER:
             return list(self._links)
         if len(self._turn) < OTHERS_PER_ROUND:

@@ -1,4 +1,4 @@
-"""This node's part in the network of peers, put together: links, board, server, view stream, greetings."""
+"""Assembles this node's peer networking: links, leader cache, server, view stream and heartbeats."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings
 
 VOTER_BACKOFF_SECONDS = 1.0
-LONGEST_BACKOFF_SECONDS = 5.0
+MAX_BACKOFF_SECONDS = 5.0
 LISTEN_AGAIN_SECONDS = 2.0
 REACH_AGAIN_SECONDS = 0.2
 
@@ -38,9 +38,9 @@ class PeerNetwork:
 
     Args:
         settings: ``[cluster]``; its peers contain this node.
-        facts: What this node says of itself; role, epoch and master are filled in from ``leadership``.
+        facts: This node's facts; role, epoch and master are filled in from ``leadership``.
         host: Where to listen; default: this node's address in the settings.
-        greet_seconds: Between two rounds of greetings.
+        heartbeat_seconds: Between two heartbeat rounds.
 
     Attributes:
         leadership: Set by whoever runs the coordinator, for the facts.
@@ -55,7 +55,7 @@ class PeerNetwork:
         *,
         facts: Callable[[], NodeFacts] | None = None,
         host: str | None = None,
-        greet_seconds: float | None = None,
+        heartbeat_seconds: float | None = None,
         now: Callable[[], float] = boottime_seconds,
     ) -> None:
         self.settings = settings
@@ -76,9 +76,7 @@ class PeerNetwork:
                 peer.name,
                 security,
                 self.refusals,
-                longest_backoff_seconds=(
-                    VOTER_BACKOFF_SECONDS if peer.name in voters else LONGEST_BACKOFF_SECONDS
-                ),
+                max_backoff_seconds=(VOTER_BACKOFF_SECONDS if peer.name in voters else MAX_BACKOFF_SECONDS),
                 keepalive_seconds=(
                     LARGE_CLUSTER_KEEPALIVE_SECONDS
                     if len(settings.peers) > LARGE_CLUSTER
@@ -99,7 +97,7 @@ class PeerNetwork:
         self.hint = ""
         self.heartbeat = Heartbeat(
             settings.name, self.links, self.leader_cache, self.facts,
-            round_seconds=round_seconds(len(settings.peers)) if greet_seconds is None else greet_seconds,
+            round_seconds=round_seconds(len(settings.peers)) if heartbeat_seconds is None else heartbeat_seconds,
         )  # fmt: skip
         self._make_server = functools.partial(
             PeerServer,
@@ -120,14 +118,14 @@ class PeerNetwork:
         return self._make_server()
 
     async def run(self) -> None:
-        """Listens, follows the view and greets until it is cancelled."""
+        """Runs the server, the view stream and the heartbeats until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._serve())
             tasks.create_task(self.stream.run())
             tasks.create_task(self.heartbeat.run())
 
     async def close(self) -> None:
-        """Stops listening and hangs up. ``run`` has been cancelled before."""
+        """Stops listening and disconnects. ``run`` has been cancelled before."""
         await self.server.close()
         await close_all(list(self.links.values()))
 
@@ -142,7 +140,7 @@ class PeerNetwork:
         return await self.links[to].elect(message, timeout_seconds)
 
     async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
-        """Tells these peers the news and learns theirs; those that answered."""
+        """Exchanges facts and views with these peers. Returns those that replied."""
         return await self.heartbeat.greet(names, timeout_seconds)
 
     async def reach(self, name: str, seconds: float) -> bool:
@@ -159,13 +157,13 @@ class PeerNetwork:
         facts = self.links[name].facts
         return facts.uptime_seconds if facts is not None else 0.0
 
-    async def apply_plan(self, to: str, epoch: int, timeout_seconds: float) -> int:
+    async def take_over(self, to: str, epoch: int, timeout_seconds: float) -> int:
         """Makes a peer the master after this one; the new epoch.
 
         Raises:
             ClusterError: it refuses, or cannot be reached.
         """
-        return await self.links[to].apply_plan(epoch, timeout_seconds)
+        return await self.links[to].take_over(epoch, timeout_seconds)
 
     async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Has a peer start the MetaService that it will need as the next master; returns when it answers.
@@ -199,10 +197,10 @@ class PeerNetwork:
         """Who is probably the master, before any view says so."""
         if master != self.hint:
             self.hint = master
-            self.stream.look_again()
+            self.stream.wake()
 
     def contact(self, name: str) -> PeerContact:
-        """One peer, as its link sees it."""
+        """The last contact with a peer, and its problem if any."""
         link = self.links[name]
         last = link.last_contact_seconds
         return PeerContact(
@@ -215,7 +213,6 @@ class PeerNetwork:
     # -- what the daemon shows
 
     def facts(self) -> NodeFacts:
-        """What this node says of itself now."""
         leadership = self.leadership
         return dataclasses.replace(
             self._facts(),
@@ -235,7 +232,7 @@ class PeerNetwork:
         return {name: texts for name, texts in found.items() if texts}
 
     async def _serve(self) -> None:
-        """A node whose address is not there yet (boot) tries until it is."""
+        """Starts the server, retrying while the node's address is not up yet."""
         while not self._listening:
             try:
                 await self.server.start()

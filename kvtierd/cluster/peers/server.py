@@ -1,7 +1,7 @@
-"""The server that the other nodes of the cluster talk to, with the standard health service beside it.
+"""The gRPC server for peers, with the standard health service.
 
-It trusts nobody further than needed: only nodes that the settings list and the certificate names get in, messages,
-streams and calls are bounded, and a refusal is logged once per peer and cause.
+It accepts only configured nodes with a matching certificate, limits message size, streams and call rate, and logs a
+refusal once per peer and cause.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _log = structlog.get_logger(__name__)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HolderChange:
-    """What a master wants of a node: one more pool holder, or one that was added away.
+    """The master's request to add a pool holder, or to remove an added one.
 
     Attributes:
         sender: The master, as it says, and by its certificate.
@@ -84,18 +84,18 @@ class HolderChange:
 
 @dataclasses.dataclass(slots=True)
 class RpcHandlers:
-    """Who answers in this node; what is ``None`` is refused: this way of naming a master has no such thing."""
+    """The callbacks behind the RPCs. An RPC whose handler is ``None`` in this mode is refused."""
 
     facts: Callable[[], NodeFacts]
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
-    apply_plan: Callable[[str, int], Awaitable[int]] | None = None
+    take_over: Callable[[str, int], Awaitable[int]] | None = None
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
 
 
-class _Allowance:
-    """How many calls a peer may still make: so many at once, so many a second."""
+class _TokenBucket:
+    """Limits one peer's call rate."""
 
     def __init__(self, now: float) -> None:
         self._left, self._at = BURST_CALLS, now
@@ -109,8 +109,8 @@ class _Allowance:
         return True
 
 
-class _Arrivals(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not subscriptable when it runs
-    """Notices calls whose message never comes through: gRPC refuses a message that is too large before any of our code."""
+class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not subscriptable when it runs
+    """Counts calls whose request never arrives; gRPC rejects oversized messages without reporting them."""
 
     def __init__(self, refusals: Refusals) -> None:
         self._refusals = refusals
@@ -157,11 +157,11 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self._refusals = refusals
         self._handshakes = handshakes
         self._now = now
-        self._allowances: dict[str, _Allowance] = {}
+        self._buckets: dict[str, _TokenBucket] = {}
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
-        # The cluster's name and the digest are the elector's business: it answers why it does not count this vote.
+        # The cluster's name and the digest are checked by the elector: it answers why it does not count this vote.
         peer = await self._admit(context, request.sender)
         if self._handlers.elect is None:
             await self._refuse(context, peer, "no-elections", "this node takes no part in elections")
@@ -181,7 +181,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             facts, view = facts_from_wire(request.facts), view_from_wire(request.view)
         except ClusterError as error:
             await self._abort(context, peer, error)
-        self._links[peer].met(facts)
+        self._links[peer].record_contact(facts)
         self._leader_cache.offer(view, request.view.revision, request.view.age_seconds, peer)
         return pb.HelloReply(
             facts=facts_to_wire(self._handlers.facts()),
@@ -192,13 +192,11 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)
-        if self._handlers.apply_plan is None:
+        if self._handlers.take_over is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
-            # A caller that hangs up must not leave the new epoch half taken.
-            epoch = await asyncio.shield(
-                asyncio.ensure_future(self._handlers.apply_plan(peer, request.epoch))
-            )
+            # A cancelled call must not leave the transfer partially applied.
+            epoch = await asyncio.shield(asyncio.ensure_future(self._handlers.take_over(peer, request.epoch)))
         except KvtierError as error:
             return pb.TakeOverReply(**_refusal(error))
         return pb.TakeOverReply(epoch=epoch)
@@ -239,7 +237,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort(context, peer, error)
         try:
-            # A caller that hangs up must not leave it half done.
+            # A cancelled call must not leave the change partially applied.
             unit, memory_bytes = await asyncio.shield(
                 asyncio.ensure_future(self._handlers.change_holders(change))
             )
@@ -249,7 +247,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)
-        # Everybody's stream ends when the others' grow too many is no rule; each peer's own are bounded.
+        # Streams are limited per peer, so one peer cannot displace another's.
         over = asyncio.Event()
         mine = self.streams.setdefault(peer, [])
         mine.append(over)
@@ -257,7 +255,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             older.set()
         try:
             while not over.is_set():
-                posted = self._leader_cache.posted
+                entry = self._leader_cache.entry
                 try:
                     async with asyncio.timeout(SLOW_SECONDS):
                         await context.write(self._view())
@@ -266,8 +264,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                         peer, "slow", f"it has not taken a view for {SLOW_SECONDS:g} s; its stream is ended"
                     )
                     return
-                # Not all at the same moment: watchers that came at once would make a wave every few seconds.
-                await self._leader_cache.changed(posted, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
+                # Jitter, so that watchers that connected together are not served in bursts.
+                await self._leader_cache.changed(entry, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
         finally:
             mine.remove(over)
             if not mine:
@@ -276,13 +274,13 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     def _view(self) -> pb.View:
         leader_cache = self._leader_cache
         return view_to_wire(
-            self._cluster, leader_cache.newest, leader_cache.posted.revision, leader_cache.age_seconds()
+            self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
         )
 
-    # -- the door
+    # -- admission
 
     async def _admit(self, context: Context, claimed: str, cluster: str | None = None) -> str:
-        """The caller's name, or the end of the call."""
+        """Authenticates and rate-limits the caller. Returns its name or aborts the call."""
         self._handshakes.arrived(context.peer())
         try:
             peer = self._security.identify(context.auth_context(), claimed)
@@ -298,11 +296,11 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 context, peer, "cluster-differs", f"this node belongs to cluster {self._cluster}"
             )
         now = self._now()
-        if not self._allowances.setdefault(peer, _Allowance(now)).take(now):
+        if not self._buckets.setdefault(peer, _TokenBucket(now)).take(now):
             await self._refuse(
                 context, peer, "too-many-calls", "too many calls", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
-        self._links[peer].met()
+        self._links[peer].record_contact()
         return peer
 
     async def _refuse(
@@ -334,7 +332,7 @@ _WRONG = {
 
 
 class _Health(health_async.HealthServicer):  # type: ignore[misc]  # it has no types
-    """The standard service; whoever asks it has come to a call too."""
+    """The standard health service; its callers count as successful handshakes."""
 
     def __init__(self, handshakes: Handshakes) -> None:
         super().__init__()
@@ -355,7 +353,7 @@ def _refusal(error: KvtierError) -> dict[str, Any]:
 
 
 def _host(address: str) -> str:
-    """Of a caller's address as gRPC writes it, the part that stays the same when it calls again."""
+    """A gRPC peer address without its port."""
     return address.rpartition(":")[0] or address
 
 
@@ -388,7 +386,7 @@ class PeerServer:
         )
         self._server = grpc.aio.server(
             options=SERVER_OPTIONS,
-            interceptors=(_Arrivals(refusals),),
+            interceptors=(_UnreadCallDetector(refusals),),
             maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * len(links),
         )
         self._health = _Health(self.handshakes)

@@ -1,7 +1,7 @@
-"""How a node that is not the master follows the view: from the master if it can, otherwise from any peer that has it.
+"""Streams the cluster view to a follower, from the master or else from any peer.
 
-One stream at a time. When it ends the last view stays and grows old, and the next peer is tried: the master first,
-then voters, then anybody, each no sooner than its own back-off allows.
+One stream is open at a time. When it ends, the cached view ages and the next peer is tried: the master, then
+voters, then the rest, each with its own back-off.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from kvtierd.cluster.peers.link import Offer, PeerLink
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
 from kvtierd.errors import ClusterError
 
-STREAM_SECONDS = 600.0  # then it is opened anew; every call has a deadline
+STREAM_SECONDS = 600.0  # then it is reopened; every call has a deadline
 FIRST_BACKOFF_SECONDS = 0.2
-LONGEST_BACKOFF_SECONDS = 10.0
-IGNORANT_SECONDS = 2.0  # as long as no master is known no peer is watched for longer
-IDLE_SECONDS = 5.0  # looks again this often when nothing calls for it sooner
+MAX_BACKOFF_SECONDS = 10.0
+NO_MASTER_SECONDS = 2.0  # as long as no master is known no peer is watched for longer
+IDLE_SECONDS = 5.0  # polling interval when nothing wakes the loop
 
 
 class ViewStream:
@@ -65,12 +65,10 @@ class ViewStream:
         self.opened = 0
         leader_cache.listeners.append(self._wake.set)
 
-    def look_again(self) -> None:
-        """The hint has changed."""
+    def wake(self) -> None:
         self._wake.set()
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
         while True:
             target = "" if self._leader_cache.mine else self._choose()
             if target:
@@ -81,7 +79,7 @@ class ViewStream:
     # -- whom to watch
 
     def _master(self) -> str:
-        """Whom to watch rather than anybody else, as far as is known."""
+        """The likely master, which is the preferred source."""
         for name in (self._hint(), self._leader_cache.newest.master if self._leader_cache.newest else ""):
             if name in self._links:
                 return name
@@ -98,7 +96,7 @@ class ViewStream:
         return ""
 
     def _is_due(self, name: str) -> bool:
-        """It has not failed lately, or has been heard from since."""
+        """Whether the peer's back-off is over, or it has been in contact since the failure."""
         failed = self._failed_seconds.get(name)
         if failed is None or self._now() >= self._retry_seconds[name]:
             return True
@@ -110,15 +108,15 @@ class ViewStream:
             return IDLE_SECONDS
         return min(IDLE_SECONDS, max(0.05, min(self._retry_seconds.values()) - self._now()))
 
-    def _patience_seconds(self, target: str) -> float:
-        """How long to wait for word from ``target``: no longer than until the master may be tried again."""
+    def _read_timeout_seconds(self, target: str) -> float:
+        """The read timeout for ``target``, capped at the next retry of the master."""
         master = self._master()
         if master in {"", target} or self._is_due(master):
             return self._silence_seconds
         return min(self._silence_seconds, max(0.0, self._retry_seconds[master] - self._now()))
 
     def _should_move(self, target: str) -> bool:
-        """The master is somebody else and may be reachable, or is this node itself."""
+        """Whether to close this stream: this node is the master, or the master may be reachable."""
         if self._leader_cache.mine:
             return True
         master = self._master()
@@ -133,9 +131,9 @@ class ViewStream:
         opened_seconds = heard_seconds = self._now()
         try:
             while True:
-                ignorant = self._leader_cache.newest is None
+                no_master = self._leader_cache.newest is None
                 await self._sleep(
-                    min(self._patience_seconds(target), IGNORANT_SECONDS if ignorant else math.inf)
+                    min(self._read_timeout_seconds(target), NO_MASTER_SECONDS if no_master else math.inf)
                 )
                 if reading.done():
                     offer = reading.result()
@@ -147,7 +145,7 @@ class ViewStream:
                     # Even a view on which nothing changes comes every few seconds.
                     self._failed(target)
                     return
-                elif ignorant and self._now() - opened_seconds >= IGNORANT_SECONDS:
+                elif no_master and self._now() - opened_seconds >= NO_MASTER_SECONDS:
                     self._failed(target)  # it knows of no master either; somebody else may
                     return
                 if self._should_move(target):
@@ -181,7 +179,7 @@ class ViewStream:
         master = self._master()
         if master != self._last_master:
             self._last_master = master
-            self._failed_seconds.pop(master, None)  # whatever it was before, it is worth a try now
+            self._failed_seconds.pop(master, None)  # a new master is tried without back-off
 
     def _succeeded(self, target: str) -> None:
         self.source = target
@@ -190,6 +188,6 @@ class ViewStream:
 
     def _failed(self, target: str) -> None:
         failures = self._failures[target] = min(self._failures.get(target, 0) + 1, 10)
-        backoff = min(LONGEST_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)
+        backoff = min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)
         self._failed_seconds[target] = self._now()
         self._retry_seconds[target] = self._now() + backoff * random.uniform(0.5, 1.0)

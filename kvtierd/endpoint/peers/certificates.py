@@ -1,7 +1,7 @@
-"""TLS between endpoints: contexts from three PEM files, made anew when a file changes; why a handshake failed.
+"""TLS contexts for hops, reloaded when a PEM file changes, and classification of handshake errors.
 
-TLS 1.3 only, both sides with certificates, no resumption: a resumed session would not look at the certificate again.
-Names are checked by ``names.speaks_for`` after the handshake and not by ``ssl``: the asking side is named in the hello.
+TLS 1.3 with mutual authentication and without resumption, which would skip certificate verification. Names are
+checked after the handshake, because the connecting node names itself in the hello.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvtierd.endpoint.targets import HopTlsFiles
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
-LOOK_EVERY_SECONDS = 1.0
+RELOAD_INTERVAL_SECONDS = 1.0
 
 # OpenSSL's numbers for what is wrong with a certificate.
 _BY_VERIFY_CODE = {
@@ -57,7 +57,7 @@ class Certificates:
     """The contexts of this node.
 
     ``problem`` says why the files could not be read the last time, and is empty when they could; what was read before
-    that stays in use. Files are looked at once a second at most, when a connection is made.
+    that stays in use. Files are checked once a second at most, when a connection is made.
     """
 
     def __init__(self, files: HopTlsFiles) -> None:
@@ -65,18 +65,18 @@ class Certificates:
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._signature: object = None
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self.loaded_unix_seconds: float | None = None
         self.problem = ""
 
     def server(self) -> ssl.SSLContext:
         """For links that come in. Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read."""
-        self._look()
+        self._reload()
         return self._usable(self._server)
 
     def client(self) -> ssl.SSLContext:
         """For links that go out. Raises ``EndpointError`` as ``server`` does."""
-        self._look()
+        self._reload()
         return self._usable(self._client)
 
     def as_dict(self) -> dict[str, Any]:
@@ -92,11 +92,11 @@ class Certificates:
             )
         return context
 
-    def _look(self) -> None:
+    def _reload(self) -> None:
         now = time.monotonic()
-        if now - self._looked_at < LOOK_EVERY_SECONDS:
+        if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
             return
-        self._looked_at = now
+        self._checked_at = now
         try:
             signature = [
                 (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)

@@ -1,20 +1,22 @@
-"""What two endpoints say to each other before the bytes of a client pass. Pure.
+"""The handshake between two endpoints that precedes a client's bytes. Pure.
 
-One port for everything; ALPN ``kvtierd-hop/1``. The node whose client wants to reach the MetaService connects and
-sends one hello; the master's endpoint answers once and, unless the verdict is ``ACCEPTED``, closes. After that the
-connection carries exactly what the client and the MetaService (or its config store) say.
+All hops use one port, with ALPN ``kvtierd-hop/1``. The client's node connects and sends one hello. The master's
+endpoint replies once and closes unless the verdict is ``ACCEPTED``. After that the connection carries the traffic
+between the client and the MetaService (or its config store) unchanged.
 
-A hello is 152 bytes, big-endian: magic ``kvth``, version u8 (1), port u8 (1 meta, 2 config store), flags u16 (1: the
-client had joined before; 2: a question and no client), epoch u64, era u64, cluster and node as UTF-8 in 64 bytes each,
-padded with zeros. An answer is 32 bytes: magic ``kvta``, version u8, verdict u8, two bytes of zero, the answering side's
-epoch u64, life u64, era u64.
+A hello is 152 bytes, big-endian: magic ``kvth``, version u8 (1), port u8 (1 meta, 2 config store), flags u16 (1:
+the client had joined before; 2: a health check without a client), epoch u64, connection generation u64, cluster and
+node as UTF-8 in 64 zero-padded bytes each. A reply is 32 bytes: magic ``kvta``, version u8, verdict u8, two zero
+bytes, the replying side's epoch u64, instance id u64, connection generation u64.
 
-*Life* is another number for another MetaService process: lookups wait for a purge then. *Era* is another number after
-all links to the MetaService broke together (the master's endpoint was restarted, or cut them all). Why it counts,
-measured on MemCache 1.3.0: when the link of one process that brings memory breaks, the config store tells all others,
-and they let go of its memory for ever. If that process comes back, the MetaService places values in its memory that
-nobody can write or read, until the segment is full of them. With all links broken at once nobody is told, and
-everything goes on. So the hello names the era of such a process's last link, and within the same era it may not return.
+The *instance id* changes with the MetaService process; lookups then wait for a purge. The *connection generation*
+changes when all links to the MetaService break together (the master's endpoint restarted or cut them).
+
+Measured on MemCache 1.3.0: when one memory provider's link breaks, the config store notifies all other ranks, which
+release its memory permanently. If that process reconnects, the MetaService fills its segment with values that
+nobody can write or read. When all links break at once, nobody is notified and the pool keeps working. So the hello
+carries the generation of a provider's last link, and a provider that reconnects within the same generation is
+*fenced*.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ HELLO_BYTES = _HELLO.size
 ANSWER_BYTES = _ANSWER.size
 _HELLO_MAGIC = b"kvth"
 _ANSWER_MAGIC = b"kvta"
-_JOINED, _QUESTION = 1, 2
+_JOINED, _HEALTH_CHECK = 1, 2
 
 
 class Port(enum.IntEnum):
@@ -43,20 +45,20 @@ class Port(enum.IntEnum):
 
 
 class HopVerdict(enum.IntEnum):
-    """What the asked endpoint says. The names, in small letters, are the reasons in ``status``."""
+    """The result of a hello. The names, in lower case, are the reasons in ``status``."""
 
     ACCEPTED = 0
-    STALE_EPOCH = 1  # the asking side is behind
-    DEPOSED = 2  # the asked side is behind: it was master once
-    NOT_MASTER = 3  # it has no MetaService of its own, and never relays for a second time
+    STALE_EPOCH = 1  # the connecting side has an older epoch
+    DEPOSED = 2  # the accepting side is a former master
+    NOT_MASTER = 3  # it has no local MetaService, and hops are never chained
     META_GONE = 4  # it is master and its MetaService is gone
     META_SILENT = 5  # it is master and its MetaService does not answer, or was not asked yet
     OTHER_CLUSTER = 6
     UNKNOWN_PEER = 7  # not listed, or the certificate is somebody else's
-    NOT_ADMITTED = 8  # a newcomer, and survivors come first
+    NOT_ADMITTED = 8  # a new client, and survivors come first
     TOO_MANY = 9
     OTHER_VERSION = 10
-    LATE_RETURN = 11  # a process that brings memory, back in the same era
+    LATE_RETURN = 11  # a memory provider reconnecting in the same connection generation
 
     @property
     def reason(self) -> str:
@@ -70,28 +72,29 @@ class HopProtocolError(ValueError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hello:
-    """What the asking endpoint says of itself and of its client. ``era`` 0: nothing keeps this client from coming."""
+    """The connecting endpoint's request. With ``connection_generation`` 0 the client is never fenced."""
 
     port: Port
     epoch: int
     cluster: str
     node: str
-    era: int = 0
+    connection_generation: int = 0
     joined: bool = False
-    question: bool = False
+    health_check: bool = False
 
     def encode(self) -> bytes:
-        """152 bytes."""
-        flags = _JOINED * self.joined | _QUESTION * self.question
+        flags = _JOINED * self.joined | _HEALTH_CHECK * self.health_check
         names = self.cluster.encode(), self.node.encode()
-        return _HELLO.pack(_HELLO_MAGIC, VERSION, self.port, flags, self.epoch, self.era, *names)
+        return _HELLO.pack(
+            _HELLO_MAGIC, VERSION, self.port, flags, self.epoch, self.connection_generation, *names
+        )
 
     @classmethod
     def decode(cls, data: bytes) -> Hello:
         """Raises ``HopProtocolError``: ``not-hop``, ``other-version``."""
         if not _HELLO_MAGIC.startswith(data[:4]) or len(data) != HELLO_BYTES:
             raise HopProtocolError("not-hop")
-        _, version, port, flags, epoch, era, cluster, node = _HELLO.unpack(data)
+        _, version, port, flags, epoch, connection_generation, cluster, node = _HELLO.unpack(data)
         if version != VERSION:
             raise HopProtocolError("other-version")
         try:
@@ -100,9 +103,9 @@ class Hello:
                 epoch,
                 cluster.rstrip(b"\0").decode(),
                 node.rstrip(b"\0").decode(),
-                era=era,
+                connection_generation=connection_generation,
                 joined=bool(flags & _JOINED),
-                question=bool(flags & _QUESTION),
+                health_check=bool(flags & _HEALTH_CHECK),
             )
         except ValueError:
             raise HopProtocolError("not-hop") from None
@@ -110,28 +113,28 @@ class Hello:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HopReply:
-    """What the asked endpoint says: a verdict (a plain number if it is newer than this code), its epoch, life and era."""
+    """The reply to a hello. ``verdict`` is a plain number, since a newer peer may send an unknown one."""
 
     verdict: int
     epoch: int
-    life: int = 0
-    era: int = 0
+    instance_id: int = 0
+    connection_generation: int = 0
 
     def encode(self) -> bytes:
-        """32 bytes."""
-        return _ANSWER.pack(_ANSWER_MAGIC, VERSION, self.verdict, 0, self.epoch, self.life, self.era)
+        return _ANSWER.pack(
+            _ANSWER_MAGIC, VERSION, self.verdict, 0, self.epoch, self.instance_id, self.connection_generation
+        )
 
     @classmethod
     def decode(cls, data: bytes) -> HopReply:
         """Raises ``HopProtocolError``."""
         if len(data) != ANSWER_BYTES or not data.startswith(_ANSWER_MAGIC):
             raise HopProtocolError("not-hop")
-        _, _, verdict, _, epoch, life, era = _ANSWER.unpack(data)
-        return cls(verdict, epoch, life, era)
+        _, _, verdict, _, epoch, instance_id, connection_generation = _ANSWER.unpack(data)
+        return cls(verdict, epoch, instance_id, connection_generation)
 
     @property
     def reason(self) -> str:
-        """The verdict in words."""
         try:
             return HopVerdict(self.verdict).reason
         except ValueError:

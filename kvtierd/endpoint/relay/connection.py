@@ -28,38 +28,36 @@ class MetaConnection(ClientConnection):
         super().__init__(events)
         self.link: Link | None = None
 
-    def start_link(self, link: Link, server: ServerConnection | None, greeting: bytes) -> None:
-        """The handshake is done: ``greeting`` goes to the client, early bytes into the link."""
+    def start_link(self, link: Link, server: ServerConnection | None, handshake_reply: bytes) -> None:
+        """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link."""
         self.link, self.server = link, server
         link.client.attach(link, self._deliver)
-        self.transport.write(greeting[: framing.SERVER_HANDSHAKE_BYTES])
+        self.transport.write(handshake_reply[: framing.SERVER_HANDSHAKE_BYTES])
         self.run(link.deliver(link.client.take_carried()))
-        if len(greeting) > framing.SERVER_HANDSHAKE_BYTES:
-            self.run(link.server_data(greeting[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic()))
+        if len(handshake_reply) > framing.SERVER_HANDSHAKE_BYTES:
+            self.run(link.server_data(handshake_reply[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic()))
         if self.early:
             early = bytes(self.early)
             self.early.clear()
             self.run(link.client_data(early, time.monotonic()))
         if server is not None:
             server.begin()
-        self.regulate()
+        self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the client."""
         link, server = self.link, self.server
         if link is None:
             super().data_received(data)
             return
         if server is not None and link.passes_from_client(data):
-            server.write(data)  # on its way first, written down behind it
+            server.write(data)  # send first, account afterwards
             link.client_data(data, time.monotonic())
         else:
             self.run(link.client_data(data, time.monotonic()))
         if link.congested:
-            self.regulate()
+            self.update_flow_control()
 
     def server_data(self, data: bytes) -> None:
-        """Bytes from the MetaService."""
         link = self.link
         if link is None:
             return
@@ -69,7 +67,7 @@ class MetaConnection(ClientConnection):
         else:
             self.run(link.server_data(data, time.monotonic()))
         if not self.reading:
-            self.regulate()
+            self.update_flow_control()
 
     def server_gone(self) -> None:
         """The MetaService closed this connection."""
@@ -79,14 +77,12 @@ class MetaConnection(ClientConnection):
             self.run(self.link.server_lost(time.monotonic()))
 
     def eof_received(self) -> bool:
-        """The client closed."""
         self.ended = True
         if self.link is not None:
             self.run(self.link.client_lost())
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The client is gone."""
         if self.link is not None:
             self.run(self.link.client_lost())
         super().connection_lost(exc)
@@ -100,15 +96,14 @@ class MetaConnection(ClientConnection):
         blocked = self.write_paused or self.link.congested
         return not blocked and (self.server is None or not self.server.write_paused)
 
-    def cut(self, *, farewell: bool = False) -> None:
+    def cut(self, *, shutdown: bool = False) -> None:
         """Close in a quiet moment."""
         if self.link is None:
             self.transport.close()
         else:
-            self.run(self.link.cut(time.monotonic(), farewell=farewell))
+            self.run(self.link.cut(time.monotonic(), shutdown=shutdown))
 
     def tick(self, now: float) -> None:
-        """Time passed."""
         if self.link is not None:
             actions = self.link.tick(now)
             if actions:
@@ -116,7 +111,7 @@ class MetaConnection(ClientConnection):
                 if self.link.silent or isinstance(actions[0], DropServer):
                     self._events.backend_lost()
             if not self.reading:
-                self.regulate()
+                self.update_flow_control()
 
     def run(self, actions: list[Action]) -> None:
         """Carries out what the link decided."""
@@ -144,7 +139,7 @@ class MetaConnection(ClientConnection):
             case FinishClient():
                 if not self.transport.is_closing():
                     self.transport.write_eof()
-                self.regulate()
+                self.update_flow_control()
             case CloseClient(abort=True):
                 self.transport.abort()
             case CloseClient():

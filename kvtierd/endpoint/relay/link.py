@@ -7,18 +7,18 @@ States::
       +--cut--> LEAVING                       +--forced--> HOLDING (answers withheld)
       +--framing not understood--> PLAIN (bytes pass unchanged)
 
-A server that says nothing for a while, with calls on data in flight, is *silent*: the calls are answered with errors,
+A server that says nothing for a while, with data requests in flight, is *silent*: the calls are answered with errors,
 new ones at once as misses, and the connection is kept. When the server speaks again everything goes on; its answers
 to what was given up are dropped. The connection is given up only after a long silence, because a pool holder that loses
-it and comes back may not be taken back by the others (measured; see ``hop``).
+it and comes back may not be taken back by the others (measured; see ``peers.hop``).
 
 An ORPHAN keeps its client: every request is answered at once, so no caller blocks while the MetaService is
 away. Only when a MetaService is there again is the client sent to it, by closing the connection (clients
-dial again within milliseconds of a FIN and register anew). The close happens when the client is quiet. If it
+dial again within milliseconds of a FIN and register again). The close happens when the client is quiet. If it
 never is, answers are withheld until all of its threads wait for one; then comes the FIN, and the answers on the
 client's next connection: a thread that is woken at the very moment of the FIN may take a number for a request
 that never gets out (seen in 3 of 4 runs with four busy threads). What still slips through is caught twice:
-requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that never arrive (``Numbers``).
+requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that never arrive (``SequenceTracker``).
 """
 
 from __future__ import annotations
@@ -51,7 +51,6 @@ class Link:
     Args:
         client: the process, for its counters and carried answers.
         mode: the endpoint's mode; ``set_mode`` changes it.
-        rank: from the handshake; ``None`` for a client without one.
         connected: the handshake with the server is done. False makes an ORPHAN from birth, which exists only to
             deliver carried answers while there is no MetaService.
     """
@@ -77,8 +76,8 @@ class Link:
         self._settles_at: float | None = now + times.settle
         self._has_server = connected
         self._deliveries: list[bytes] = []
-        self._farewell = False
-        self._born_at = now
+        self._shutdown = False
+        self._created_at = now
         # Whether the numbers behind the last one were tried: only on a link that follows another, and not where
         # several processes may be behind one address.
         self._guessed = not (client.identity.is_process and client.numbers.next_ones())
@@ -93,8 +92,8 @@ class Link:
     # -- what the shell may ask ------------------------------------------------------------------
 
     @property
-    def hurried(self) -> bool:
-        """A deadline of milliseconds is running: tick often."""
+    def needs_fast_tick(self) -> bool:
+        """Whether a deadline of a few milliseconds is pending."""
         return (
             self._settles_at is not None
             or not self._guessed
@@ -114,7 +113,7 @@ class Link:
 
     @property
     def unfinished(self) -> bool:
-        """The client was given room or blobs, and has not said that it is done: it may be copying KV right now."""
+        """The client has begun a put or get and not completed it: it may be copying KV right now."""
         return self._begun_keys > 0
 
     @property
@@ -124,8 +123,8 @@ class Link:
 
     @property
     def congested(self) -> bool:
-        """The client asks more than is answered: stop reading from it for now."""
-        return self._flight.too_much
+        """Whether too many requests are pending, so that reading from the client must pause."""
+        return self._flight.over_limit
 
     @property
     def open(self) -> bool:
@@ -133,10 +132,9 @@ class Link:
         return self.state not in (LinkState.LEFT, LinkState.CLOSED)
 
     def passes_from_client(self, data: bytes) -> bool:
-        """``client_data(data)`` will answer exactly ``[SendServer(data)]``.
+        """Whether ``client_data(data)`` will return exactly ``[SendServer(data)]``.
 
-        So the shell may send first and tell the link behind it: what the link writes down about a frame is then not
-        on the way of the frame.
+        The caller may then send first, which keeps the bookkeeping off the latency path.
         """
         return (
             self.state is LinkState.RELAY
@@ -160,7 +158,6 @@ class Link:
     # -- events ----------------------------------------------------------------------------------
 
     def client_data(self, data: bytes, now: float) -> list[Action]:
-        """Bytes from the client."""
         self.client.counters.bytes_from_client += len(data)
         if self.state is LinkState.PLAIN:
             return [SendServer(data)]
@@ -170,7 +167,6 @@ class Link:
         return self._decode(self._from_client, data, self._client_frame, now)
 
     def server_data(self, data: bytes, now: float) -> list[Action]:
-        """Bytes from the MetaService."""
         if not self._has_server:
             return []
         self._heard_at = now
@@ -182,10 +178,10 @@ class Link:
         return self._decode(self._from_server, data, self._server_frame, now)
 
     def client_lost(self) -> list[Action]:
-        """The client closed or its connection broke.
+        """Handles the loss of the client.
 
-        What the MetaService has asked it and has no answer to is answered with errors: else the MetaService waits 60 s for
-        each, does not hear that the connection is gone, and hangs.
+        The MetaService's pending requests to it are answered with errors. Otherwise the MetaService waits 60 s for
+        each, misses the disconnect and hangs.
         """
         if self.state is LinkState.CLOSED:
             return []
@@ -214,12 +210,12 @@ class Link:
             self._enter(LinkState.ORPHAN, now)
         return [DropServer(), *self._answer_everything(framing.error_answer)]
 
-    def cut(self, now: float, *, farewell: bool = False) -> list[Action]:
-        """Send the client away so that it connects anew; in-flight requests get their answers first if they can.
+    def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
+        """Makes the client reconnect, after its in-flight requests are answered if possible.
 
-        ``farewell``: nobody will be here for its next connection, so every answer must go out on this one.
+        ``shutdown``: the endpoint is stopping, so every answer must be sent on this connection.
         """
-        self._farewell = farewell
+        self._shutdown = shutdown
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
@@ -247,7 +243,6 @@ class Link:
         return [self._to_client(answer)] if self.open else []
 
     def tick(self, now: float) -> list[Action]:
-        """Time passed."""
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
             self._settles_at = None
@@ -351,7 +346,7 @@ class Link:
 
     def _server_frame(self, frame: Frame, now: float) -> list[Action]:
         opcode, raw = frame.opcode, frame.raw
-        if self._flight.abandoned and self._flight.is_for_nobody(frame.sequence, opcode):
+        if self._flight.abandoned and self._flight.pop_abandoned(frame.sequence, opcode):
             return []
         keys = self.in_flight.pop((frame.sequence, opcode), None)
         if keys is None:
@@ -384,7 +379,7 @@ class Link:
             actions.append(SendClient(self._from_server.rest))
         return actions
 
-    # -- answers of our own ----------------------------------------------------------------------
+    # -- synthetic answers -----------------------------------------------------------------------
 
     def _notice_silence(self, now: float) -> list[Action]:
         quiet = now - self._heard_at
@@ -398,12 +393,12 @@ class Link:
         return self._send_answers(self._flight.give_up_calls(framing.error_answer))
 
     def _fill_gaps(self, now: float) -> list[Action]:
-        """Wakes callers whose requests never got out, see ``Numbers``."""
+        """Wakes callers whose requests never got out, see ``SequenceTracker``."""
         client = self.client
         if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
             return []
         numbers = client.numbers.take_missing(now - self._times.missing)
-        if not self._guessed and now - self._born_at > self._times.missing:
+        if not self._guessed and now - self._created_at > self._times.missing:
             self._guessed = True
             if not self.pending and now - self._client_spoke_at > self._times.missing / 2:
                 numbers += client.numbers.next_ones()  # perhaps quiet because its only thread is stuck
@@ -414,7 +409,7 @@ class Link:
     def _leave(self, now: float) -> list[Action]:
         """FIN, and the answers with it or on the client's next link."""
         self.client.detach(self)
-        if self._farewell or not self.client.identity.is_process:
+        if self._shutdown or not self.client.identity.is_process:
             actions = self._answer_everything(framing.miss_answer)
         else:
             actions = []

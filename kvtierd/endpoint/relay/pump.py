@@ -1,7 +1,6 @@
-"""Moves bytes: asyncio protocols that pump between a client and a MetaService or its config store.
+"""asyncio protocols that copy bytes between a client and a MetaService or its config store.
 
-Transports and protocols instead of streams: two callbacks a frame, no task switch. Back-pressure goes both
-ways: when one side cannot take more, reading from the other stops.
+Protocols cost two callbacks per frame and, unlike streams, no task switch. Back-pressure works in both directions.
 """
 
 from __future__ import annotations
@@ -10,13 +9,13 @@ import asyncio
 from typing import Protocol, cast
 
 from kvtierd.endpoint.clients import ClientProcess
-from kvtierd.endpoint.relay.greeting import StoreGreeting
+from kvtierd.endpoint.relay.store_handshake import StoreHandshake
 from kvtierd.memcache import framing
 
 EARLY_LIMIT_BYTES = 64 * 1024  # what a client may send before it is connected
 WRITE_HIGH_BYTES = 1024 * 1024
-GREETING_SETTLE_SECONDS = 0.02
-GREETING_LIMIT_SECONDS = 1.0
+HANDSHAKE_SETTLE_SECONDS = 0.02
+HANDSHAKE_LIMIT_SECONDS = 1.0
 
 _receive_buffer = memoryview(bytearray(256 * 1024))
 
@@ -32,23 +31,21 @@ class Receiver(asyncio.BufferedProtocol):
         return _receive_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """They are there."""
         self.data_received(bytes(_receive_buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
-        """The bytes, to keep."""
         raise NotImplementedError
 
 
 class ConnectionEvents(Protocol):
-    """Whom a connection tells what happened to it."""
+    """Callbacks for the lifecycle of a connection."""
 
     def opened(self, connection: ClientConnection) -> None:
-        """Accepted: start the door's work."""
+        """The connection was accepted and needs admission."""
         ...
 
     def gone(self, connection: ClientConnection) -> None:
-        """Over, once, at the end."""
+        """The connection has closed. Called once."""
         ...
 
     def backend_lost(self) -> None:
@@ -77,19 +74,17 @@ class ClientConnection(Receiver):
     # asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Accepted."""
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         self._events.opened(self)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the client."""
         if self.server is not None:
             self.server.write(data)
             return
         self.early += data
         self.early_arrived.set()
-        self.regulate()
+        self.update_flow_control()
 
     def eof_received(self) -> bool:
         """The client sends no more: what it sent is passed on, then both sides close."""
@@ -100,7 +95,6 @@ class ClientConnection(Receiver):
         return self.server is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Over."""
         self.ended = self.gone = True
         self.early_arrived.set()
         if self.server is not None:
@@ -109,23 +103,21 @@ class ClientConnection(Receiver):
         self._events.gone(self)
 
     def pause_writing(self) -> None:
-        """The client reads slowly."""
         self.write_paused = True
-        self.regulate()
+        self.update_flow_control()
         if self.server is not None:
-            self.server.regulate()
+            self.server.update_flow_control()
 
     def resume_writing(self) -> None:
-        """The client caught up."""
         self.write_paused = False
-        self.regulate()
+        self.update_flow_control()
         if self.server is not None:
-            self.server.regulate()
+            self.server.update_flow_control()
 
-    # for the other side and the door
+    # called by the server side and by admission
 
-    def regulate(self) -> None:
-        """Reads from the client or stops, as everything that must take its bytes can."""
+    def update_flow_control(self) -> None:
+        """Pauses or resumes reading from the client, for back-pressure."""
         wanted = self.wants_bytes() and not self.transport.is_closing()
         if wanted and not self.reading:
             self.transport.resume_reading()
@@ -147,20 +139,18 @@ class ClientConnection(Receiver):
             self.early.clear()
         if self.ended:
             server.finish()
-        self.regulate()
+        self.update_flow_control()
 
     def server_data(self, data: bytes) -> None:
-        """Bytes from the backend."""
         self.transport.write(data)
 
     def server_gone(self) -> None:
-        """The backend closed."""
         self.server = None
         self._events.backend_lost()
         self.transport.close()
 
-    def cut(self, *, farewell: bool = False) -> None:
-        """Close, so that the client connects anew. ``farewell``: this endpoint will not be there."""
+    def cut(self, *, shutdown: bool = False) -> None:
+        """Close, so that the client reconnects. ``shutdown``: this endpoint will not be there."""
         if self.server is not None:
             self.server.abort()
         self.transport.close()
@@ -175,9 +165,9 @@ class ServerConnection(Receiver):
         self.write_paused = False
         self.reading = True
         self._handshake: asyncio.Future[bytes] | None = None
-        self._greeting = bytearray()
+        self._handshake_reply = bytearray()
 
-    async def shake_hands(self, hello: bytes, timeout_seconds: float) -> bytes:
+    async def handshake(self, hello: bytes, timeout_seconds: float) -> bytes:
         """Sends the client's handshake; the server's two bytes, and whatever came with them.
 
         Raises:
@@ -189,45 +179,40 @@ class ServerConnection(Receiver):
             return await self._handshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Connected."""
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes from the backend."""
         if self._handshake is None:
             self._owner.server_data(data)
             return
-        self._greeting += data
-        if len(self._greeting) >= framing.SERVER_HANDSHAKE_BYTES and not self._handshake.done():
-            self._handshake.set_result(bytes(self._greeting))
+        self._handshake_reply += data
+        if len(self._handshake_reply) >= framing.SERVER_HANDSHAKE_BYTES and not self._handshake.done():
+            self._handshake.set_result(bytes(self._handshake_reply))
             self.transport.pause_reading()  # until the link is there
             self.reading = False
 
     def begin(self) -> None:
         """From now on bytes go to the owner."""
         self._handshake = None
-        self.regulate()
+        self.update_flow_control()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The backend is gone."""
         if self._handshake is not None and not self._handshake.done():
             self._handshake.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed"))
         elif self._owner.server is self:
             self._owner.server_gone()
 
     def pause_writing(self) -> None:
-        """The backend reads slowly."""
         self.write_paused = True
-        self._owner.regulate()
+        self._owner.update_flow_control()
 
     def resume_writing(self) -> None:
-        """The backend caught up."""
         self.write_paused = False
-        self._owner.regulate()
+        self._owner.update_flow_control()
 
-    def regulate(self) -> None:
-        """Reads from the backend or stops, as the client can take its bytes."""
+    def update_flow_control(self) -> None:
+        """Pauses or resumes reading from the backend, for back-pressure."""
         wanted = not self._owner.write_paused
         if self.transport.is_closing() or wanted == self.reading:
             return
@@ -252,7 +237,6 @@ class ServerConnection(Receiver):
             self.transport.close()
 
     def abort(self) -> None:
-        """Close at once."""
         self.transport.abort()
 
 
@@ -261,33 +245,32 @@ class StoreConnection(ClientConnection):
 
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
-        self._greeting: StoreGreeting | None = StoreGreeting()
+        self._handshake_reply: StoreHandshake | None = StoreHandshake()
 
     def attach(self, server: ServerConnection) -> None:
-        """A backend is there."""
         super().attach(server)
-        asyncio.get_running_loop().call_later(GREETING_LIMIT_SECONDS, self._greeting_over)
+        asyncio.get_running_loop().call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
 
     def server_data(self, data: bytes) -> None:
         """Bytes from the config store."""
-        greeting = self._greeting
-        if greeting is None:
+        handshake_reply = self._handshake_reply
+        if handshake_reply is None:
             super().server_data(data)
             return
-        was_answered = greeting.answered
-        now = greeting.feed(data)
+        was_answered = handshake_reply.answered
+        now = handshake_reply.feed(data)
         if now:
             self.transport.write(now)
-        if greeting.answered and not was_answered:
-            asyncio.get_running_loop().call_later(GREETING_SETTLE_SECONDS, self._greeting_over)
+        if handshake_reply.answered and not was_answered:
+            asyncio.get_running_loop().call_later(HANDSHAKE_SETTLE_SECONDS, self._finish_handshake)
 
     def server_gone(self) -> None:
         """The config store closed: nothing is kept back any more."""
-        self._greeting_over()
+        self._finish_handshake()
         super().server_gone()
 
-    def _greeting_over(self) -> None:
-        greeting, self._greeting = self._greeting, None
-        rest = greeting.finish() if greeting is not None else b""
+    def _finish_handshake(self) -> None:
+        handshake_reply, self._handshake_reply = self._handshake_reply, None
+        rest = handshake_reply.finish() if handshake_reply is not None else b""
         if rest and not self.transport.is_closing():
             self.transport.write(rest)
