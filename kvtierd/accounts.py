@@ -8,7 +8,7 @@ import stat
 import sys
 
 from kvtierd.errors import HostError
-from kvtierd.openat import way_to
+from kvtierd.openat import stat_components
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def find_account(user: str) -> Account:
     return Account(entry.pw_name, entry.pw_uid, entry.pw_gid, groups)
 
 
-def given_to(user: str | None) -> Account | None:
+def file_owner(user: str | None) -> Account | None:
     """The owner for the files of a unit of this user; ``None`` (no chown) for root, or if we are not root.
 
     Raises:
@@ -71,8 +71,8 @@ def runs_as(program: str, user: str | None = None) -> Account | None:
         HostError: ``host.no-user``.
     """
     if os.geteuid() != 0 or user is not None or "/" not in program or program == sys.executable:
-        return given_to(user)
-    owner_uid = next((component.st_uid for component in way_to(program) if component.st_uid), 0)
+        return file_owner(user)
+    owner_uid = next((component.st_uid for component in stat_components(program) if component.st_uid), 0)
     try:
         return find_account(str(owner_uid)) if owner_uid else None
     except HostError:  # files of another host or from outside of a container
@@ -81,7 +81,7 @@ def runs_as(program: str, user: str | None = None) -> Account | None:
 
 def who_can_change(program: str) -> str:
     """The first party other than root that can write to a program or a directory on its path; "" if none."""
-    for component in way_to(program):
+    for component in stat_components(program):
         if component.st_uid:
             return f"user {component.st_uid}"
         if component.st_mode & 0o002 and not component.st_mode & stat.S_ISVTX:

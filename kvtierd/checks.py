@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 from kvtierd.errors import KvtierError, PluginError
-from kvtierd.foreign import ForeignCalls
+from kvtierd.foreign import DeadlineCalls
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
@@ -128,7 +128,7 @@ class CheckContext:
         self.now_unix = now_unix
         self._take_inventory, self._make_plan = inventory, plan
         self._cache: dict[object, asyncio.Future[Any]] = {}
-        self._blocking_calls = ForeignCalls()
+        self._blocking_calls = DeadlineCalls()
 
     def read(self, name: str) -> str:
         """A file's text, as ``HostView.read``. Raises ``CannotTellError``."""

@@ -41,7 +41,7 @@ from kvtierd.node.restarts import Restarter
 from kvtierd.node.state import Node
 from kvtierd.node.tier_monitor import TierMonitor
 from kvtierd.node.verbs.service import NodeVerbs
-from kvtierd.observe.engines import EngineObserver
+from kvtierd.observe.engines import EngineScraper
 from kvtierd.observe.logs.engine_lines import LineObserver
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
@@ -115,7 +115,7 @@ class NodeDaemon:
             backend=backend,
             backend_note=choice.note,
             supervisor=supervisor,
-            observer=EngineObserver(fetch_text),
+            observer=EngineScraper(fetch_text),
             lines=LineObserver(backend.follow),
             detached=DetachedEngines(Path(settings.paths.state) / L3_DETACHED.name, events.damaged),
             adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
@@ -200,7 +200,7 @@ class NodeDaemon:
         if node.settings.daemon.stop_units_on_exit and node.planned:
             looping = asyncio.create_task(self._loop_while_stopping())
             with contextlib.suppress(KvtierError):
-                await self._verbs.stop_all(STOP_ALL_SECONDS, remember=False)
+                await self._verbs.stop_all(STOP_ALL_SECONDS, persist=False)
             looping.cancel()
         self._restarter.cancel()
         for task in self._tasks:

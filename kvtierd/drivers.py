@@ -11,7 +11,7 @@ from typing import Any
 
 from packaging.version import InvalidVersion, Version
 
-from kvtierd.foreign import ForeignCalls
+from kvtierd.foreign import DeadlineCalls
 from kvtierd.plan.engine import (
     EngineContext,
     EngineDriver,
@@ -64,7 +64,7 @@ class BoundedDriver:
         PluginError: ``plugin.hangs``, from any method; else what the driver raises.
     """
 
-    def __init__(self, driver: EngineDriver, calls: ForeignCalls, *, seconds: float = CALL_SECONDS) -> None:
+    def __init__(self, driver: EngineDriver, calls: DeadlineCalls, *, seconds: float = CALL_SECONDS) -> None:
         self._driver = driver
         self._calls = calls
         self._seconds = seconds

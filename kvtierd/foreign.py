@@ -26,7 +26,7 @@ class _CallResult(NamedTuple, Generic[T]):
     error: BaseException | None
 
 
-class ForeignCalls:
+class DeadlineCalls:
     """Runs calls with a deadline and tracks the hung ones by key."""
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class ForeignCalls:
         return PluginError(f"{key} has not come back within {seconds:g} s", code="plugin.hangs")
 
 
-def told_of(error: BaseException) -> str:
+def describe_exception(error: BaseException) -> str:
     """An exception as a message, prefixed with its type unless it is a ``KvtierError``."""
     return error.message if isinstance(error, KvtierError) else f"{type(error).__name__}: {error}"
 

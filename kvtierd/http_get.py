@@ -51,7 +51,7 @@ async def http_get(
     url: str,
     *,
     timeout_seconds: float = 2.0,
-    most_body_bytes: int = MAX_BODY_BYTES,
+    max_body_bytes: int = MAX_BODY_BYTES,
     body_of_status: int | None = None,
     method: str = "GET",
     json_body: Any = None,
@@ -63,7 +63,7 @@ async def http_get(
     Args:
         url: ``http://HOST:PORT/PATH``, already quoted; ``https://`` with ``tls``, and only with it.
         timeout_seconds: The limit of the whole call, from connecting to the last byte.
-        most_body_bytes: A longer body is an error.
+        max_body_bytes: A longer body is an error.
         body_of_status: Read the body only of an answer with this status; ``None``: of any.
         bearer: A key for ``Authorization: Bearer``: letters, digits and ``._~+/=-``. It never appears in errors.
 
@@ -80,7 +80,7 @@ async def http_get(
             try:
                 writer.write(_request(method, path, authority, json_body, bearer))
                 await writer.drain()
-                return await _read_response(reader, most_body_bytes, body_of_status)
+                return await _read_response(reader, max_body_bytes, body_of_status)
             finally:
                 writer.transport.abort()
     except TimeoutError as error:
@@ -171,7 +171,7 @@ def _split(url: str, scheme: str) -> tuple[str, int, str, str]:
 
 
 async def _read_response(
-    reader: asyncio.StreamReader, most_body_bytes: int, body_of_status: int | None
+    reader: asyncio.StreamReader, max_body_bytes: int, body_of_status: int | None
 ) -> HttpAnswer:
     head = await reader.readuntil(b"\r\n\r\n")
     status_line, *lines = head.decode("latin-1").rstrip("\r\n").split("\r\n")
@@ -185,25 +185,25 @@ async def _read_response(
         (name.strip().lower(), value.strip()) for name, _, value in (line.partition(":") for line in lines)
     ]
     if any(name == "transfer-encoding" and value.lower() == "chunked" for name, value in fields):
-        return HttpAnswer(int(code), await _read_chunks(reader, most_body_bytes))
+        return HttpAnswer(int(code), await _read_chunks(reader, max_body_bytes))
     lengths = {value for name, value in fields if name == "content-length"}
     if not lengths:
-        return HttpAnswer(int(code), await _read_to_end(reader, most_body_bytes))
+        return HttpAnswer(int(code), await _read_to_end(reader, max_body_bytes))
     length = lengths.pop()
     if lengths or not (length.isascii() and length.isdigit()):
         raise ValueError(f"Content-Length is {length[:40]!r}")
-    _check_length(int(length), most_body_bytes)
+    _check_length(int(length), max_body_bytes)
     return HttpAnswer(int(code), await reader.readexactly(int(length)))
 
 
-async def _read_chunks(reader: asyncio.StreamReader, most_body_bytes: int) -> bytes:
+async def _read_chunks(reader: asyncio.StreamReader, max_body_bytes: int) -> bytes:
     body = bytearray()
     while True:
         line = await reader.readuntil(b"\r\n")
         size = int(line.split(b";")[0], 16)
         if size < 0:
             raise ValueError("a chunk has a negative size")
-        _check_length(len(body) + size, most_body_bytes)
+        _check_length(len(body) + size, max_body_bytes)
         if size == 0:
             return bytes(body)  # trailers are of no interest, and the connection is not used again
         body += await reader.readexactly(size)
@@ -211,14 +211,14 @@ async def _read_chunks(reader: asyncio.StreamReader, most_body_bytes: int) -> by
             raise ValueError("a chunk is longer than its size")
 
 
-async def _read_to_end(reader: asyncio.StreamReader, most_body_bytes: int) -> bytes:
+async def _read_to_end(reader: asyncio.StreamReader, max_body_bytes: int) -> bytes:
     body = bytearray()
     while block := await reader.read(65536):
         body += block
-        _check_length(len(body), most_body_bytes)
+        _check_length(len(body), max_body_bytes)
     return bytes(body)
 
 
-def _check_length(length: int, most_body_bytes: int) -> None:
-    if length > most_body_bytes:
-        raise ValueError(f"the body has {length} bytes or more; the limit is {most_body_bytes}")
+def _check_length(length: int, max_body_bytes: int) -> None:
+    if length > max_body_bytes:
+        raise ValueError(f"the body has {length} bytes or more; the limit is {max_body_bytes}")

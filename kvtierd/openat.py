@@ -41,7 +41,7 @@ def strict_opener(path: str, flags: int) -> int:
     return opener(path, flags | os.O_NOFOLLOW)
 
 
-def way_to(path: str) -> list[os.stat_result]:
+def stat_components(path: str) -> list[os.stat_result]:
     """The ``stat`` of each existing component of a path, including the directories that symlinks pass through."""
     visited: list[os.stat_result] = []
     with contextlib.suppress(OSError):

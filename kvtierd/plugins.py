@@ -15,7 +15,7 @@ import pluggy
 from kvtierd import hookspecs
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
-from kvtierd.foreign import ForeignCalls, told_of
+from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineDriver
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ DRIVER_MEMBERS = (
 MEMBERS_SINCE: dict[str, int] = {}
 LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
 # Process-wide, so that a hung plugin costs one thread however often it is loaded.
-_CALLS = ForeignCalls()
+_CALLS = DeadlineCalls()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
             if duplicates:
                 raise PluginError(f"the driver {duplicates[0]!r} is already brought by another plugin")
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
-            plugins.append(dataclasses.replace(info, problem=told_of(error)))
+            plugins.append(dataclasses.replace(info, problem=describe_exception(error)))
             continue
         checks += plugin_checks
         drivers.update({name: driver for name, (driver, _) in found.items()})

@@ -40,7 +40,7 @@ def read_secret(path: str) -> str:
     return words[-1]
 
 
-def kept_secret(path: str, before: str, after: str) -> str | None:
+def existing_secret(path: str, before: str, after: str) -> str | None:
     """The secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
     try:
         text = _read(path)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import ADJUSTMENTS
 
@@ -17,12 +17,12 @@ def adjustments_file(state: Path, warn: Callable[[str], object] = lambda _: None
 
 def read_adjustments(file: StateFile) -> Adjustments:
     """The stored adjustments. An unusable file counts as empty, so the settings apply."""
-    return file.load(Adjustments.from_stored, NOTHING)
+    return file.load(Adjustments.from_stored, NO_ADJUSTMENTS)
 
 
 def write_adjustments(file: StateFile, adjustments: Adjustments) -> None:
     """Stores them durably. Raises ``StateError``."""
-    if adjustments == NOTHING:
+    if adjustments == NO_ADJUSTMENTS:
         file.remove()
     else:
         file.write(adjustments.model_dump(mode="json"))

@@ -244,7 +244,7 @@ class Executor:
             except KvtierError as error:
                 raise UndoneError(describe_error(error)) from error
         with _remote_errors(action.node):
-            return await self._actions.holder_elsewhere(
+            return await self._actions.change_remote_holder(
                 action.node, f"add-{proposal.id}", proposal.reason, add_bytes=action.bytes
             )
 
@@ -252,7 +252,7 @@ class Executor:
         if action.node == self._actions.node:
             return await self._holders.remove(action.unit)
         with _remote_errors(action.node):
-            return await self._actions.holder_elsewhere(
+            return await self._actions.change_remote_holder(
                 action.node, f"remove-{proposal.id}-{action.unit}", proposal.reason, remove_unit=action.unit
             )
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from kvtierd.act.interface import ActionInterface, PartiallyAppliedError, describe_error
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.plan.adjustments import ADDED, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, AddedHolder, Adjustments
 from kvtierd.plan.units import pool_id
 from kvtierd.quantities import format_size
 
@@ -96,7 +96,7 @@ class Holders:
             if holder is None:
                 raise ActionError(
                     f"{unit} is no pool holder that kvtierd has added",
-                    hint=f"only units named {pool_id(ADDED)}N are; the others are in the settings",
+                    hint=f"only units named {pool_id(ADDED_HOLDER_PREFIX)}N are; the others are in the settings",
                     code="act.not-added",
                 )
             memory_bytes = self._actions.planned_bytes(unit) or holder.dram_bytes
@@ -127,7 +127,7 @@ class Holders:
             await asyncio.sleep(POLL_SECONDS)
 
 
-class Requests:
+class HolderRequests:
     """Executes the master's holder requests idempotently: a repeated token gets the first result."""
 
     MAX_KEPT = 32

@@ -84,7 +84,7 @@ class ActionInterface(Protocol):
         """Empties the pool; the seconds it took."""
         ...
 
-    async def holder_elsewhere(
+    async def change_remote_holder(
         self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
     ) -> tuple[str, int]:
         """Asks another node to add or remove a holder (master only). Returns its unit id and size."""

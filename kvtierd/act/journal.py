@@ -128,7 +128,7 @@ class ActionJournal:
         """Entries and changes of entries that were lost."""
         self.set_aside: Path | None = None
         """The new name of a damaged file."""
-        self.cut_off: tuple[JournaledAction, ...] = ()
+        self.interrupted: tuple[JournaledAction, ...] = ()
         """Actions that were still running when the previous process ended."""
         self._node = node
         self._kept_rows = kept_rows
@@ -342,7 +342,7 @@ class ActionJournal:
             rows = self._db.execute(
                 f"SELECT {_COLUMNS} FROM actions WHERE state = 'under way' ORDER BY id"  # noqa: S608 - our own names
             ).fetchall()
-            self.cut_off = tuple(_entry(row) for row in rows)
+            self.interrupted = tuple(_entry(row) for row in rows)
             with self._db:
                 self._db.execute(
                     "UPDATE actions SET state = 'half done', outcome = 'kvtierd ended while this was under way'"

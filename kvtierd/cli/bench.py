@@ -136,7 +136,7 @@ def run(
         trace_block_tokens=trace_block,
         chars_per_token=chars_per_token,
         extra=_fields(extra),
-        tell_seconds=0.5 if shown.terminal else 10.0,
+        progress_seconds=0.5 if shown.terminal else 10.0,
     )
     key = read_api_key(api_key_file)
     target = _target(url, engine, metrics_url, engine_kind, settings, socket)
@@ -348,7 +348,7 @@ def compare(
     need("matplotlib", "draw the report's plots")  # before the engine is restarted for nothing
     load = _load(model, concurrency, max_tokens, rate, None, 1, 1.0, 0, api, False, None, timeout, None)
     shown = progress(quiet=as_json)
-    request = RunRequest(dataset, output, load, limit=limit, tell_seconds=0.5 if shown.terminal else 10.0)
+    request = RunRequest(dataset, output, load, limit=limit, progress_seconds=0.5 if shown.terminal else 10.0)
     key = read_api_key(api_key_file)
     comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready)
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C: the settings are put back

@@ -16,7 +16,7 @@ from kvtierd.cli.common import JsonOption, print_json, print_text
 from kvtierd.errors import UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.workload.dataset.convert import Converted, FileProgress
+    from kvtierd.workload.dataset.convert import ConversionResult, FileProgress
 
 dataset_app = typer.Typer(
     help="Make test sets of long documents and conversations.",
@@ -163,7 +163,7 @@ def sample(
         print_text(f"{output}: {records:,} records of {min_length:,} to {max_length:,} words")
 
 
-def _show(result: Converted, output: Path, repeat: int, unit: str) -> None:
+def _show(result: ConversionResult, output: Path, repeat: int, unit: str) -> None:
     print_text(
         f"{result.selected:,} records chosen, lengths {result.shortest:g} to {result.longest:g} ({unit})"
     )

@@ -21,7 +21,7 @@ from kvtierd.control.messages import message_dict
 
 if TYPE_CHECKING:
     from kvtierd.checks import Daemon
-    from kvtierd.doctor.run import Examined
+    from kvtierd.doctor.run import CheckResult
 
 DAEMON_SECONDS = 1.5
 _WORDS = {"ok": "ok", "note": "note", "unknown": "?", "warn": "WARN", "fail": "FAIL"}
@@ -63,7 +63,7 @@ def doctor(
     if known_issues:
         _show_known_issues(as_json)
         return
-    from kvtierd.doctor.admission import admit
+    from kvtierd.doctor.context import build_context
     from kvtierd.doctor.registry import all_checks, chosen
     from kvtierd.doctor.run import examine
     from kvtierd.plugins import load_plugins
@@ -71,7 +71,7 @@ def doctor(
     plugins = load_plugins()
     checks = chosen(all_checks(plugins), only or ())
     file, named = settings_path(settings)
-    context = admit(
+    context = build_context(
         plugins,
         root=root.absolute(),
         settings_file=file if named or (root == Path("/") and file.exists()) else None,
@@ -93,7 +93,7 @@ def doctor(
 def _ask_daemon(settings: Path | None) -> Daemon | None:
     """Status and peers of the local daemon; ``None`` if there is none or it does not answer in time."""
     from kvtierd.control.client import ControlClient
-    from kvtierd.doctor.admission import Answers
+    from kvtierd.doctor.context import DaemonReport
     from kvtierd.errors import KvtierError
 
     try:
@@ -101,13 +101,13 @@ def _ask_daemon(settings: Path | None) -> Daemon | None:
         if not path.exists():
             return None
         with ControlClient(path, call_seconds=DAEMON_SECONDS) as client:
-            return Answers(message_dict(client.status()), message_dict(client.peers()))
+            return DaemonReport(message_dict(client.status()), message_dict(client.peers()))
     except (KvtierError, OSError):
         return None
 
 
 def _show_known_issues(as_json: bool) -> None:
-    from kvtierd.doctor.known_issues import WORDS, known_issues
+    from kvtierd.doctor.known_issues import CONDITIONS, known_issues
 
     issues = known_issues()
     if as_json:
@@ -126,7 +126,7 @@ def _show_known_issues(as_json: bool) -> None:
     for issue in issues:
         lines = [styled(issue.title, style=_STYLES[issue.severity])]
         if issue.when:
-            lines.append(styled(f"if {', '.join(WORDS[word] for word in issue.when)}", style="dim"))
+            lines.append(styled(f"if {', '.join(CONDITIONS[word] for word in issue.when)}", style="dim"))
         handled = "; kvtierd works around it" if issue.handled else ""
         lines += [
             styled(issue.advice),
@@ -138,7 +138,7 @@ def _show_known_issues(as_json: bool) -> None:
     console.print(f"{len(issues)} known issues")
 
 
-def _show(examined: tuple[Examined, ...], *, everything: bool, hints: bool) -> None:
+def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -> None:
     from rich.padding import Padding
 
     from kvtierd.checks import SEVERITIES

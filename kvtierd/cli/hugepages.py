@@ -51,11 +51,11 @@ def hugepages(
 def _show(settings: Any) -> tuple[dict[str, Any], str]:
     from kvtierd.host.memory import read_pools
     from kvtierd.host.view import HostView
-    from kvtierd.provision.carry_out import hugepage_keeper
+    from kvtierd.provision.carry_out import hugepage_manager
 
     pools = read_pools(HostView())
     # A read-only command must not create the state directory.
-    raised = hugepage_keeper(settings, warn).raised() if Path(settings.paths.state).is_dir() else ()
+    raised = hugepage_manager(settings, warn).raised() if Path(settings.paths.state).is_dir() else ()
     answer = {
         "pools": [
             {"page_size_bytes": p.page_size_bytes, "total_pages": p.total_pages, "free_pages": p.free_pages}
@@ -81,7 +81,7 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
 
     from kvtierd.errors import PlanError
     from kvtierd.plugins import load_plugins
-    from kvtierd.provision.carry_out import hugepage_keeper
+    from kvtierd.provision.carry_out import hugepage_manager
     from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
     from kvtierd.provision.host_plan import plan_this_host
     from kvtierd.provision.witness import is_witness
@@ -102,7 +102,7 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
             "complete": True,
         }, "the plan needs no hugepages"
     Path(settings.paths.state).mkdir(parents=True, exist_ok=True)
-    report = hugepage_keeper(settings, warn).reserve(plan.hugepages)
+    report = hugepage_manager(settings, warn).reserve(plan.hugepages)
     text = report.text(plan.pool.dram_bytes_per_provider or None)
     return {
         "asked_pages": report.asked_pages,
@@ -115,9 +115,9 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
 
 
 def _release(settings: Any) -> tuple[dict[str, Any], str]:
-    from kvtierd.provision.carry_out import hugepage_keeper
+    from kvtierd.provision.carry_out import hugepage_manager
 
     if not Path(settings.paths.state).is_dir():
         return {"given_back_bytes": 0, "still_in_use_bytes": 0}, "kvtierd has reserved nothing here"
-    report = hugepage_keeper(settings, warn).release()
+    report = hugepage_manager(settings, warn).release()
     return report.model_dump(), report.text()

@@ -208,9 +208,9 @@ def _figures(
     block_size: int | None,
 ) -> list[TokenFigure]:
     """Bytes per token according to each given source."""
-    from kvtierd.workload.sizing.ask import ask_config, ask_log, ask_metrics
+    from kvtierd.workload.sizing.ask import read_config_figure, read_log_figure, read_metrics_figure
     from kvtierd.workload.sizing.figures import TokenFigure
-    from kvtierd.workload.sizing.from_config import Spread
+    from kvtierd.workload.sizing.from_config import Parallelism
 
     if bytes_per_token is not None and gb_per_1k is not None:
         raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
@@ -234,11 +234,11 @@ def _figures(
             )
         drivers = load_plugins().drivers
         if log is not None:
-            found.append(ask_log(log, drivers, cards=cards or tp * pp, block_tokens=block_size))
+            found.append(read_log_figure(log, drivers, cards=cards or tp * pp, block_tokens=block_size))
         if metrics is not None:
-            found.append(ask_metrics(metrics, drivers, cards=cards or tp * pp, replicas=dp))
+            found.append(read_metrics_figure(metrics, drivers, cards=cards or tp * pp, replicas=dp))
     if config is not None:
-        found.append(ask_config(config, spread=Spread(tp, pp, dp), dtype=dtype))
+        found.append(read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype))
     if not found:
         raise UsageError(
             "nothing to size by",

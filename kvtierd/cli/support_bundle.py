@@ -34,14 +34,14 @@ def support_bundle(
     Engines' logs may hold prompts: read the listing, and the file, before you send it.
     JSON: output, size_bytes, files [{name, size_bytes, problem}], note (what may still be in it).
     """
-    from kvtierd.doctor.admission import admit
     from kvtierd.doctor.bundle import PROMPTS, write_bundle
+    from kvtierd.doctor.context import build_context
     from kvtierd.doctor.registry import all_checks
     from kvtierd.plugins import load_plugins
 
     plugins = load_plugins()
     file, named = settings_path(settings)
-    context = admit(plugins, settings_file=file if named or file.exists() else None)
+    context = build_context(plugins, settings_file=file if named or file.exists() else None)
     where = output or Path(time.strftime("kvtierd-support-%Y%m%d-%H%M%S.tar.gz"))
     with connect(settings, socket) as client:
         bundle = asyncio.run(write_bundle(where, context, all_checks(plugins), client))

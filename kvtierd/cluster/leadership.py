@@ -105,7 +105,7 @@ class Coordinator(Protocol):
         """
         ...
 
-    def set_fit(self, eligible: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Whether this node may become the master; a witness, a node without a MetaService and a paused one may not."""
         ...
 

@@ -38,14 +38,14 @@ class EndpointSample:
         target: The node whose MetaService it relays to; "" for none.
         mode: "serve", "quiesce", "recover".
         admission: "all" or "survivors".
-        life: Instance id of the MetaService it reaches; "" for none.
+        instance_id: Instance id of the MetaService it reaches; "" for none.
     """
 
     epoch: int = 0
     target: str = ""
     mode: str = "serve"
     admission: str = "all"
-    life: str = ""
+    instance_id: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -204,7 +204,7 @@ def _tier_state(seen: ReconcileInput) -> str:
         up = seen.meta.ready and seen.tier_state == "down" and not seen.handing_over
         return "meta_up" if up else seen.tier_state
     pointed = endpoint is not None and (endpoint.epoch, endpoint.target) == (seen.leadership.epoch, seen.node)
-    answers = pointed and endpoint is not None and (endpoint.life or seen.meta.ready)
+    answers = pointed and endpoint is not None and (endpoint.instance_id or seen.meta.ready)
     return "meta_up" if answers and seen.tier_state == "down" and not seen.handing_over else seen.tier_state
 
 
@@ -220,7 +220,7 @@ def _served_instance_id(seen: ReconcileInput) -> str:
         and endpoint.mode == "serve"
         and endpoint.admission == "all"
     )
-    return endpoint.life if opened and endpoint is not None else ""
+    return endpoint.instance_id if opened and endpoint is not None else ""
 
 
 def _follower_actions(seen: ReconcileInput) -> list[ReconcileAction]:
@@ -248,7 +248,7 @@ def _follower_actions(seen: ReconcileInput) -> list[ReconcileAction]:
     elif (
         view.epoch == endpoint.epoch
         and (endpoint.mode == "recover" or endpoint.admission == "survivors")
-        and view.served_life == endpoint.life != ""
+        and view.served_life == endpoint.instance_id != ""
     ):
         found.append(OpenEndpoint())
     return found

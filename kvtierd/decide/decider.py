@@ -14,7 +14,7 @@ from typing import Any
 
 from kvtierd.decide.finding import Finding, Rule, State
 from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.limits import Advised, Circumstances, Limits
+from kvtierd.decide.limits import Advised, DecisionContext, Limits
 from kvtierd.decide.proposals import (
     Proposal,
     proposal_from_json,
@@ -73,9 +73,9 @@ class Decider:
         self._history = ActionHistory()
         self._explained: tuple[Explanation, ...] = ()
 
-    def step(self, snapshot: Snapshot, context: Circumstances | None = None) -> tuple[Proposal, ...]:
+    def step(self, snapshot: Snapshot, context: DecisionContext | None = None) -> tuple[Proposal, ...]:
         """The proposals that fire now, advice included, the most urgent first."""
-        context = context or Circumstances()
+        context = context or DecisionContext()
         now = snapshot.now_seconds
         if not math.isfinite(now):
             self._since.clear()
@@ -142,7 +142,7 @@ class Decider:
         self._now = now
 
     def _evaluate(
-        self, rule: Rule, finding: Finding, snapshot: Snapshot, context: Circumstances
+        self, rule: Rule, finding: Finding, snapshot: Snapshot, context: DecisionContext
     ) -> Explanation:
         now, name = snapshot.now_seconds, finding.name
         if finding.state in {"unknown", "clear"}:

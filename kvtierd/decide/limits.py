@@ -31,7 +31,7 @@ MAX_DOUBLINGS = 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Circumstances:
+class DecisionContext:
     """Inputs to a decision that are not part of the snapshot.
 
     Attributes:
@@ -50,7 +50,7 @@ class Circumstances:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Done:
+class ChargedAction:
     """A started action, as counted for budgets and cool-downs."""
 
     at_seconds: float
@@ -89,7 +89,7 @@ class Limits:
 
     def __init__(self, policy: PolicySettings) -> None:
         self._policy = policy
-        self.done: list[Done] = []
+        self.done: list[ChargedAction] = []
         self.pending: dict[int, PendingAction] = {}
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
         self.advice: dict[tuple[str, str], Advised] = {}  # a finding's name -> when
@@ -100,7 +100,9 @@ class Limits:
 
     def charge(self, proposal: Proposal, now: float) -> None:
         """Counts it for budgets and cool-downs."""
-        self.done.append(Done(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction))
+        self.done.append(
+            ChargedAction(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction)
+        )
 
     def begun(self, proposal: Proposal, now: float) -> None:
         """Charges the action and, unless it is a dry run, marks it as pending."""
@@ -154,7 +156,7 @@ class Limits:
         return Blocked(f"said {format_duration(now - given.at_seconds)} ago", until)
 
     def why_not(
-        self, proposal: Proposal, rule: Rule, now: float, context: Circumstances, master: str
+        self, proposal: Proposal, rule: Rule, now: float, context: DecisionContext, master: str
     ) -> Blocked | None:
         """The limit that blocks the proposal now, if any."""
         if context.paused:
@@ -173,7 +175,7 @@ class Limits:
             or self.over_budget(proposal, now)
         )
 
-    def _conflict(self, proposal: Proposal, rule: Rule, context: Circumstances) -> Blocked | None:
+    def _conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> Blocked | None:
         disturbs = proposal.disruptive and not rule.target_is_down
         for pending in self.pending.values():
             other = pending.proposal
@@ -254,7 +256,7 @@ class Limits:
             StateError: ``state.decisions-damaged``.
         """
         try:
-            self.done = [from_stored(Done, d) for d in stored["done"]]
+            self.done = [from_stored(ChargedAction, d) for d in stored["done"]]
             self.pending = {
                 proposal.id: PendingAction(float(at), proposal)
                 for at, proposal in ((at, proposal_from_json(p)) for at, p in stored["flights"])

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import Circumstances
+from kvtierd.decide.limits import DecisionContext
 from kvtierd.decide.proposals import Proposal, action_to_json
 from kvtierd.decide.recorded import read_line
 from kvtierd.observe.snapshot import Snapshot
@@ -60,7 +60,7 @@ class Replay:
 
 
 def replay(
-    snapshots: Iterable[Snapshot], policy: PolicySettings, context: Circumstances | None = None
+    snapshots: Iterable[Snapshot], policy: PolicySettings, context: DecisionContext | None = None
 ) -> Replay:
     """Feeds the snapshots to a new decider, assuming that every action succeeds at once."""
     decider = Decider(policy)

@@ -22,7 +22,7 @@ from kvtierd.settings import Settings
 FILE: Final = "known_issues.toml"
 Component = Literal["memcache", "vllm", "vllm-ascend", "sglang", "driver", "cann"]
 
-WORDS: Final = {
+CONDITIONS: Final = {
     "pool": "an engine uses the pool",
     "pipeline": "pipeline parallelism",
     "hybrid-model": "a model with hybrid attention",
@@ -49,8 +49,8 @@ def _specifier(text: str) -> str:
 
 
 def _word(text: str) -> str:
-    if text not in WORDS:
-        raise ValueError(f"{text!r} is none of {', '.join(WORDS)}")
+    if text not in CONDITIONS:
+        raise ValueError(f"{text!r} is none of {', '.join(CONDITIONS)}")
     return text
 
 
@@ -61,7 +61,7 @@ class KnownIssue(BaseModel):
         id: Stable, begins with the component.
         versions: PEP 440, those that are known to have it; "" is every version known so far.
         fixed_in: The first version that is known to be without it; "": no fix is known.
-        when: Keys of ``WORDS``, all of which must be true.
+        when: Keys of ``CONDITIONS``, all of which must be true.
         severity: As of a check: note, warn, or fail (does not work, or gives wrong results).
         handled: kvtierd works around it; it matters to those who run the component by hand.
         title: What happens.

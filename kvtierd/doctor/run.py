@@ -20,7 +20,7 @@ from kvtierd.checks import (
     unknown,
 )
 from kvtierd.errors import PluginError
-from kvtierd.foreign import ForeignCalls, told_of
+from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.redact import redact
 
 ALL_SECONDS: Final = 9.0
@@ -28,7 +28,7 @@ PAGE: Final = "docs/checks.md"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Examined:
+class CheckResult:
     """A check and what it found."""
 
     check: Check
@@ -59,20 +59,20 @@ def anchor(check_id: str) -> str:
 
 async def examine(
     context: CheckContext, checks: Iterable[Check], *, all_seconds: float = ALL_SECONDS
-) -> tuple[Examined, ...]:
+) -> tuple[CheckResult, ...]:
     """Runs the checks and returns their results in order, within ``all_seconds``. Errors in checks are not raised."""
-    calls = ForeignCalls()
+    calls = DeadlineCalls()
     chosen = tuple(checks)
     deadline = asyncio.get_running_loop().time() + all_seconds
     tasks = [asyncio.create_task(_one(context, check, calls, deadline)) for check in chosen]
     outcomes = await asyncio.gather(*tasks)
     return tuple(
-        Examined(check, o._replace(found=redact(o.found), fix=redact(o.fix)))
+        CheckResult(check, o._replace(found=redact(o.found), fix=redact(o.fix)))
         for check, o in zip(chosen, outcomes, strict=True)
     )
 
 
-async def _one(context: CheckContext, check: Check, calls: ForeignCalls, deadline: float) -> Outcome:
+async def _one(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
     loop = asyncio.get_running_loop()
     seconds = max(0.0, min(CHECK_SECONDS, deadline - loop.time()))
     ends = loop.time() + seconds
@@ -92,9 +92,9 @@ async def _one(context: CheckContext, check: Check, calls: ForeignCalls, deadlin
         return unknown(str(error))
     except (TimeoutError, PluginError) as error:
         hung = isinstance(error, TimeoutError) or error.stable_code == "plugin.hangs"
-        return unknown(f"no answer within {seconds:.0f} s" if hung else told_of(error))
+        return unknown(f"no answer within {seconds:.0f} s" if hung else describe_exception(error))
     except Exception as error:  # noqa: BLE001 - whatever a check does, the others are shown
-        return unknown(f"the check itself failed: {told_of(error)}")
+        return unknown(f"the check itself failed: {describe_exception(error)}")
     if not isinstance(outcome, Outcome):
         return unknown(f"the check itself failed: it answered {type(outcome).__name__}")
     return outcome

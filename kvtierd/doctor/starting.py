@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Literal
 
 from kvtierd.checks import Check, CheckContext
-from kvtierd.doctor.run import Examined, examine
+from kvtierd.doctor.run import CheckResult, examine
 
 FRESH_SECONDS: Final = 60.0
 AGAIN_SECONDS: Final = 5.0
@@ -44,13 +44,13 @@ class StartChecks:
         self._checks = tuple(check for check in checks if check.blocks)
         self._kinds = frozenset(kind for check in self._checks for kind in check.blocks)
         self._make_context, self._emit, self._now = make_context, emit, now
-        self._failed: tuple[Examined, ...] = ()
+        self._failed: tuple[CheckResult, ...] = ()
         self._ended_at: float | None = None
         self._began_at = 0.0
         self._running: asyncio.Task[None] | None = None
 
     @property
-    def failed(self) -> tuple[Examined, ...]:
+    def failed(self) -> tuple[CheckResult, ...]:
         """The checks that failed in the last run."""
         return self._failed
 

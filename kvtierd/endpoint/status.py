@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 PROTOCOL = 2  # the version of the control protocol
 
 
-def lets_everybody_in(status: Mapping[str, Any]) -> bool:
+def admits_all_clients(status: Mapping[str, Any]) -> bool:
     """Whether requests pass and new clients may join, by the answer to ``status``."""
     return bool(status["mode"] == "serve" and status["admission"] == "all")
 

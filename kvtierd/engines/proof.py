@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from kvtierd.engines.talk import ask
 from kvtierd.errors import UnitError
-from kvtierd.foreign import ForeignCalls, told_of
+from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess
@@ -29,7 +29,7 @@ class GenerationProof:
 
     def __init__(self, find_driver: FindDriver) -> None:
         self._find_driver = find_driver
-        self._calls = ForeignCalls()
+        self._calls = DeadlineCalls()
         self._proved: dict[str, str] = {}  # unit -> instance
         self._requests: dict[str, tuple[str, asyncio.Task[None]]] = {}
         self._failed: dict[str, tuple[str, str, float]] = {}  # unit -> instance, why, when
@@ -74,7 +74,7 @@ class GenerationProof:
         except UnitError as error:
             why = error.message + (f": {error.why}" if error.why else "")
         except Exception as error:  # noqa: BLE001 - the driver is plugin code
-            why = told_of(error)
+            why = describe_exception(error)
         else:
             self._proved[spec.id] = process.instance
             self._failed.pop(spec.id, None)

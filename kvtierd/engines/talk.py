@@ -35,7 +35,7 @@ async def ask(spec: UnitSpec, call: HttpCall, *, timeout_seconds: float) -> byte
         answer = await http_get(
             talk.base_url + call.path,
             timeout_seconds=timeout_seconds,
-            most_body_bytes=MAX_ANSWER_BYTES,
+            max_body_bytes=MAX_ANSWER_BYTES,
             method=call.method,
             json_body=call.body,
             bearer=key,

@@ -93,7 +93,7 @@ class HugepageFiles:
         except OSError as exc:
             raise self._refused(path, page_size_bytes, node, exc) from exc
 
-    def make_room(self, timeout_seconds: float) -> str:
+    def compact_memory(self, timeout_seconds: float) -> str:
         """Writes out dirty pages, drops clean caches and compacts memory, so that huge pages can be found.
 
         Returns:

@@ -231,7 +231,7 @@ class Hugepages:
             if stalled_rounds > _MAX_STALLED_ROUNDS:
                 why = "the kernel finds no more free memory in one piece, also after compacting"
                 return why + (f" ({missed})" if missed else "")
-            missed = self._files.make_room(max(0.0, min(5.0, deadline - self._clock())))
+            missed = self._files.compact_memory(max(0.0, min(5.0, deadline - self._clock())))
             self._sleep(max(0.0, min(_PAUSE_SECONDS, deadline - self._clock())))
 
     def _release_pool(self, entry: LedgerEntry) -> tuple[int, int]:

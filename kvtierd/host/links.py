@@ -9,7 +9,7 @@ import psutil
 Address = tuple[str, int]
 
 
-def links_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] | None:
+def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] | None:
     """Those of the targets that the process, or a child of it, has an established connection with.
 
     ``None``: unknown, because a process belongs to another user. One that has ended has none.

@@ -11,7 +11,7 @@ import dataclasses
 import sys
 from collections.abc import Callable, Iterator
 
-from kvtierd.accounts import given_to
+from kvtierd.accounts import file_owner
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.endpoint.control import EndpointControl
@@ -33,10 +33,10 @@ from kvtierd.plugins import PluginSet, load_plugins
 from kvtierd.provision.assembly import make_toolchain, prepare_emulation, purge_script
 from kvtierd.provision.carry_out import (
     make_directories,
-    open_programs,
     reserve_hugepages,
     save_plan,
     sync_files,
+    writable_program_warnings,
 )
 from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.provision.host_plan import plan_this_host
@@ -347,7 +347,7 @@ class SettingsApplier:
         await self._reserve(settings, plan)
         await asyncio.to_thread(make_directories, settings, plan)
         if plan.tls is not None:
-            account = given_to(plan.tls.user)
+            account = file_owner(plan.tls.user)
             await asyncio.to_thread(prepare_tls, plan.tls, account.owner if account else None)
         written = await asyncio.to_thread(sync_files, plan.files)
         await asyncio.to_thread(save_plan, settings, plan)
@@ -356,7 +356,7 @@ class SettingsApplier:
         node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
         self._gaps = new.gaps
         await self.connect_tier(settings, plan)
-        self._report_problems(plan, await asyncio.to_thread(open_programs, plan))
+        self._report_problems(plan, await asyncio.to_thread(writable_program_warnings, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:
             node.events.add(
@@ -375,9 +375,9 @@ class SettingsApplier:
         # The MetaService is quiesced through the endpoint, so that goes last.
         for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
             if unit.id in together:
-                self.node.ask_restart(Restart(unit.id, "settings", "the pool is resized", force=True))
+                self.node.queue_restart(Restart(unit.id, "settings", "the pool is resized", force=True))
             elif running.get(unit.id, unit.digest) != unit.digest:
-                self.node.ask_restart(Restart(unit.id, "settings", "its specification changed", cause))
+                self.node.queue_restart(Restart(unit.id, "settings", "its specification changed", cause))
             else:
                 self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")
 

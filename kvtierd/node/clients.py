@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvtierd.cluster.client_recovery import PoolClient
-from kvtierd.host.links import links_to
+from kvtierd.host.links import connections_to
 from kvtierd.node.state import Node
 from kvtierd.plan.model import DirectPlan, NodePlan
 from kvtierd.units.processes import root_pid, unit_processes
@@ -62,7 +62,7 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
         return client
     ports = (direct.port, direct.config_store_port) if client.holder else (direct.port,)
     links = await asyncio.to_thread(
-        links_to, pid, [(direct.addresses[direct.master], port) for port in ports]
+        connections_to, pid, [(direct.addresses[direct.master], port) for port in ports]
     )
     linked = None if links is None else len(links) == len(ports)
     return dataclasses.replace(client, follows=means != "restart", linked=linked)

@@ -16,7 +16,7 @@ import structlog
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError, UnitError
-from kvtierd.foreign import told_of
+from kvtierd.foreign import describe_exception
 from kvtierd.node.state import Node
 from kvtierd.observe.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.observe.hangs.probe_filter import ProbeFilter
@@ -160,6 +160,6 @@ class _InstanceWatch:
             try:
                 stacks = f"are in {await asyncio.to_thread(self._processes.dump_stacks, logs, reason)}"
             except (KvtierError, OSError) as error:
-                stacks = f"could not be saved: {told_of(error)}"
+                stacks = f"could not be saved: {describe_exception(error)}"
             node.events.add("error", "engine.hung", f"hung: {reason}. Its stacks {stacks}", unit=unit_id)
         self.reason = reason

@@ -14,7 +14,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.policy.controller import PolicyController
 from kvtierd.node.state import Node
 from kvtierd.observe.export.exporter import Exporter, ListenAddress
-from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.families import ExporterState
 from kvtierd.observe.export.tls import ServerFiles
 
 log = structlog.get_logger(__name__)
@@ -80,11 +80,11 @@ class MetricsServer:
             "info", "exporter.listens", f"metrics and status page at {scheme}://{observe.exporter}/"
         )
 
-    def collect(self) -> Exported:
+    def collect(self) -> ExporterState:
         """Collects the values for the metrics and the status page."""
         node = self._node
         state = node.snapshot()
-        return Exported(
+        return ExporterState(
             now_seconds=boottime_seconds(),
             now_unix_seconds=time.time(),
             version=__version__,

@@ -7,7 +7,7 @@ import contextlib
 import time
 
 from kvtierd.cluster.client_recovery import FENCED, MetaServiceState, PoolClient
-from kvtierd.endpoint.status import lets_everybody_in
+from kvtierd.endpoint.status import admits_all_clients
 from kvtierd.engines.restart_queue import DISCONNECTED, Restart
 from kvtierd.errors import KvtierError
 from kvtierd.node.clients import find_clients
@@ -28,7 +28,7 @@ def meta_service_state(node: Node) -> MetaServiceState:
         return meta
     if status is None or status["epoch"] != meta.epoch or not status["backend"]["reachable"]:
         return MetaServiceState(meta.epoch)
-    is_open = lets_everybody_in(status)
+    is_open = admits_all_clients(status)
     # Until it is open the ranks may be the previous MetaService's, so they prove no reconnect.
     return MetaServiceState(
         meta.epoch, True, is_open, meta.ranks if is_open else {}, status["backend"]["life"] or ""
@@ -97,7 +97,9 @@ class ClientWatcher:
             # No budget holds back a holder without memory, which serves nobody, nor a client that follows by restart.
             budgeted = client.follows and not client.holder
             cause = "" if client.fenced and client.holder else DISCONNECTED
-            self._requests[unit] = node.ask_restart(Restart(unit, "recovery", why, cause, budgeted=budgeted))
+            self._requests[unit] = node.queue_restart(
+                Restart(unit, "recovery", why, cause, budgeted=budgeted)
+            )
         if asked is not None and asked.state == "done" and client is not None and why is None:
             if client.linked is False and not client.holder:
                 text = "it was restarted and is not connected either: no other engine is restarted for this"

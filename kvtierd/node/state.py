@@ -15,10 +15,10 @@ from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.events import EventLog
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.report import NodeState, tier_messages, unit_problems
-from kvtierd.observe.engines import EngineObserver
+from kvtierd.observe.engines import EngineScraper
 from kvtierd.observe.logs.engine_lines import LineObserver
 from kvtierd.observe.snapshot import ClusterState, Snapshot
-from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
@@ -63,13 +63,13 @@ class Node:
     events: EventLog
     backend: UnitBackend
     supervisor: Supervisor
-    observer: EngineObserver
+    observer: EngineScraper
     lines: LineObserver
     detached: DetachedEngines
     witness: bool = False
     backend_note: str = ""
     plan: NodePlan | None = None
-    adjusted: Adjustments = NOTHING
+    adjusted: Adjustments = NO_ADJUSTMENTS
     planned: bool = False
     problems: list[str] = dataclasses.field(default_factory=list)
     hugepages: HugepageState = dataclasses.field(default_factory=HugepageState)
@@ -114,7 +114,7 @@ class Node:
         size_bytes = plan.pool.dram_bytes_per_provider
         return [unit for (unit, _), joined_bytes in self.pool_members().items() if joined_bytes != size_bytes]
 
-    def ask_restart(self, restart: Restart) -> Restart:
+    def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""
         self.supervisor.wake()
         return self.restarts.ask(restart)

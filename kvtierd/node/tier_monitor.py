@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvtierd.cluster.client_recovery import DEADLINE_SECONDS
-from kvtierd.endpoint.status import lets_everybody_in
+from kvtierd.endpoint.status import admits_all_clients
 from kvtierd.errors import KvtierError
 from kvtierd.node.cluster.remote_clients import missing_survivors
 from kvtierd.node.state import Node
@@ -37,7 +37,7 @@ class TierMonitor:
     def endpoint_is_open(self) -> bool:
         """In a cluster: the local endpoint admits all clients and requests. No answer counts as open."""
         endpoint = self._node.endpoint_status
-        return not self._node.mastership.clustered or endpoint is None or lets_everybody_in(endpoint)
+        return not self._node.mastership.clustered or endpoint is None or admits_all_clients(endpoint)
 
     async def round(self, *, steady: bool) -> None:
         """Takes a sample: in every round, or less often in steady state."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.errors import KvtierError
-from kvtierd.foreign import ForeignCalls, told_of
+from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 DRIVER_SECONDS = 1.0
@@ -30,7 +30,7 @@ class TimedObservation(NamedTuple):
     at_seconds: float
 
 
-class EngineObserver:
+class EngineScraper:
     """Holds each engine's latest observation (``samples``) and scrape error (``problems``)."""
 
     def __init__(self, fetch: Fetch) -> None:
@@ -39,7 +39,7 @@ class EngineObserver:
         self.samples: dict[str, TimedObservation] = {}
         self.problems: dict[str, str] = {}
         self._targets: dict[str, ScrapeTarget] = {}
-        self._calls = ForeignCalls()
+        self._calls = DeadlineCalls()
 
     async def scrape(self, targets: Mapping[str, ScrapeTarget]) -> None:
         """Scrapes all targets at once; forgets engines that are not among them."""
@@ -69,7 +69,7 @@ class EngineObserver:
         try:
             observation = await self._parse(target, text)
         except Exception as error:  # noqa: BLE001 - plugin code may raise anything
-            self.problems[target.unit_id] = f"its driver cannot read its metrics: {told_of(error)}"
+            self.problems[target.unit_id] = f"its driver cannot read its metrics: {describe_exception(error)}"
         else:
             observation = self.adjust(target.unit_id, observation)
             self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds())

@@ -17,7 +17,7 @@ from kvtierd.plan.model import PoolPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.quantities import align_down, format_size
 
-ADDED = "added-"
+ADDED_HOLDER_PREFIX = "added-"
 MAX_HOLDERS = 64
 
 
@@ -30,7 +30,7 @@ class AddedHolder(Record):
     @property
     def name(self) -> str:
         """The unit name, without ``kvtier-pool-``."""
-        return f"{ADDED}{self.index}"
+        return f"{ADDED_HOLDER_PREFIX}{self.index}"
 
 
 class Adjustments(Record):
@@ -64,7 +64,7 @@ class Adjustments(Record):
         return self.evict_high, self.evict_low
 
 
-NOTHING = Adjustments()
+NO_ADJUSTMENTS = Adjustments()
 
 
 def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
@@ -105,7 +105,7 @@ def check_holders(
     return tuple(kept)
 
 
-def room_for_holder(
+def max_new_holder_bytes(
     pool: PoolPlan,
     *,
     devices: int | None,

@@ -84,7 +84,7 @@ class EngineProfile(Record):
         option = self.option(name)
         return None if not self.options else option is not None and not option.removed
 
-    def speaks_for(self, version: str | None) -> bool:
+    def applies_to(self, version: str | None) -> bool:
         """Whether the profile applies to this version: reported by the engine, or recorded for the same minor version."""
         return not self.recorded or (version or "").split(".")[:2] == self.version.split(".")[:2]
 
@@ -116,7 +116,7 @@ class ArgumentProblem(NamedTuple):
     fatal: bool = True
 
 
-def misfits(words: Sequence[str], profile: EngineProfile) -> Iterator[ArgumentProblem]:
+def argument_problems(words: Sequence[str], profile: EngineProfile) -> Iterator[ArgumentProblem]:
     """Validates ``words``, the command line from its first option on, against the profile."""
     if not profile.options:
         return

@@ -8,10 +8,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from kvtierd.foreign import told_of
+from kvtierd.foreign import describe_exception
 from kvtierd.plan.docker import container_env, docker_argv
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
-from kvtierd.plan.engine_profile import EngineProfile, misfits
+from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plan.environment import merge_env
 from kvtierd.plan.model import (
     NO_RESOURCES,
@@ -79,7 +79,7 @@ class PlannedEngine:
     talk: EngineTalk
 
 
-def ask_driver(
+def plan_engine(
     driver: EngineDriver, engine: EngineSettings, context: EngineContext, remarks: Remarks
 ) -> PlannedEngine | None:
     """Calls the driver and validates its launch. On failure returns ``None`` and adds a note that names the plugin."""
@@ -94,7 +94,7 @@ def ask_driver(
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
         remarks.note(
             PLUGIN_FAILED,
-            f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {told_of(error)}",
+            f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {describe_exception(error)}",
         )
         return None
     _check_arguments(engine.name, launch.argv, context.profile, context.version, remarks)
@@ -124,8 +124,8 @@ def _check_arguments(
 ) -> None:
     """Refuses arguments that the engine would reject; only adds a note if the profile is of another version."""
     first = next((at for at, word in enumerate(argv) if word.startswith("--")), len(argv))
-    same = profile.speaks_for(version)
-    for found in misfits(argv[first:], profile):
+    same = profile.applies_to(version)
+    for found in argument_problems(argv[first:], profile):
         if found.fatal and same:
             remarks.refuse(ARGUMENTS, f"engine {name}: {found.text}", found.hint)
         else:

@@ -35,7 +35,7 @@ _DEFAULTS: dict[Series, SeriesDefaults] = {
 }
 
 
-def facts_of(series: Series) -> SeriesDefaults:
+def series_defaults(series: Series) -> SeriesDefaults:
     return _DEFAULTS[series]
 
 
@@ -46,7 +46,7 @@ def uses_hcom(protocol: str) -> bool:
 
 def needs_hugepages(series: Series, protocol: str) -> bool:
     """Whether pooled DRAM must come from hugepages: device_rdma on any series (A3 over RoCE too)."""
-    return protocol == "device_rdma" or (facts_of(series).hugepages and protocol.startswith("device_"))
+    return protocol == "device_rdma" or (series_defaults(series).hugepages and protocol.startswith("device_"))
 
 
 def series_env(series: Series, protocol: str) -> dict[str, str]:

@@ -11,7 +11,7 @@ from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.mmc_conf.render import render_local, render_meta
 from kvtierd.plan.addresses import LOOPBACK, bracketed, node_address
-from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.direct import is_direct_cluster
 from kvtierd.plan.model import FileSpec, MemcacheTls, MetaAddress, PoolPlan
 from kvtierd.plan.pool import pool_holders
@@ -44,7 +44,7 @@ class MemcacheConf:
     master: str
     tls: MemcacheTls | None = None
     version: str = ""
-    adjustments: Adjustments = NOTHING
+    adjustments: Adjustments = NO_ADJUSTMENTS
 
     @property
     def meta(self) -> MetaConf:

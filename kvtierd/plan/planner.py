@@ -8,7 +8,7 @@ from collections.abc import Set as AbstractSet
 
 from kvtierd.errors import PlanError
 from kvtierd.plan.addresses import plan_addresses
-from kvtierd.plan.adjustments import NOTHING, Adjustments, check_holders
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders
 from kvtierd.plan.cluster_check import check_cluster
 from kvtierd.plan.devices import check_devices, held_card
 from kvtierd.plan.digest import with_files_digest
@@ -22,7 +22,7 @@ from kvtierd.plan.direct import (
 from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engine_context import engine_context
-from kvtierd.plan.engines import PlannedEngine, ask_driver, engine_unit, find_driver
+from kvtierd.plan.engines import PlannedEngine, engine_unit, find_driver, plan_engine
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
@@ -63,7 +63,7 @@ def make_plan(
     owned_pids: AbstractSet[int] = frozenset(),
     owned_pages: int = 0,
     master: str | None = None,
-    adjustments: Adjustments = NOTHING,
+    adjustments: Adjustments = NO_ADJUSTMENTS,
     running: PoolPlan | None = None,
     resize: bool = False,
 ) -> NodePlan:
@@ -300,7 +300,9 @@ def _engines(
             continue
         planned = None
         if (driver := find_driver(engine, node.drivers, node.remarks)) is not None:
-            planned = ask_driver(driver, engine, engine_context(node, engine, driver, memcache), node.remarks)
+            planned = plan_engine(
+                driver, engine, engine_context(node, engine, driver, memcache), node.remarks
+            )
         if planned is None:
             left_out[engine.name] = node.remarks.notes[-1].message
             continue

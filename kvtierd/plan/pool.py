@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes
 from kvtierd.plan.adjustments import Adjustments, added_die
-from kvtierd.plan.hardware import facts_of, needs_hugepages
+from kvtierd.plan.hardware import needs_hugepages, series_defaults
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series
 from kvtierd.plan.remarks import Remarks
@@ -44,7 +44,7 @@ def plan_pool(
         growth: pool holders that may be added later on each node ([policy] grow_holders).
         remarks: where notes and refusals go.
     """
-    defaults = facts_of(series)
+    defaults = series_defaults(series)
     protocol = defaults.protocol if pool.protocol == "auto" else pool.protocol
     if protocol not in defaults.protocols:
         remarks.refuse(

@@ -16,7 +16,7 @@ import platformdirs
 from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare
 from kvtierd.errors import KvtierError
-from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.docker import IMAGE_PYTHON
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
@@ -205,7 +205,7 @@ def plan_for(
     owned_pids: AbstractSet[int] = frozenset(),
     owned_pages: int = 0,
     master: str | None = None,
-    adjustments: Adjustments = NOTHING,
+    adjustments: Adjustments = NO_ADJUSTMENTS,
     running: PoolPlan | None = None,
     resize: bool = False,
 ) -> NodePlan:

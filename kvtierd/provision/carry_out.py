@@ -9,17 +9,17 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.accounts import Account, given_to, who_can_change
+from kvtierd.accounts import Account, file_owner, who_can_change
 from kvtierd.errors import KvtierError
 from kvtierd.files import holds, write_atomic
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger
-from kvtierd.openat import hand_over, make_directory, way_to
+from kvtierd.openat import hand_over, make_directory, stat_components
 from kvtierd.plan.model import SECRET_MARK, FileSpec, HugepagePlan, NodePlan
 from kvtierd.provision.stored_plan import restore_plan
 from kvtierd.provision.write_as import write_as
-from kvtierd.secret_files import kept_secret, new_secret
+from kvtierd.secret_files import existing_secret, new_secret
 from kvtierd.settings import Settings
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import HUGEPAGES, PLAN
@@ -45,19 +45,19 @@ def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[st
     """
     changed = []
     for spec in files:
-        mode, account = int(spec.mode, 8), given_to(spec.user)
+        mode, account = int(spec.mode, 8), file_owner(spec.user)
         owner = account.owner if account else None
         content = spec.content
         if spec.secret:
             before, _, after = content.partition(SECRET_MARK)
-            content = before + (kept_secret(spec.path, before, after) or new_secret()) + after
+            content = before + (existing_secret(spec.path, before, after) or new_secret()) + after
         data = content.encode()
         if holds(spec.path, data, mode=mode, owner=owner if spec.private else None):
             continue
         changed.append(spec.path)
         if dry_run:
             continue
-        owners = {passed.st_uid for passed in way_to(str(Path(spec.path).parent))}
+        owners = {passed.st_uid for passed in stat_components(str(Path(spec.path).parent))}
         if account is not None and account.owner[0] in owners:
             write_as(account, spec.path, data, mode=mode)
         else:
@@ -72,10 +72,10 @@ def make_directories(settings: Settings, plan: NodePlan) -> None:
         HostError: an unknown user, or a directory that cannot be made.
     """
     wanted: list[tuple[Path, Account | None, tuple[str, ...]]] = [
-        (Path(settings.paths.logs) / "memcache", given_to(settings.meta.user), ())
+        (Path(settings.paths.logs) / "memcache", file_owner(settings.meta.user), ())
     ]
     wanted += [
-        (Path(settings.paths.state) / "engines" / unit.name, given_to(unit.user), unit.files)
+        (Path(settings.paths.state) / "engines" / unit.name, file_owner(unit.user), unit.files)
         for unit in plan.units
         if unit.kind == "engine"
     ]
@@ -86,7 +86,7 @@ def make_directories(settings: Settings, plan: NodePlan) -> None:
                 hand_over(str(below), account.owner)
 
 
-def open_programs(plan: NodePlan) -> list[str]:
+def writable_program_warnings(plan: NodePlan) -> list[str]:
     """Warnings about units that run as root a program that other users can modify."""
     programs = {u.argv[0]: u.id for u in plan.units if u.user is None and u.argv[0] != sys.executable}
     return [
@@ -96,7 +96,7 @@ def open_programs(plan: NodePlan) -> list[str]:
     ]
 
 
-def hugepage_keeper(settings: Settings, warn: Callable[[str], object]) -> Hugepages:
+def hugepage_manager(settings: Settings, warn: Callable[[str], object]) -> Hugepages:
     """The hugepage manager of this host; ``warn`` is called if its ledger is damaged."""
     files = HugepageFiles()
     return Hugepages(files, Ledger(Path(settings.paths.state) / HUGEPAGES.name, files.boot_id, warn))
@@ -106,7 +106,7 @@ async def reserve_hugepages(
     settings: Settings, plan: HugepagePlan, bytes_per_rank: int, warn: Callable[[str], object]
 ) -> HugepageState:
     """Reserves the plan's pages. A shortage or error is returned, not raised, since the daemon must keep running."""
-    manager = hugepage_keeper(settings, warn)
+    manager = hugepage_manager(settings, warn)
     try:
         if not plan.pages:
             await asyncio.to_thread(_release, manager)
@@ -128,7 +128,7 @@ async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int
     if size is None or not (Path(settings.paths.state) / HUGEPAGES.name).exists():
         return 0
     try:
-        return await asyncio.to_thread(hugepage_keeper(settings, lambda _: None).own_pages, size)
+        return await asyncio.to_thread(hugepage_manager(settings, lambda _: None).own_pages, size)
     except KvtierError:
         return 0
 

@@ -36,7 +36,7 @@ async def plan_this_host(
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
     inventory = await inventory_of_this_host(settings, plugins)
-    pids, pages = await owned_here(settings, inventory)
+    pids, pages = await owned_pids_and_pages(settings, inventory)
     plan = await asyncio.to_thread(
         lambda: plan_for(
             settings,
@@ -54,7 +54,7 @@ async def plan_this_host(
     return plan, inventory
 
 
-async def owned_here(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:
+async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:
     """The pids of kvtierd's running units, and the number of hugepages it has reserved."""
     pages = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     return frozenset(owned_pids(Path(settings.paths.runtime))), pages

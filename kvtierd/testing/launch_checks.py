@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from unittest import mock
 
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineContext, EngineLaunch, ProfileSource
-from kvtierd.plan.engine_profile import misfits
+from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import Note, Refusal
 from kvtierd.plugins import members_of, warnings_about
 from kvtierd.redact import redact
@@ -329,7 +329,7 @@ def profile(subject: Subject) -> None:
     asked = context.model_copy(update={"profile": known, "version": known.version or context.version})
     words = ask("launch() with its own profile", lambda: driver.launch(asked)).argv
     first = next((at for at, word in enumerate(words) if word.startswith("--")), len(words))
-    wrong = [found.text for found in misfits(words[first:], known) if found.fatal]
+    wrong = [found.text for found in argument_problems(words[first:], known) if found.fatal]
     expect(not wrong, f"the engine would stop at what the driver passes: {'; '.join(wrong)}")
 
 

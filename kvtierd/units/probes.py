@@ -87,7 +87,7 @@ async def _http(probe: HttpProbe) -> ProbeResult:
         answer = await http_get(
             probe.url,
             timeout_seconds=HTTP_SECONDS,
-            most_body_bytes=MAX_BODY_BYTES,
+            max_body_bytes=MAX_BODY_BYTES,
             body_of_status=probe.status if probe.body_contains is not None else NO_STATUS,
             tls=TlsFiles(**probe.tls.model_dump()) if probe.tls is not None else None,
         )

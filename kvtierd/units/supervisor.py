@@ -170,11 +170,11 @@ class Supervisor:
         managed.reset_port_conflict()
         self._wake.set()
 
-    def request_stop(self, unit_id: str, *, remember: bool = True) -> None:
-        """Keeps the unit stopped until ``request_start``; with ``remember`` also across restarts of the daemon."""
+    def request_stop(self, unit_id: str, *, persist: bool = True) -> None:
+        """Keeps the unit stopped until ``request_start``; with ``persist`` also across restarts of the daemon."""
         managed = self._get(unit_id)
         managed.start_requested, managed.restart_requested = False, None
-        if remember:
+        if persist:
             self._intents.add(unit_id)
         else:
             managed.stopped_for_now = True

@@ -9,7 +9,7 @@ from typing import Final
 import platformdirs
 
 from kvtierd.settings.load import DROP_IN_DIRECTORY
-from kvtierd.workload.compare.sequence import Compared, Comparison, compare
+from kvtierd.workload.compare.sequence import Comparison, ComparisonResult, compare
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.sample import write_sample
 from kvtierd.workload.demo import ENGINE, DemoNode, Say
@@ -29,7 +29,7 @@ def report_directory() -> Path:
     return Path(platformdirs.user_cache_dir("kvtierd")) / "demo-report"
 
 
-def compare_briefly(node: DemoNode, say: Say) -> tuple[Compared, Report]:
+def compare_briefly(node: DemoNode, say: Say) -> tuple[ComparisonResult, Report]:
     """Sends four documents twice in each cache mode and writes the report to the user's cache directory.
 
     Raises:

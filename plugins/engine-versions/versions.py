@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 from kvtierd_vllm.ascend import TABLES
 from packaging.version import Version
 
-from kvtierd.plan.engine_profile import EngineProfile, misfits
+from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plugins import load_plugins
 from kvtierd.testing import engine_context
 
@@ -225,7 +225,8 @@ def met(profile: EngineProfile) -> Iterator[str]:
                 words = driver.launch(context).argv
                 first = next(at for at, word in enumerate(words) if word.startswith("--"))
                 yield from (
-                    f"{driver.name} on {series}: {found.text}" for found in misfits(words[first:], profile)
+                    f"{driver.name} on {series}: {found.text}"
+                    for found in argument_problems(words[first:], profile)
                 )
 
 

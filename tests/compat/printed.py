@@ -28,8 +28,8 @@ from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model import HugepagePlan
 from kvtierd.provision.assembly import read_inventory
 from kvtierd.settings import Settings
-from kvtierd.workload.compare.sequence import Compared
-from kvtierd.workload.report.plots import Plotted
+from kvtierd.workload.compare.sequence import ComparisonResult
+from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.write import Report
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
@@ -233,8 +233,8 @@ def _send_load(directory: Path, note: Note) -> None:
     never_late = mock.patch("kvtierd.workload.load.runner.LATE_SECONDS", 60)  # a busy machine adds a note
     with serving(server) as url, never_late:
         note("bench run", "--url", url, "--engine-kind", "vllm", *load, "--output", directory / "run")
-    done = Compared({"no-cache": [directory / "run"], "prefix-cache": [directory / "run"]})
-    drawn = mock.Mock(return_value=Plotted("plot", "", b"", ""))  # drawing takes seconds
+    done = ComparisonResult({"no-cache": [directory / "run"], "prefix-cache": [directory / "run"]})
+    drawn = mock.Mock(return_value=RenderedPlot("plot", "", b"", ""))  # drawing takes seconds
     plots = dict.fromkeys(("distribution_plot", "timeline_plot", "comparison_plot"), drawn)
     with (
         mock.patch.multiple("kvtierd.workload.report.write", **plots),

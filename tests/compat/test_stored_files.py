@@ -16,7 +16,7 @@ from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
 from kvtierd.cluster.reconcile import ClientsTarget
-from kvtierd.decide.limits import Done
+from kvtierd.decide.limits import ChargedAction
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
@@ -85,9 +85,9 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     sources: Any = SimpleNamespace(observer=None)
     flown = controller.PolicyController(there, sources, FakeActions())  # type: ignore[arg-type]
     assert flown.decider.limits.done == [
-        Done(453.064845121, "thresholds", "pool", disruptive=False, direction="lower"),
-        Done(485.066003254, "pool-small", "pool", disruptive=False, direction="grow"),
-        Done(492.774163774, "meta-hung", "pool", disruptive=True, direction=""),
+        ChargedAction(453.064845121, "thresholds", "pool", disruptive=False, direction="lower"),
+        ChargedAction(485.066003254, "pool-small", "pool", disruptive=False, direction="grow"),
+        ChargedAction(492.774163774, "meta-hung", "pool", disruptive=True, direction=""),
     ]
     stored = json.loads((state / "decider.json").read_text())
     del stored["version"], stored["boot"]

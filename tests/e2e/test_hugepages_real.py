@@ -95,7 +95,7 @@ def test_pages_that_a_process_maps_are_kept_on_release(files: HugepageFiles, tmp
 
 
 def test_compacting_the_real_host_ends_in_time(files: HugepageFiles) -> None:
-    assert files.make_room(5.0) in ("", "sync did not end in time")
+    assert files.compact_memory(5.0) in ("", "sync did not end in time")
 
 
 RESERVE = """

@@ -15,7 +15,7 @@ from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.derive import PoolSample
 from kvtierd.observe.export.exporter import Exporter
-from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.families import ExporterState
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import Snapshot
 
@@ -129,7 +129,7 @@ def test_a_real_pool_under_eviction_and_its_metaservices_end(real_tier: RealTier
         assert told == written >= 2
         await watched.observer.close()
 
-        exporter = Exporter(lambda: Exported(after.now_seconds, 0.0, snapshot=after))
+        exporter = Exporter(lambda: ExporterState(after.now_seconds, 0.0, snapshot=after))
         exporter.note()
         assert exporter.history.as_dict(after.now_seconds)["evicted"] == [None], "no minute is full yet"
 

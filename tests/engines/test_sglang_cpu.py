@@ -211,7 +211,7 @@ def test_a_stop_lets_the_running_request_end_and_leaves_nothing_behind(lab: Lab,
     processes = engine.processes()
     assert len(processes) > 1
     began = time.monotonic()
-    lab.do(lambda supervisor: supervisor.request_stop(engine.spec.id, remember=False))
+    lab.do(lambda supervisor: supervisor.request_stop(engine.spec.id, persist=False))
     view = engine.wait_for("stopped", "failed", seconds=180)
     print(f"drained and stopped after {time.monotonic() - began:.1f} s")
     client.join(60)

@@ -36,7 +36,7 @@ class Browser:
 
     async def _call(self, path, body=None, method="POST"):
         answer = await http_get(
-            self._base + path, method=method, json_body=body, timeout_seconds=30, most_body_bytes=32 * 1024**2
+            self._base + path, method=method, json_body=body, timeout_seconds=30, max_body_bytes=32 * 1024**2
         )
         value = json.loads(answer.body)["value"]
         assert answer.status == 200, value

@@ -19,7 +19,7 @@ import trustme
 from kvtierd.http_get import fetch_text, http_get
 from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.exporter import Exporter, ListenAddress
-from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.families import ExporterState
 from kvtierd.observe.export.tls import ServerFiles
 from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports
@@ -102,7 +102,7 @@ class Moving:
     def __init__(self) -> None:
         self.steps = 0
 
-    def __call__(self) -> Exported:
+    def __call__(self) -> ExporterState:
         self.steps += 1
         n = self.steps
         totals = {

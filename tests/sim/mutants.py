@@ -18,7 +18,7 @@ from typing import Any
 from unittest import mock
 
 from kvtierd.cluster.election.candidate import Candidate
-from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS, ElectorConfig
+from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_recovery import EpochRecovery
 from kvtierd.cluster.election.messages import EpochState, LeaseLost, Persist, Send
@@ -297,7 +297,7 @@ def handed_over_while_serving(stack, _):
 
     def resign(real):
         def late(self, to):
-            with mock.patch.object(Node, "end_meta"):
+            with mock.patch.object(Node, "kill_meta"):
                 return real(self, to)
 
         return late
@@ -435,7 +435,7 @@ def extended_before_it_is_granted(stack, options):
     def make(real):
         def extend_lease(self):
             if asked := real(self):
-                self.guard_until = self.local() + LONGEST_LEASE_SECONDS
+                self.guard_until = self.local() + MAX_LEASE_SECONDS
             return asked
 
         return extend_lease

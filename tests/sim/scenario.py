@@ -203,8 +203,8 @@ class Scenario:
             self._switchover(node)
         elif kind < 0.95:
             self._count("unfit")
-            node.set_fit(False)
-            world.at(world.now + 10.0 * choose(), lambda *_: node.set_fit(True))
+            node.set_eligible(False)
+            world.at(world.now + 10.0 * choose(), lambda *_: node.set_eligible(True))
         else:
             self._count("clocks")
             drift = node.config.drift

@@ -174,7 +174,7 @@ class Node:
             random_source=iter(self.world.draw, 2.0),
             held=held,
         )
-        self.elector.set_fit(self.fit, "")
+        self.elector.set_eligible(self.fit, "")
         if held is None:
             self.wanted = False  # what may still run is the guard's
         else:
@@ -191,7 +191,7 @@ class Node:
 
     def end_host(self) -> None:
         self.end_daemon()
-        self.end_meta()
+        self.kill_meta()
         self.powered = False
         self.wanted = False
         self.guard_until = -math.inf
@@ -264,7 +264,7 @@ class Node:
         elector = self.elector
         if elector is None or self.frozen or elector.view(self.local()).role != "master":
             return False
-        self.end_meta()
+        self.kill_meta()
         self.carry_out(elector.resign(self.local(), to))
         self.schedule()
         return True
@@ -278,10 +278,10 @@ class Node:
         self.schedule()
         return True
 
-    def set_fit(self, fit: bool) -> None:
+    def set_eligible(self, fit: bool) -> None:
         self.fit = fit
         if self.elector is not None:
-            self.elector.set_fit(fit, "")
+            self.elector.set_eligible(fit, "")
             self.schedule()
 
     # -- effects
@@ -353,12 +353,12 @@ class Node:
             return
         if self.world.serving.get(self.name) == epoch:
             return
-        self.end_meta()  # of an earlier term of this same node
+        self.kill_meta()  # of an earlier term of this same node
         self.meta_run += 1
         self.world.serves(self, epoch)
         self.watch()
 
-    def end_meta(self) -> None:
+    def kill_meta(self) -> None:
         self.world.serving.pop(self.name, None)
 
     def watch(self, *_: object) -> None:
@@ -375,7 +375,7 @@ class Node:
     def kill(self, meta_run: int, _: object = None) -> None:
         """Kills that very process, under whatever epoch it serves by now."""
         if self.meta_run == meta_run:
-            self.end_meta()
+            self.kill_meta()
 
 
 def make_config(node: str, voters: Iterable[str], **values: Any) -> ElectorConfig:

@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
-from kvtierd.foreign import ForeignCalls
+from kvtierd.foreign import DeadlineCalls
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plugins import DRIVER_MEMBERS, load_plugins
 from kvtierd.testing import engine_context
@@ -16,7 +16,7 @@ def refengine():
 
 
 def test_it_has_every_member_and_answers_as_the_driver_does(refengine):
-    bounded = BoundedDriver(refengine, ForeignCalls())
+    bounded = BoundedDriver(refengine, DeadlineCalls())
     context = engine_context(series="emulated", devices=(), model="refengine")
     assert [name for name in DRIVER_MEMBERS if not hasattr(bounded, name)] == []
     for name in ("name", "api_version", "default_port", "package", "versions"):
@@ -49,7 +49,7 @@ def test_one_that_hangs_raises_in_time(refengine):
         def read_line(self, line):
             return EngineObservation(running=1)
 
-    bounded = BoundedDriver(Hangs(), ForeignCalls(), seconds=0.05)
+    bounded = BoundedDriver(Hangs(), DeadlineCalls(), seconds=0.05)
     context = engine_context()
     with pytest.raises(PluginError, match=r"refengine's launch\(\) has not come back"):
         bounded.launch(context)

@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.plan.model import SECRET_MARK, FileSpec
 from kvtierd.provision.carry_out import sync_files
-from kvtierd.secret_files import kept_secret, new_secret, read_secret
+from kvtierd.secret_files import existing_secret, new_secret, read_secret
 
 
 @pytest.fixture
@@ -95,10 +95,10 @@ def test_a_last_word_that_is_no_secret_is_never_given_out_or_shown(tmp_path, tex
 
 def test_kept_is_exact(tmp_path):
     path = write(tmp_path / "f", "a: abcdefghijklmnop\n")
-    assert kept_secret(path, "a: ", "\n") == "abcdefghijklmnop"
-    assert kept_secret(path, "a: ", "") is None
-    assert kept_secret(path, "b: ", "\n") is None
-    assert kept_secret(str(tmp_path / "absent"), "a: ", "\n") is None
+    assert existing_secret(path, "a: ", "\n") == "abcdefghijklmnop"
+    assert existing_secret(path, "a: ", "") is None
+    assert existing_secret(path, "b: ", "\n") is None
+    assert existing_secret(str(tmp_path / "absent"), "a: ", "\n") is None
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")

@@ -177,13 +177,13 @@ class LeaseCoordinator:
             for heartbeat in self._heartbeats:
                 heartbeat.cancel()
 
-    def set_fit(self, eligible: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Sets whether this node may become the master (a witness never may). A held lease is kept."""
         if self._witness:
             return
         self._eligible, self._why_ineligible = eligible, why
         if self._elector is not None:
-            self._elector.set_fit(eligible, why)
+            self._elector.set_eligible(eligible, why)
 
     def peers(self) -> tuple[PeerContact, ...]:
         refusals: dict[str, str] = {}
@@ -272,7 +272,7 @@ class LeaseCoordinator:
         elector = Elector(
             self._config, state, booted_at_seconds=now, random_source=self._random_source, held=held
         )
-        elector.set_fit(self._eligible, self._why_ineligible)
+        elector.set_eligible(self._eligible, self._why_ineligible)
         self._elector, self._failed, self._problem = elector, False, ""
         if held is not None and elector.view(now).role == "master":
             # The MetaService is already running, unless this process is still waiting out the kill margin.
@@ -437,7 +437,7 @@ class LeaseCoordinator:
             view = dataclasses.replace(current, epoch=term.epoch)
         if not network.leader_cache.publish(view):
             _log.error("a later epoch than this node's own is known", known=current, own=view)
-        announcing = asyncio.create_task(network.greet(self._config.others))
+        announcing = asyncio.create_task(network.send_heartbeats(self._config.others))
         self._heartbeats.add(announcing)
         announcing.add_done_callback(self._heartbeats.discard)
 

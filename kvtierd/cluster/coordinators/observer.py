@@ -51,7 +51,7 @@ class ObserverCoordinator:
         notify()
         await self._following.run(notify)
 
-    def set_fit(self, eligible: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """It never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:

@@ -25,7 +25,7 @@ class StandaloneCoordinator:
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         await asyncio.Event().wait()
 
-    def set_fit(self, fit: bool, why: str = "") -> None:
+    def set_eligible(self, fit: bool, why: str = "") -> None:
         """Ignored: there is no other candidate."""
 
     def peers(self) -> tuple[PeerContact, ...]:

@@ -117,7 +117,7 @@ class StaticCoordinator:
                 if task is not None:
                     task.cancel()
 
-    def set_fit(self, eligible: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Whether this node may become the master; one that is the master stays it."""
         self._eligible, self._why_ineligible = eligible, why
         self._wake.set()
@@ -164,7 +164,7 @@ class StaticCoordinator:
                 return
             self._check_may_serve()
             replaced = self._network.leader_cache.newest
-            reached = await self._network.greet(self._network.links, self._ask_seconds)
+            reached = await self._network.send_heartbeats(self._network.links, self._ask_seconds)
             assert self._record is not None
             epoch = max(self._record.epoch, self._network.leader_cache.entry.order[0]) + 1
             # A reachable old master stops its MetaService when notified; an unreachable one is left to the
@@ -250,7 +250,7 @@ class StaticCoordinator:
         assert self._record is not None
         self._problem = "asks the other nodes whether there is a later master"
         self._notify()
-        reached = await self._network.greet(self._network.links, self._ask_seconds)
+        reached = await self._network.send_heartbeats(self._network.links, self._ask_seconds)
         self._problem = ""
         newest = self._network.leader_cache.newest
         if newest is not None and newest.epoch >= self._record.epoch and newest.master != self._node:
@@ -272,7 +272,7 @@ class StaticCoordinator:
             return
         self._problem = "newly named in the settings: asks the other nodes for the highest epoch"
         self._notify()
-        await self._network.greet(self._network.links, self._ask_seconds)
+        await self._network.send_heartbeats(self._network.links, self._ask_seconds)
         epoch = max(record.epoch, self._network.leader_cache.entry.order[0]) + 1
         self._problem = ""
         try:
@@ -313,7 +313,7 @@ class StaticCoordinator:
         pending = set(self._network.links)
         pause = MIN_ANNOUNCE_SECONDS
         while pending and self._serving and self._record is not None and self._record.epoch == epoch:
-            pending -= await self._network.greet(pending)
+            pending -= await self._network.send_heartbeats(pending)
             await asyncio.sleep(pause)
             pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 

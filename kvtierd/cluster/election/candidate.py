@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS, ElectorConfig
+from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.messages import (
     AnyMessage,
     Effect,
@@ -256,11 +256,11 @@ class Candidate:
         config, state = self.config, self.voter.state
         assert state is not None
         if self._extending:
-            return LONGEST_LEASE_SECONDS
+            return MAX_LEASE_SECONDS
         if self._asking_epoch > self.epoch and state.promise_seconds > config.promise_seconds:
             # A later epoch replaces the promise length in a voter's file. While a longer lease may be running it must
             # not get shorter, or the voter would vote too early after a restart.
-            return min(LONGEST_LEASE_SECONDS, state.promise_seconds / config.stretch)
+            return min(MAX_LEASE_SECONDS, state.promise_seconds / config.stretch)
         return config.lease_seconds
 
     def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float, lease_seconds: float) -> None:

@@ -12,7 +12,7 @@ import hashlib
 from kvtierd.errors import ClusterError
 
 MIN_LEASE_SECONDS = 1.0
-LONGEST_LEASE_SECONDS = 60.0
+MAX_LEASE_SECONDS = 60.0
 MAX_DRIFT = 0.2
 
 
@@ -65,11 +65,11 @@ class ElectorConfig:
     def check(self) -> None:
         """Refuses voters and times with which an election would not be safe, or not work."""
         self._check_voters()
-        if not MIN_LEASE_SECONDS <= self.lease_seconds <= LONGEST_LEASE_SECONDS:
+        if not MIN_LEASE_SECONDS <= self.lease_seconds <= MAX_LEASE_SECONDS:
             raise ClusterError(
                 f"a lease of {self.lease_seconds:g} s is not possible",
                 why="a short one is lost to every hiccup, a long one leaves the tier without a master for long",
-                hint=f"choose {MIN_LEASE_SECONDS:g} s to {LONGEST_LEASE_SECONDS:g} s; 6s is the default",
+                hint=f"choose {MIN_LEASE_SECONDS:g} s to {MAX_LEASE_SECONDS:g} s; 6s is the default",
                 code="cluster.lease",
             )
         if not 0.0 <= self.drift <= MAX_DRIFT:

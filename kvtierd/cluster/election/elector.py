@@ -164,7 +164,7 @@ class Elector:
         self.candidate.extend_lease(now_seconds, effects)
         return effects
 
-    def set_fit(self, eligible: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
         self._eligible, self._why_ineligible = eligible, why
 

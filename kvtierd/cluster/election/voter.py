@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS, ElectorConfig
+from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.messages import (
     EpochAnswer,
     EpochQuery,
@@ -61,7 +61,7 @@ class Voter:
             )
         if sender not in self.config.voters:
             return self._refuse(message, "not-a-voter")
-        if not 0.0 < message.lease_seconds <= LONGEST_LEASE_SECONDS:
+        if not 0.0 < message.lease_seconds <= MAX_LEASE_SECONDS:
             return self._refuse(message, "lease")
         is_holder = sender == state.granted_to and message.incarnation == state.granted_incarnation
         if now_seconds < self.promise_until_seconds and not is_holder:

@@ -24,7 +24,7 @@ class Announcer:
         self._announced_epoch = 0
         self._heartbeats: set[asyncio.Task[set[str]]] = set()
 
-    def hear(self, leadership: LeadershipState) -> None:
+    def on_leadership(self, leadership: LeadershipState) -> None:
         network = self._network
         network.leadership = leadership
         if leadership.role != "master":
@@ -41,6 +41,6 @@ class Announcer:
         view = ClusterView(leadership.epoch, network.node, since_unix_seconds=time.time(), why=leadership.why)
         if not network.leader_cache.publish(view):
             _log.error("a later epoch than this node's own is known: %s", network.leader_cache.newest)
-        announcing = asyncio.create_task(network.greet(network.links))
+        announcing = asyncio.create_task(network.send_heartbeats(network.links))
         self._heartbeats.add(announcing)
         announcing.add_done_callback(self._heartbeats.discard)

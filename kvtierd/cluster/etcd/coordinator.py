@@ -70,7 +70,7 @@ class EtcdCoordinator:
         highest_master: str = "",
         held_epoch: int = 0,
         fence: Callable[[], tuple[int, str]] = lambda: (0, ""),
-        heard: Callable[[LeadershipState], None] = lambda leadership: None,
+        on_leadership: Callable[[LeadershipState], None] = lambda leadership: None,
         boot: str = "",
         client: EtcdClient | None = None,
         clock: Callable[[], float] = boottime_seconds,
@@ -85,7 +85,7 @@ class EtcdCoordinator:
             held_epoch: Of a MetaService of this node that runs on under its guard, 0 when there is none. Its term goes
                 on even if the node is not eligible.
             fence: The highest epoch followed and its master, as known now: the other nodes may know better than etcd.
-            heard: Called with every new leadership state, before whoever runs this.
+            on_leadership: Called with every new leadership state, before whoever runs this.
             boot: Boot id of this host; by default the kernel's.
             client: For tests; by default one for the configured endpoints.
             clock: ``CLOCK_BOOTTIME``.
@@ -100,7 +100,7 @@ class EtcdCoordinator:
         self._highest_epoch = highest_epoch
         self._highest_master = highest_master
         self._held_epoch = held_epoch
-        self._fence, self._heard = fence, heard
+        self._fence, self._on_leadership = fence, on_leadership
         self._leadership = LeadershipState("unknown", highest_epoch, why="etcd has not answered yet")
         self._term: Term | None = None
         self._eligible = True
@@ -139,7 +139,7 @@ class EtcdCoordinator:
             watch.cancel()
             await asyncio.gather(watch, return_exceptions=True)
 
-    def set_fit(self, eligible: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """See ``Coordinator``. A master that is no longer eligible stays the master."""
         if (eligible, why) != (self._eligible, self._why_ineligible):
             self._eligible, self._why_ineligible = eligible, why
@@ -383,7 +383,7 @@ class EtcdCoordinator:
     def _publish(self, leadership: LeadershipState) -> None:
         if leadership != self._leadership:
             self._leadership = leadership
-            self._heard(leadership)
+            self._on_leadership(leadership)
             self._changed(leadership)
 
     async def _watch(self) -> None:

@@ -56,10 +56,10 @@ class Heartbeat:
 
     async def run(self) -> None:
         while True:
-            await self.greet(self._next())
+            await self.send_heartbeats(self._next())
             await asyncio.sleep(self._round_seconds * random.uniform(0.75, 1.25))
 
-    async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
+    async def send_heartbeats(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
         gate = asyncio.Semaphore(MAX_CONCURRENT)
 

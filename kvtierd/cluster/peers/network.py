@@ -139,14 +139,14 @@ class PeerNetwork:
         """
         return await self.links[to].elect(message, timeout_seconds)
 
-    async def greet(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
+    async def send_heartbeats(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Exchanges facts and views with these peers. Returns those that replied."""
-        return await self.heartbeat.greet(names, timeout_seconds)
+        return await self.heartbeat.send_heartbeats(names, timeout_seconds)
 
     async def reach(self, name: str, seconds: float) -> bool:
         """Whether this peer answers within that time; one that has just come up may need a second attempt."""
         end = time.monotonic() + seconds
-        while name not in await self.greet([name], seconds):
+        while name not in await self.send_heartbeats([name], seconds):
             if time.monotonic() >= end:
                 return False
             await asyncio.sleep(REACH_AGAIN_SECONDS)

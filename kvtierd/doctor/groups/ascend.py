@@ -20,7 +20,7 @@ from kvtierd.checks import (
 )
 from kvtierd.host.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
 from kvtierd.plan.docker import container_of
-from kvtierd.plan.hardware import facts_of
+from kvtierd.plan.hardware import series_defaults
 from kvtierd.plan.series import detect_series
 
 GROUP = Group("ascend")
@@ -248,7 +248,7 @@ async def protocol(context: CheckContext) -> Outcome:
     real = found or (settings.node.series if settings.node.series != "auto" else None)
     if real is None:
         raise CannotTellError("the hardware series is not known")
-    facts, wanted = facts_of(real), settings.pool.protocol
+    facts, wanted = series_defaults(real), settings.pool.protocol
     if wanted in {"auto", facts.protocol}:
         return ok(f"{facts.protocol} on {real}")
     if wanted not in facts.protocols:

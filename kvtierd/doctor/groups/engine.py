@@ -14,7 +14,7 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, unk
 from kvtierd.doctor.engine_lines import STORES, EngineLine, engine_lines, running_lines
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
-from kvtierd.plan.engine_profile import EngineProfile, misfits
+from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plugins import load_plugins
 
 GROUP = Group("engine")
@@ -81,10 +81,10 @@ async def options(context: CheckContext) -> Outcome:
     if not profile.options:
         return unknown(f"nothing is known of the options of {package} {version or ''}".strip())
     found = [
-        (fail if misfit.fatal and profile.speaks_for(version) else warn)(
+        (fail if misfit.fatal and profile.applies_to(version) else warn)(
             f"{misfit.text}{f'; {misfit.hint}' if misfit.hint else ''}"
         )
-        for misfit in misfits(line.words, profile)
+        for misfit in argument_problems(line.words, profile)
     ]
     return worst(found, f"{package} {profile.version} takes them all")
 

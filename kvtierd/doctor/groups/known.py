@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, warn, worst
-from kvtierd.doctor.known_issues import WORDS, KnownIssue, evaluate_conditions, known_issues
+from kvtierd.doctor.known_issues import CONDITIONS, KnownIssue, evaluate_conditions, known_issues
 from kvtierd.plan.inventory import Inventory
 from kvtierd.settings import Settings
 
@@ -40,7 +40,7 @@ async def issues(context: CheckContext) -> Outcome:
 
 def _outcome(issue: KnownIssue, version: str, unsure: list[str]) -> Outcome:
     make = {"note": note, "warn": warn, "fail": fail}[issue.severity] if not unsure else note
-    condition = f", if {' and '.join(WORDS[word] for word in unsure)}" if unsure else ""
+    condition = f", if {' and '.join(CONDITIONS[word] for word in unsure)}" if unsure else ""
     return make(
         f"{issue.component} {version}{condition}: {issue.title} ({issue.fix}; {issue.source})", issue.advice
     )

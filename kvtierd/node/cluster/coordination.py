@@ -140,7 +140,7 @@ def make_coordination(
             highest_master=master,
             held_epoch=held.epoch if held is not None else 0,
             fence=lambda: (seen.epoch, seen.master),
-            heard=Announcer(network).hear,
+            on_leadership=Announcer(network).on_leadership,
         )
         return Coordination(network, coordinator, security, following)
     if node in cluster.voters:

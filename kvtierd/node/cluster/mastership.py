@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
-from kvtierd.cluster.election.config import LONGEST_LEASE_SECONDS
+from kvtierd.cluster.election.config import MAX_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.reconcile import (
@@ -121,7 +121,7 @@ class Mastership:
         handlers.prepare, handlers.events = self.prepare, node.events.last
         handlers.change_holders = self.network.handlers.change_holders  # set by the policy controller
         self._use(coordination)
-        self.judge_fitness()  # before an election can begin
+        self.update_fitness()  # before an election can begin
         coordination.start(node.supervisor.wake, node.events)
 
     async def close(self) -> None:
@@ -168,7 +168,7 @@ class Mastership:
         if not self.clustered:
             return  # no lease to enforce, and the plan gives the endpoint its target
         self._report_changes()
-        self.judge_fitness()
+        self.update_fitness()
         self.update_status()
         for action in reconcile(self._reconcile_input()):
             try:
@@ -178,10 +178,10 @@ class Mastership:
                 return
         self._report_problem("")
 
-    def judge_fitness(self) -> None:
+    def update_fitness(self) -> None:
         """Tells the coordinator whether this node may become the master."""
         why = self._why_unfit()
-        self.coordinator.set_fit(not why, why)
+        self.coordinator.set_eligible(not why, why)
 
     def _why_unfit(self) -> str:
         node = self._node
@@ -255,11 +255,11 @@ class Mastership:
             except (KvtierError, OSError) as error:
                 why = str(error)
                 break
-            if self._armed_until_seconds >= began + LONGEST_LEASE_SECONDS:
+            if self._armed_until_seconds >= began + MAX_LEASE_SECONDS:
                 node.events.add(
                     "info",
                     "cluster.lease-extended",
-                    f"the lease is extended: the MetaService runs for {LONGEST_LEASE_SECONDS:g} s without kvtierd",
+                    f"the lease is extended: the MetaService runs for {MAX_LEASE_SECONDS:g} s without kvtierd",
                 )
                 return
             if now_seconds() >= began + EXTEND_TIMEOUT_SECONDS:
@@ -452,7 +452,7 @@ class Mastership:
                 node.events.add(
                     "warning", "cluster.meta-killed", f"the MetaService is killed: {why}", unit=META_ID
                 )
-                await self.end_meta(why)
+                await self.kill_meta(why)
             case WantMeta():
                 node.supervisor.set_suspended(META_ID, "")
             case SuspendMeta(why):
@@ -475,7 +475,7 @@ class Mastership:
             write_atomic(self._node.runtime / LEASE_EPOCH_FILE, str(epoch).encode())
             self._epoch_written = epoch
 
-    async def end_meta(self, why: str) -> None:
+    async def kill_meta(self, why: str) -> None:
         """Suspends the MetaService and kills it with SIGKILL. Raises ``UnitError``."""
         self._disarm()
         self._node.supervisor.set_suspended(META_ID, why)
@@ -546,5 +546,5 @@ def _endpoint_sample(status: Mapping[str, Any] | None, node: str) -> EndpointSam
         target=str(target.get("peer", node)) if relays else "",
         mode=str(status["mode"]),
         admission=str(status["admission"]),
-        life=str(status["backend"]["life"] or ""),
+        instance_id=str(status["backend"]["life"] or ""),
     )

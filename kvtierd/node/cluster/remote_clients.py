@@ -87,7 +87,7 @@ class RemoteClients:
             return
         names = list(self._coordination.network.links)
         self._next_heartbeat_seconds = now + HEARTBEAT_SECONDS + HEARTBEAT_PER_PEER_SECONDS * len(names)
-        self._heartbeat = asyncio.create_task(self._coordination.network.greet(names))
+        self._heartbeat = asyncio.create_task(self._coordination.network.send_heartbeats(names))
 
 
 def missing_survivors(endpoint: Mapping[str, Any] | None) -> int:

@@ -85,7 +85,7 @@ class NodeActions:
         Raises:
             UnitError: it has not ended in time.
         """
-        self._node.supervisor.request_stop(unit, remember=False)
+        self._node.supervisor.request_stop(unit, persist=False)
         deadline = time.monotonic() + STOP_SECONDS
         while (view := self._node.view(unit)) is not None and (view.pid or view.state == "stopping"):
             if time.monotonic() >= deadline:
@@ -94,7 +94,7 @@ class NodeActions:
 
     async def restart_unit(self, proposal: Proposal) -> str:
         """Queues the restart that a rule proposes and waits until the unit serves again; how it went."""
-        restart = self._node.ask_restart(restart_of(proposal))
+        restart = self._node.queue_restart(restart_of(proposal))
         try:
             while restart.pending:  # noqa: ASYNC110 - the queue is pure and has no event
                 await asyncio.sleep(POLL_SECONDS)
@@ -115,7 +115,7 @@ class NodeActions:
         """Empties the pool. Raises ``UnitError``: no MetaService runs here."""
         return (await self._verbs.purge(by=POLICY)).seconds
 
-    async def holder_elsewhere(
+    async def change_remote_holder(
         self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
     ) -> tuple[str, int]:
         """Asks another node's daemon to add or remove a pool holder.

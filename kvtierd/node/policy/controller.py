@@ -16,13 +16,13 @@ from typing import Any
 import structlog
 
 from kvtierd.act.executor import ActionOutcome, Executor
-from kvtierd.act.holders import Holders, Requests
+from kvtierd.act.holders import HolderRequests, Holders
 from kvtierd.act.journal import ActionJournal
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import Circumstances
+from kvtierd.decide.limits import DecisionContext
 from kvtierd.decide.proposals import Proposal, RestartUnit
 from kvtierd.engines.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.errors import ActionError, KvtierError
@@ -70,7 +70,7 @@ class PolicyController:
         self.decider = Decider(node.settings.policy)
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
         self._holders = Holders(actions)
-        self._requests = Requests(self._holders)
+        self._requests = HolderRequests(self._holders)
         self._executor = Executor(
             actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline
         )
@@ -83,7 +83,7 @@ class PolicyController:
         self._next_save_seconds = 0.0
         self.snapshots: collections.deque[Snapshot] = collections.deque(maxlen=MAX_SNAPSHOTS)
         self._restore()
-        for entry in self.journal.cut_off:
+        for entry in self.journal.interrupted:
             node.events.add(
                 "warning", "policy.half-done",
                 f"kvtierd ended while trying to {entry.what}: {entry.step or 'its progress is unknown'}",
@@ -107,7 +107,7 @@ class PolicyController:
             if f.proposal.disruptive
             and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
         }
-        facts = self._sources.tell(facts, self.observer.snapshot)
+        facts = self._sources.add_facts(facts, self.observer.snapshot)
         return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
 
     def _busy_peer_groups(self) -> frozenset[str]:
@@ -175,7 +175,7 @@ class PolicyController:
         self._actions.newest = snapshot
         if not self.snapshots or snapshot.now_seconds - self.snapshots[-1].now_seconds >= SNAPSHOT_SECONDS:
             self.snapshots.append(snapshot)
-        circumstances = Circumstances(
+        circumstances = DecisionContext(
             paused=node.paused is not None,
             no_master=not node.mastership.master,
             busy_groups=self._busy_peer_groups(),

@@ -15,7 +15,7 @@ from kvtierd.observe.derive import EngineSample, PoolSample
 from kvtierd.observe.logs.engine_lines import merged
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, HostSnapshot, Snapshot
-from kvtierd.plan.adjustments import ADDED, room_for_holder
+from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, max_new_holder_bytes
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.tier.meta_check import tls_files
@@ -47,7 +47,7 @@ class NodeSources:
             engines_elsewhere=self._engines_elsewhere,
         )
 
-    def tell(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
+    def add_facts(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
         """Returns ``facts`` with this node's memory, ranks and engines added."""
         host = snapshot.host if snapshot is not None else None
         memory = None
@@ -131,7 +131,7 @@ class NodeSources:
 
     def _holders(self) -> tuple[str, ...]:
         plan = self._node.plan
-        prefix = pool_id(ADDED)
+        prefix = pool_id(ADDED_HOLDER_PREFIX)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
     def _holder_capacity(self, host: HostSnapshot) -> int | None:
@@ -141,7 +141,7 @@ class NodeSources:
         in_shm = plan.pool.protocol == SHARED_MEMORY_PROTOCOL and not plan.hugepages.pages
         if in_shm and host.shm_free_bytes is None:
             return None
-        return room_for_holder(
+        return max_new_holder_bytes(
             plan.pool,
             devices=None if plan.emulated else plan.dies,
             added=len(host.holders),

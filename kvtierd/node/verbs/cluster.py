@@ -126,10 +126,10 @@ class ClusterVerbs:
         try:
             if meta is not None and meta.pid is not None:
                 # Nothing is in flight any more; a stop by SIGTERM would take more than 4 s.
-                await mastership.end_meta("switchover")
+                await mastership.kill_meta("switchover")
                 await self._until(lambda: (v := node.view(META_ID)) is None or v.pid is None, 10.0)
             mastership.clean_epoch = mastership.coordinator.leadership.epoch if quiet else 0
-            await mastership.network.greet([to])  # it learns whether anything was in flight
+            await mastership.network.send_heartbeats([to])  # it learns whether anything was in flight
             await mastership.coordinator.hand_over(to)
             node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
         finally:
@@ -170,7 +170,7 @@ class ClusterVerbs:
                 f"{to} is no voter, so it cannot become the master", code="cluster.not-fit",
                 hint="the voters are: " + ", ".join(self._node.settings.cluster.voters),
             )  # fmt: skip
-        if to not in await mastership.network.greet([to]):
+        if to not in await mastership.network.send_heartbeats([to]):
             raise ClusterError(
                 f"{to} does not answer: {mastership.network.contact(to).problem}", code="cluster.unreachable"
             )
@@ -223,7 +223,7 @@ class ClusterVerbs:
         except OSError as error:
             raise StateError(f"{file} cannot be written: {error.strerror}") from None
         self._node.paused = reason if on else None
-        self._node.mastership.judge_fitness()
+        self._node.mastership.update_fitness()
         told = f"paused by an operator{f': {reason}' if reason else ''}" if on else "resumed by an operator"
         self._node.events.add("info", "node.paused" if on else "node.resumed", told)
         return self.peers()

@@ -111,7 +111,7 @@ class NodeVerbs:
         elif action == "stop":
             await self._stop(unit_id)
         else:
-            restart = node.ask_restart(
+            restart = node.queue_restart(
                 Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
             )
         deadline = time.monotonic() + wait_seconds
@@ -175,23 +175,23 @@ class NodeVerbs:
         ):
             node.clean_stop_instance = view.instance
 
-    async def _stop(self, unit_id: str, *, remember: bool = True) -> None:
+    async def _stop(self, unit_id: str, *, persist: bool = True) -> None:
         self._node.restarts.drop(unit_id, "it was stopped")
         await self.quiesce(unit_id)
-        self._node.supervisor.request_stop(unit_id, remember=remember)
+        self._node.supervisor.request_stop(unit_id, persist=persist)
 
     @verb("StopAll")
-    async def stop_all(self, wait_seconds: float, *, remember: bool = True) -> pb.StopAllReply:
+    async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> pb.StopAllReply:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left.
 
-        ``remember``: they stay stopped for the next daemon too.
+        ``persist``: they stay stopped for the next daemon too.
         """
         node = self._node
         deadline = time.monotonic() + wait_seconds
         for kind in STOP_ORDER:
             ids = [v.id for v in node.supervisor.views() if v.kind == kind]
             for unit_id in ids:
-                await self._stop(unit_id, remember=remember)
+                await self._stop(unit_id, persist=persist)
             while time.monotonic() < deadline and self._any_runs(ids):  # noqa: ASYNC110 - views have no event
                 await asyncio.sleep(POLL_SECONDS)
         views = node.supervisor.views()

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Self
 
 from kvtierd.errors import KvtierError
 from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import Exported, metric_families
+from kvtierd.observe.export.families import ExporterState, metric_families
 from kvtierd.observe.export.http_server import HttpRequest, HttpResponse, HttpServer
 from kvtierd.observe.export.page import load_page
 from kvtierd.observe.export.status import History, status_json
@@ -83,7 +83,7 @@ class Exporter:
 
     def __init__(
         self,
-        get_state: Callable[[], Exported],
+        get_state: Callable[[], ExporterState],
         *,
         tls: ServerFiles | None = None,
         clock: Callable[[], float] = time.monotonic,

@@ -37,7 +37,7 @@ TIER_STATES: Final = ("down", "meta_up", "pool_ready", "joinable")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Exported:
+class ExporterState:
     """The input of the metrics and the status page.
 
     Attributes:
@@ -78,7 +78,7 @@ class _CardinalityLimit:
         return items[:max_items]
 
 
-def metric_families(state: Exported) -> list[Metric]:
+def metric_families(state: ExporterState) -> list[Metric]:
     """The families that have a value now, in the order of ``DECLARED``."""
     found: dict[str, list[_Series]] = {}
     limit = _CardinalityLimit()
@@ -102,7 +102,7 @@ def metric_families(state: Exported) -> list[Metric]:
     return families
 
 
-def _samples(state: Exported, limit: _CardinalityLimit) -> Iterator[_Series]:
+def _samples(state: ExporterState, limit: _CardinalityLimit) -> Iterator[_Series]:
     snapshot = state.snapshot
     node = snapshot.node if snapshot is not None else ""
     yield _Series("kvtierd_build_info", 1.0, (state.version, node))

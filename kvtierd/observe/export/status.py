@@ -7,7 +7,7 @@ import json
 from typing import Any, Final
 
 from kvtierd.observe.export.declared import WINDOW_NAMES
-from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.families import ExporterState
 from kvtierd.observe.snapshot import TIERS, EngineSnapshot, PoolSnapshot, Snapshot
 from kvtierd.readable import readable
 
@@ -51,12 +51,12 @@ class History:
         return found
 
 
-def status_json(state: Exported, history: History) -> bytes:
+def status_json(state: ExporterState, history: History) -> bytes:
     """The status as JSON; ``null`` is unknown."""
     return json.dumps(_status(state, history), separators=(",", ":"), allow_nan=False).encode()
 
 
-def _status(state: Exported, history: History) -> dict[str, Any]:
+def _status(state: ExporterState, history: History) -> dict[str, Any]:
     snapshot = state.snapshot
     return {
         "version": state.version,

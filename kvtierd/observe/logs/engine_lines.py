@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Protocol
 
 from kvtierd.errors import KvtierError, PluginError
-from kvtierd.foreign import ForeignCalls, told_of
+from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.supervisor import Supervisor
@@ -56,7 +56,7 @@ class LineObserver:
     def __init__(self, follow: Follow) -> None:
         self._follow = follow
         self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
-        self._calls = ForeignCalls()
+        self._calls = DeadlineCalls()
         self.readings: dict[str, EngineObservation] = {}
         self.problems: dict[str, str] = {}
 
@@ -174,7 +174,7 @@ def _read_batch(driver: EngineDriver, batch: list[str], stats: _DriverStats) -> 
                 raise TypeError(f"read_line() returned {type(parsed).__name__}")
         except Exception as error:  # noqa: BLE001 - plugin code may raise anything
             stats.errors += 1
-            stats.error = f"its driver cannot read a line of its output: {told_of(error)}"
+            stats.error = f"its driver cannot read a line of its output: {describe_exception(error)}"
         else:
             if parsed is not None:
                 combined = parsed if combined is None else _accumulated(combined, parsed)

@@ -37,7 +37,7 @@ class Comparison:
 
 
 @dataclasses.dataclass(slots=True)
-class Compared:
+class ComparisonResult:
     """The run directories by mode, in order, and why the comparison ended early ("" if it finished)."""
 
     runs: dict[str, list[Path]] = dataclasses.field(default_factory=dict)
@@ -51,7 +51,7 @@ class Compared:
 
 def compare(
     comparison: Comparison, client: ControlClient, *, api_key: str | None = None, say: Say = lambda _: None
-) -> Compared:
+) -> ComparisonResult:
     """Runs all modes. Whatever happens, the settings are as before when it returns or raises.
 
     Raises:
@@ -73,7 +73,7 @@ def compare(
             f"{comparison.request.output} already holds a comparison", hint="name another directory",
             code="load.output-taken",
         )  # fmt: skip
-    done = Compared()
+    done = ComparisonResult()
     changed = False  # the engine runs, or is about to, with other settings than the operator's
     try:
         for mode in modes:
@@ -97,7 +97,7 @@ def _measure(
     comparison: Comparison,
     client: ControlClient,
     mode: CacheMode,
-    done: Compared,
+    done: ComparisonResult,
     api_key: str | None,
     say: Say,
 ) -> bool:

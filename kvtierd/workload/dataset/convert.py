@@ -55,7 +55,7 @@ class ConvertOptions:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Converted:
+class ConversionResult:
     """Counts of a conversion. ``written`` counts questions, ``left_over`` those that did not fill a conversation."""
 
     selected: int
@@ -102,7 +102,7 @@ class _LengthRange:
 
 def convert(
     options: ConvertOptions, *, encode: Encode | None = None, progress: FileProgress | None = None
-) -> Converted:
+) -> ConversionResult:
     """Reads the inputs and writes the output, atomically.
 
     Raises:
@@ -132,7 +132,7 @@ def convert(
         texts = chosen.passes(options.repeat, alternate=options.alternate_order)
         with replacing(options.output) as stream:
             _WRITERS[options.output_format](stream, texts, rounds)
-    return Converted(
+    return ConversionResult(
         selected=len(chosen),
         written=total - total % rounds,
         conversations=None if options.output_format == "qa" else total // rounds,

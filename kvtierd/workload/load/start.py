@@ -39,7 +39,7 @@ class RunRequest:
     """The options of one run.
 
     ``salt`` ``None`` picks a random one and "" disables it. ``limit`` is the maximum number of sessions.
-    ``tell_seconds`` is the interval of progress messages.
+    ``progress_seconds`` is the interval of progress messages.
     """
 
     dataset: Path
@@ -51,7 +51,7 @@ class RunRequest:
     trace_block_tokens: int = MOONCAKE_BLOCK_TOKENS
     chars_per_token: float | None = None
     extra: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    tell_seconds: float = 10.0
+    progress_seconds: float = 10.0
 
 
 def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ) -> str | None:
@@ -128,7 +128,7 @@ def run_load(
         client = OpenAiClient(read_origin(target.url), api_key=api_key, extra=request.extra)
         run = Run(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
         stop = asyncio.Event()
-        reporter = asyncio.create_task(_report_progress(run, say, request.tell_seconds))
+        reporter = asyncio.create_task(_report_progress(run, say, request.progress_seconds))
         with _stop_on_signal(stop):
             try:
                 return await run.execute(stop)

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvtierd.readable import readable
-from kvtierd.workload.report.plots import Plotted
+from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.rows import Row
 from kvtierd.workload.report.table import row_cells, run_text
 
@@ -28,7 +28,7 @@ pre { background: #f6f6f6; padding: .8rem; overflow-x: auto; font-size: 13px }
 
 
 def page(
-    rows: Sequence[Row], results: Sequence[Mapping[str, Any]], plots: Sequence[Plotted], *, made_by: str
+    rows: Sequence[Row], results: Sequence[Mapping[str, Any]], plots: Sequence[RenderedPlot], *, made_by: str
 ) -> str:
     """The whole page. Whatever came from outside (labels, error texts) is escaped."""
     head = (

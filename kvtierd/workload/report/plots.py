@@ -35,7 +35,7 @@ _STYLE: Final = {
 }
 
 
-class Plotted(NamedTuple):
+class RenderedPlot(NamedTuple):
     """A rendered plot, as PNG and SVG."""
 
     name: str
@@ -53,7 +53,7 @@ class RunData(NamedTuple):
     row: Mapping[str, Any]
 
 
-def distribution_plot(runs: Sequence[RunData]) -> Plotted:
+def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """The cumulative distribution of TTFT, one line per run."""
     pyplot, lines = _pyplot(), []
     with pyplot.rc_context(_STYLE):
@@ -78,7 +78,7 @@ def distribution_plot(runs: Sequence[RunData]) -> Plotted:
     return _plotted(figure, "ttft-distribution", "Time to first token: distribution")
 
 
-def timeline_plot(runs: Sequence[RunData]) -> Plotted:
+def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """TTFT of each request at its start, and under it the share of prompt tokens found, by tier; a column a run."""
     pyplot, figure = _pyplot(), None
     with pyplot.rc_context(_STYLE):
@@ -119,7 +119,7 @@ def timeline_plot(runs: Sequence[RunData]) -> Plotted:
     return _plotted(figure, "ttft-over-time", "Time to first token and hit rate over time")
 
 
-def comparison_plot(runs: Sequence[RunData]) -> Plotted:
+def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """Mean, p50 and p99 TTFT of the runs beside each other, and their hit rates stacked by tier."""
     pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
@@ -194,7 +194,7 @@ def _legend(axes: Any) -> None:
         axes.legend(loc="best", fontsize=9, frameon=False)
 
 
-def _plotted(figure: Any, name: str, title: str) -> Plotted:
+def _plotted(figure: Any, name: str, title: str) -> RenderedPlot:
     pyplot = _pyplot()
     try:
         with pyplot.rc_context(_STYLE):
@@ -203,7 +203,7 @@ def _plotted(figure: Any, name: str, title: str) -> Plotted:
             figure.savefig(svg, format="svg", metadata={"Date": None, "Creator": None})
     finally:
         pyplot.close(figure)
-    return Plotted(name, title, png.getvalue(), svg.getvalue())
+    return RenderedPlot(name, title, png.getvalue(), svg.getvalue())
 
 
 def _color(number: int) -> str:

@@ -13,7 +13,7 @@ from kvtierd.readable import readable
 from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.report.page import page
 from kvtierd.workload.report.plots import (
-    Plotted,
+    RenderedPlot,
     RunData,
     comparison_plot,
     distribution_plot,
@@ -46,7 +46,7 @@ def write_report(runs: Sequence[Path], output: Path) -> Report:
         RunData(readable(row["label"]), read_requests(directory), result.get("timeline") or [], row)
         for directory, result, row in zip(runs, results, rows, strict=True)
     ]
-    plots: list[Plotted] = [distribution_plot(data), timeline_plot(data)]
+    plots: list[RenderedPlot] = [distribution_plot(data), timeline_plot(data)]
     text = run_text(results[0])
     if len(data) > 1:
         plots.append(comparison_plot(data))

@@ -12,7 +12,7 @@ from kvtierd.http_get import HttpError, http_get
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.workload.dataset.records import Skips, read_lines
 from kvtierd.workload.sizing.figures import TokenFigure
-from kvtierd.workload.sizing.from_config import Spread, figure_of_config, parse_config
+from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config, parse_config
 from kvtierd.workload.sizing.from_engine import engine_log, figure_of_metrics
 
 _MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
@@ -21,7 +21,7 @@ _SCRAPE_SECONDS: Final = 5.0
 _MAX_LINE_BYTES: Final = 64 * 1024
 
 
-def ask_log(
+def read_log_figure(
     path: Path, drivers: Mapping[str, EngineDriver], *, cards: int, block_tokens: int | None
 ) -> TokenFigure:
     """From an engine's log, plain or compressed.
@@ -38,7 +38,7 @@ def ask_log(
     return engine_log(lines(), drivers).figure(cards=cards, block_tokens=block_tokens)
 
 
-def ask_config(path: Path, *, spread: Spread, dtype: str | None) -> TokenFigure:
+def read_config_figure(path: Path, *, spread: Parallelism, dtype: str | None) -> TokenFigure:
     """From a model's config.json, or the directory that has it.
 
     Raises:
@@ -50,7 +50,9 @@ def ask_config(path: Path, *, spread: Spread, dtype: str | None) -> TokenFigure:
     )
 
 
-def ask_metrics(where: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int) -> TokenFigure:
+def read_metrics_figure(
+    where: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int
+) -> TokenFigure:
     """From a running engine, ``http://HOST:PORT[/metrics]``, or a file with a scrape.
 
     Raises:
@@ -69,7 +71,7 @@ async def _scrape(url: str) -> str:
     if not rest.partition("/")[2]:
         url = f"{scheme}://{rest.rstrip('/')}/metrics"
     try:
-        answer = await http_get(url, timeout_seconds=_SCRAPE_SECONDS, most_body_bytes=_MAX_METRICS_BYTES)
+        answer = await http_get(url, timeout_seconds=_SCRAPE_SECONDS, max_body_bytes=_MAX_METRICS_BYTES)
     except HttpError as error:
         raise WorkloadError(
             error.message,

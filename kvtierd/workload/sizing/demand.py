@@ -13,7 +13,7 @@ from typing import Final
 
 from kvtierd.errors import WorkloadError
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes, format_mmc_size
-from kvtierd.plan.hardware import facts_of
+from kvtierd.plan.hardware import series_defaults
 from kvtierd.plan.inventory import HugepagePool, Inventory
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series
 from kvtierd.plan.pool import plan_hugepages, plan_pool
@@ -194,7 +194,7 @@ def _headroom_percent(plan: PoolPlan, value_bytes: int) -> float:
 def _sized(
     kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int
 ) -> tuple[PoolPlan, HugepagePlan, PoolSettings, Remarks]:
-    facts = facts_of(series)
+    facts = series_defaults(series)
     step = alignment_bytes(facts.protocol, a3=series == "A3")
     per_host = -(-kv_bytes * 100 // (high * nodes))
     holders = min(_MAX_HOLDERS, max(1, -(-per_host // MAX_SIZE_BYTES)))

@@ -36,7 +36,7 @@ _MAX_DIMENSION: Final = 1_000_000  # no real model has more layers or heads, or 
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Spread:
+class Parallelism:
     """The tensor, pipeline and data parallel sizes, each at least 1."""
 
     tensor: int = 1
@@ -74,7 +74,7 @@ def parse_config(text: str | bytes, name: str) -> Mapping[str, Any]:
 
 
 def figure_of_config(
-    config: Mapping[str, Any], *, spread: Spread = Spread(), dtype: str | None = None
+    config: Mapping[str, Any], *, spread: Parallelism = Parallelism(), dtype: str | None = None
 ) -> TokenFigure:
     """What the pool keeps, and what the cards hold, for one token.
 
@@ -111,7 +111,9 @@ class _Model:
         self.name, self.config, self.kind = name, config, kind
         self.notes: list[str] = []
 
-    def figure(self, spread: Spread, number: str, number_bytes: float, dtype_note: str | None) -> TokenFigure:
+    def figure(
+        self, spread: Parallelism, number: str, number_bytes: float, dtype_note: str | None
+    ) -> TokenFigure:
         layers = self._required(self.kind.layers)
         caching, windowed = self._caching_layers(layers)
         latent = self.kind.attention == "latent"

@@ -23,7 +23,7 @@ from prometheus_client import generate_latest
 
 from kvtierd import hookspecs
 from kvtierd.plan.engine import EngineContext, EngineObservation
-from kvtierd.plan.engines import ask_driver
+from kvtierd.plan.engines import plan_engine
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HttpProbe
 from kvtierd.plan.remarks import Remarks
@@ -116,7 +116,7 @@ def test_the_operators_environment_wins_but_cannot_hide_memcaches_libraries() ->
 )
 def test_wrong_args_are_refused_with_what_would_be_right(args: dict[str, Any], code: str, text: str) -> None:
     remarks = Remarks()
-    ask_driver(DRIVER, EngineSettings(name="e1", plugin="refengine"), context(args=args), remarks)
+    plan_engine(DRIVER, EngineSettings(name="e1", plugin="refengine"), context(args=args), remarks)
     (refusal,) = remarks.refusals
     assert refusal.code == code
     assert text in refusal.hint

@@ -13,8 +13,9 @@ from kvtierd_sglang.plugin import SglangCpuDriver, SglangDriver
 from sglang_contexts import GIB, context, pool, value_of
 
 from kvtierd.hookspecs import ENTRY_POINT_GROUP
-from kvtierd.plan.engine_profile import misfits
+from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, LogProbe
+from kvtierd.workload.compare.modes import modes_for
 
 DRIVER = SglangDriver()
 CPU = SglangCpuDriver()
@@ -38,7 +39,13 @@ def test_found_through_its_entry_point_and_light_to_import() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_the_three_tiers_of_the_seed() -> None:
+def test_every_mode_of_bench_compare_can_be_launched() -> None:
+    launches = [DRIVER.launch(context(l2_bytes=100 * GIB, args=dict(m.args))) for m in modes_for("sglang")]
+    assert [launch.refusals for launch in launches] == [(), (), ()]
+    assert ["--disable-radix-cache" in launch.argv for launch in launches] == [True, False, False]
+
+
+def test_the_three_tiers_by_default() -> None:
     launch = DRIVER.launch(context(l2_bytes=100 * GIB))
     assert launch.refusals == ()
     argv = launch.argv
@@ -208,7 +215,7 @@ def test_the_cpu_driver_fits_both_versions(version: str) -> None:
         devices=(), args={"l3": "on"}, series="emulated", l2_bytes=GIB, version=version, profile=profile
     )
     assert profile.version == version
-    assert list(misfits(CPU.launch(asked).argv[3:], profile)) == []
+    assert list(argument_problems(CPU.launch(asked).argv[3:], profile)) == []
 
 
 def test_the_same_flag_twice_and_ranks_that_do_not_fit_the_devices() -> None:

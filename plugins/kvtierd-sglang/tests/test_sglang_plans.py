@@ -15,7 +15,7 @@ from kvtierd_sglang.plugin import SglangDriver
 from sglang_contexts import FIXTURES
 
 from kvtierd.mmc_conf.sglang_check import check_sglang_meta, check_sglang_storage
-from kvtierd.plan.engine_profile import misfits
+from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.planner import make_plan
@@ -91,7 +91,7 @@ def test_no_version_stops_at_its_command_line(case: str, version: str, tmp_path:
     profile = SglangDriver().profile(version).recorded
     assert profile.version == version
     for unit in (unit for unit in made.units if unit.kind == "engine"):
-        assert not [found for found in misfits(unit.argv[3:], profile) if found.fatal]
+        assert not [found for found in argument_problems(unit.argv[3:], profile) if found.fatal]
 
 
 @pytest.mark.parametrize(("case", "protocol"), [("sglang-a3", "device_sdma"), ("sglang-a5", "device_urma")])

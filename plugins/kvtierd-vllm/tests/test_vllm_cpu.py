@@ -16,7 +16,7 @@ from kvtierd_vllm.serving import FATAL_PATTERNS
 from vllm_contexts import context, noted, option, refused, transfer
 
 from kvtierd.plan.engine import TierTokens
-from kvtierd.plan.engine_profile import misfits
+from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe
 
 DRIVER = VllmCpuDriver()
@@ -248,4 +248,4 @@ def test_each_known_version_takes_what_is_passed(version: str) -> None:
     assert profile.version == version
     argv = DRIVER.launch(context(version=version, profile=profile, model="/m")).argv
     assert "--disable-access-log-for-endpoints" in argv
-    assert list(misfits(argv[3:], profile)) == []
+    assert list(argument_problems(argv[3:], profile)) == []

@@ -12,7 +12,7 @@ from unittest import mock
 from kvtierd.decide import limits
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.limits import Circumstances, Limits
+from kvtierd.decide.limits import DecisionContext, Limits
 from kvtierd.decide.rules import readings
 from kvtierd.settings.policy import PolicySettings
 
@@ -108,7 +108,7 @@ def a_pause_is_overlooked(stack):
         mock.patch.object(
             Limits,
             "why_not",
-            lambda self, p, rule, now, _, master: real(self, p, rule, now, Circumstances(), master),
+            lambda self, p, rule, now, _, master: real(self, p, rule, now, DecisionContext(), master),
         )
     )
 

@@ -12,7 +12,7 @@ import dataclasses
 import random
 
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import Circumstances
+from kvtierd.decide.limits import DecisionContext
 from kvtierd.decide.proposals import (
     AddHolder,
     AttachL3,
@@ -268,7 +268,7 @@ class World:
             self.pending.remove(act)
             ok = self.failure_rng.random() >= self.scenario.failing and self.apply(act.proposal.action)
             self.decider.outcome(act.proposal.id, ok=ok, text="", now_seconds=self.now)
-        for proposal in self.decider.step(self.snapshot(), Circumstances(paused=self.paused)):
+        for proposal in self.decider.step(self.snapshot(), DecisionContext(paused=self.paused)):
             if proposal.is_advice:
                 self.advice.append((self.now, proposal))
                 continue

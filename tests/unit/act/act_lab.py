@@ -15,7 +15,7 @@ from kvtierd.act.interface import UnitCondition
 from kvtierd.decide.proposals import Action, Proposal
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
-from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.units import pool_id
 
 GIB = 1024**3
@@ -46,7 +46,7 @@ class FakeActions:
     def __init__(self) -> None:
         self.node = "a"
         self.calls: list[tuple[Any, ...]] = []
-        self.kept = NOTHING
+        self.kept = NO_ADJUSTMENTS
         self.units: dict[str, UnitCondition] = {}
         self.fails: dict[str, KvtierError] = {}
         self.hangs: set[str] = set()
@@ -125,7 +125,7 @@ class FakeActions:
         await self._called("purge")
         return 1.5
 
-    async def holder_elsewhere(
+    async def change_remote_holder(
         self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
     ) -> tuple[str, int]:
         await self._called(

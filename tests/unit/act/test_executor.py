@@ -24,7 +24,7 @@ from kvtierd.decide.proposals import (
     SetThresholds,
 )
 from kvtierd.errors import ClusterError
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
 from .act_lab import GIB, FakeActions, FakeRecord, fault, hurry, proposal
 
@@ -114,7 +114,7 @@ async def test_a_pool_that_stays_above_has_not_taken_them(world: World) -> None:
     world.actions.show(used_bytes=60 * GIB)
     outcome = await world.carry_out(LOWER)
     assert (outcome.state, "the pool is still 94 % full" in outcome.text) == ("undone", True)
-    assert world.actions.kept == NOTHING
+    assert world.actions.kept == NO_ADJUSTMENTS
 
 
 async def test_a_pool_that_empties_itself_has_taken_them(world: World) -> None:
@@ -169,7 +169,7 @@ async def test_a_holder_that_the_pool_does_not_grow_by_is_removed(world: World) 
     outcome = await world.carry_out(HERE)
     assert outcome.state == "undone"
     assert f"the pool did not grow within 0 s though {UNIT} said it was ready; it was removed" in outcome.text
-    assert (world.actions.kept, world.actions.units) == (NOTHING, {})
+    assert (world.actions.kept, world.actions.units) == (NO_ADJUSTMENTS, {})
 
 
 async def test_a_holder_that_does_not_grow_the_pool_and_does_not_go_is_half_done(world: World) -> None:
@@ -358,7 +358,7 @@ async def test_a_holder_that_is_out_of_time_is_undone_before_it_is_said(world: W
     world.executor.deadline_seconds = 0.05
     world.actions.starts_as = UnitCondition("starting", "1")
     assert not (await world.carry_out(HERE)).ok
-    assert world.actions.kept == NOTHING
+    assert world.actions.kept == NO_ADJUSTMENTS
 
 
 async def test_a_daemon_that_ends_writes_down_what_it_leaves(world: World) -> None:

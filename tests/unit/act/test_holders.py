@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from kvtierd.act.holders import Holders, Requests
+from kvtierd.act.holders import HolderRequests, Holders
 from kvtierd.act.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
 from .act_lab import GIB, FakeActions, fault, hurry
 
@@ -41,14 +41,14 @@ async def test_no_room_in_the_plan(actions: FakeActions) -> None:
     with pytest.raises(ActionError, match="no room") as raised:
         await Holders(actions).add(GIB)
     assert raised.value.stable_code == "act.no-room"
-    assert actions.kept == NOTHING
+    assert actions.kept == NO_ADJUSTMENTS
 
 
 async def test_hugepages_that_cannot_be_had(actions: FakeActions) -> None:
     actions.short = "asked for 512 pages, got 3"
     with pytest.raises(ActionError, match="not enough hugepages: asked for 512 pages, got 3"):
         await Holders(actions).add(GIB)
-    assert actions.kept == NOTHING, "the pages that were had are given back with the plan"
+    assert actions.kept == NO_ADJUSTMENTS, "the pages that were had are given back with the plan"
     assert ("stop", UNIT) in actions.calls
 
 
@@ -66,7 +66,7 @@ async def test_one_that_does_not_come_up_is_taken_away(
     with pytest.raises(ActionError, match=told) as raised:
         await Holders(actions, join_seconds=0.03).add(GIB)
     assert (raised.value.stable_code, state.reason in raised.value.why) == (code, True)
-    assert (actions.kept, actions.units) == (NOTHING, {})
+    assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
     assert [c[0] for c in actions.calls] == ["adjust", "stop", "adjust"], "stopped before the plan forgets it"
 
 
@@ -94,7 +94,7 @@ async def test_a_caller_that_gives_up_leaves_nothing(actions: FakeActions) -> No
     adding.cancel()
     with pytest.raises(asyncio.CancelledError):
         await adding
-    assert (actions.kept, actions.units) == (NOTHING, {})
+    assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
 
 
 async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: FakeActions) -> None:
@@ -115,7 +115,7 @@ async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: Fake
     go_on.set()
     with pytest.raises(asyncio.CancelledError):
         await adding
-    assert actions.kept == NOTHING
+    assert actions.kept == NO_ADJUSTMENTS
 
 
 async def test_a_plan_that_is_never_taken_over_is_not_waited_for_without_end(actions: FakeActions) -> None:
@@ -146,13 +146,13 @@ async def test_only_what_was_added_is_removed(actions: FakeActions) -> None:
     assert raised.value.stable_code == "act.not-added"
     assert actions.calls == []
     assert await Holders(actions).remove(UNIT) == (UNIT, 2 * GIB)
-    assert (actions.kept, actions.units) == (NOTHING, {})
+    assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
 
 
 async def test_one_that_the_plan_left_out_can_be_removed(actions: FakeActions) -> None:
     actions.kept, actions.room = ONE, False
     assert await Holders(actions).remove(UNIT) == (UNIT, 2 * GIB)
-    assert actions.kept == NOTHING
+    assert actions.kept == NO_ADJUSTMENTS
 
 
 @pytest.mark.parametrize("call", ["stop", "adjust"])
@@ -172,7 +172,7 @@ async def test_one_change_at_a_time(actions: FakeActions) -> None:
     await asyncio.sleep(0.02)
     assert len(actions.kept.holders) == 1
     await asyncio.gather(first, second, return_exceptions=True)
-    assert actions.kept == NOTHING
+    assert actions.kept == NO_ADJUSTMENTS
 
 
 async def test_the_64_numbers_run_out_with_words() -> None:
@@ -186,7 +186,7 @@ async def test_the_64_numbers_run_out_with_words() -> None:
 
 async def test_a_request_that_is_repeated_gets_the_first_answer(actions: FakeActions) -> None:
     said: list[str] = []
-    requests = Requests(Holders(actions))
+    requests = HolderRequests(Holders(actions))
     asked = [requests.take("t", add_bytes=GIB, remove_unit="", say=said.append) for _ in range(2)]
     assert await asyncio.gather(*asked) == [(UNIT, GIB), (UNIT, GIB)]
     assert await requests.take("t", add_bytes=GIB, remove_unit="", say=said.append) == (UNIT, GIB)
@@ -197,7 +197,7 @@ async def test_a_request_that_is_repeated_gets_the_first_answer(actions: FakeAct
 
 async def test_a_refusal_is_repeated_too_and_said_once(actions: FakeActions) -> None:
     actions.room, said = False, []
-    requests = Requests(Holders(actions))
+    requests = HolderRequests(Holders(actions))
     for _ in range(2):
         with pytest.raises(ActionError, match="no room"):
             await requests.take("t", add_bytes=GIB, remove_unit="", say=said.append)
@@ -210,13 +210,13 @@ async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:
     said: list[str] = []
     with_one(actions).fails["stop"] = fault("it did not stop")
     with pytest.raises(PartiallyAppliedError):
-        await Requests(Holders(actions)).take("t", add_bytes=0, remove_unit=UNIT, say=said.append)
+        await HolderRequests(Holders(actions)).take("t", add_bytes=0, remove_unit=UNIT, say=said.append)
     assert "is partially applied" in said[0]
 
 
 async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
-    requests = Requests(Holders(actions))
+    requests = HolderRequests(Holders(actions))
     first = asyncio.ensure_future(requests.take("t", add_bytes=GIB, remove_unit="", say=lambda _: None))
     await asyncio.sleep(0.02)
     first.cancel()
@@ -227,15 +227,15 @@ async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> 
 
 
 async def test_answers_are_not_kept_without_end(actions: FakeActions) -> None:
-    requests = Requests(Holders(actions))
-    for number in range(Requests.MAX_KEPT + 5):
+    requests = HolderRequests(Holders(actions))
+    for number in range(HolderRequests.MAX_KEPT + 5):
         await requests.take(f"add {number}", add_bytes=GIB, remove_unit="", say=lambda _: None)
         await requests.take(f"remove {number}", add_bytes=0, remove_unit=UNIT, say=lambda _: None)
-    assert len(requests._answers) <= Requests.MAX_KEPT
+    assert len(requests._answers) <= HolderRequests.MAX_KEPT
     actions.hangs.add("adjust")
     hanging = [
         asyncio.ensure_future(requests.take(f"{n}", add_bytes=GIB, remove_unit="", say=lambda _: None))
-        for n in range(Requests.MAX_KEPT)
+        for n in range(HolderRequests.MAX_KEPT)
     ]
     await asyncio.sleep(0.02)
     with pytest.raises(ActionError, match="too many changes are under way"):

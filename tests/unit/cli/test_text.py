@@ -20,7 +20,7 @@ from kvtierd.cli.progress import progress
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.doctor.run import Examined
+from kvtierd.doctor.run import CheckResult
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plugins import load_plugins
@@ -115,7 +115,7 @@ TOKENS = TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1)
 
 def show_doctor(text):
     check = Check("host.x", text, text, text, lambda _: None)
-    doctor._show((Examined(check, Outcome("fail", text)),), everything=True, hints=True)
+    doctor._show((CheckResult(check, Outcome("fail", text)),), everything=True, hints=True)
 
 
 def show_plugins(text):

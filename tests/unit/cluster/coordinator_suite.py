@@ -188,7 +188,7 @@ class CoordinatorSuite:
         if not driver.elects:
             pytest.skip("names its master itself")
         for name in NODES[:2]:
-            cluster.nodes[name].set_fit(False, "paused")
+            cluster.nodes[name].set_eligible(False, "paused")
         cluster.begin()
         assert await cluster.until(cluster.agreed) == NODES[2]
         await cluster.may_serve(NODES[2])
@@ -196,7 +196,7 @@ class CoordinatorSuite:
         await cluster.until(lambda: not cluster.masters())
         await asyncio.sleep(driver.takeover_seconds)
         assert not cluster.masters()
-        cluster.nodes[NODES[0]].set_fit(True)
+        cluster.nodes[NODES[0]].set_eligible(True)
         await cluster.until(lambda: cluster.agreed(*NODES[:2]) == NODES[0])
 
     async def test_a_lost_master_s_standing_ends_before_anybody_else_serves(self, driver, cluster):

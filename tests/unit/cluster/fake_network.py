@@ -42,7 +42,7 @@ class FakeNetwork:
             answers = await answers
         return answers
 
-    async def greet(self, names, timeout_seconds=2.0):
+    async def send_heartbeats(self, names, timeout_seconds=2.0):
         names = list(names)
         self.heartbeats.append(set(names))
         reached = {name for name in names if name in self.links and name not in self.unreachable}
@@ -51,7 +51,7 @@ class FakeNetwork:
         return reached
 
     async def reach(self, name, seconds):
-        return name in await self.greet([name])
+        return name in await self.send_heartbeats([name])
 
     def uptime_seconds(self, name):
         return self.uptimes.get(name, 1000.0)
@@ -105,7 +105,7 @@ class JoinedNetwork(FakeNetwork):
         async with asyncio.timeout(timeout_seconds):
             return await self.joined[to].handlers.elect(message)
 
-    async def greet(self, names, timeout_seconds=2.0):
+    async def send_heartbeats(self, names, timeout_seconds=2.0):
         found = {name for name in names if name in self.links and self.reached(name)}
         for name in found:
             self.notify(name)

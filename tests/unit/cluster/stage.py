@@ -197,10 +197,10 @@ class Stage:
         self.carry_out(name, self.electors[name].resign(self.now, to or None))
 
     def do_unfit(self, name: str, *why: str) -> None:
-        self.electors[name].set_fit(False, " ".join(why))
+        self.electors[name].set_eligible(False, " ".join(why))
 
     def do_fit(self, name: str) -> None:
-        self.electors[name].set_fit(True)
+        self.electors[name].set_eligible(True)
 
     def do_view(self, *names: str) -> None:
         for name in names:

@@ -205,7 +205,7 @@ class ElectionMachine(RuleBasedStateMachine):
     @rule(name=names, eligible=st.booleans())
     def fitness(self, name: str, eligible: bool) -> None:
         if self.has(name):
-            self.electors[name].set_fit(eligible, "paused")
+            self.electors[name].set_eligible(eligible, "paused")
 
     @rule(name=names, data=st.data())
     def a_message_that_is_not_for_us(self, name: str, data: Any) -> None:

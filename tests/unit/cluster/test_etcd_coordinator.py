@@ -38,7 +38,7 @@ class Stage:
         client = self.clients.setdefault(name, FakeClient(self.etcd))
         config = EtcdConfig("x", name, NAMES, ("etcd:2379",))
         node = EtcdCoordinator(config, boot=boot or f"boot-{name}", client=client, clock=self.now, **more)
-        node.set_fit(eligible, "" if eligible else "paused")
+        node.set_eligible(eligible, "" if eligible else "paused")
         self.nodes[name] = node
         said = self.said.setdefault(name, [])
         self.tasks[name] = asyncio.create_task(node.run(lambda s: said.append((self.now(), s))))
@@ -289,7 +289,7 @@ async def test_a_node_that_is_not_fit_never_becomes_the_master(stage):
     await asyncio.sleep(60)
     assert stage.master() is None
     assert stage.leadership("a").why == "paused"
-    stage.nodes["b"].set_fit(True)
+    stage.nodes["b"].set_eligible(True)
     before = stage.now()
     assert await stage.until(lambda: stage.master() == "b") - before < 0.2
 
@@ -297,7 +297,7 @@ async def test_a_node_that_is_not_fit_never_becomes_the_master(stage):
 @scene
 async def test_a_master_that_is_not_fit_any_more_stays_until_it_is_lost(stage):
     await stage.serving("a")
-    stage.nodes["a"].set_fit(False, "paused")
+    stage.nodes["a"].set_eligible(False, "paused")
     await asyncio.sleep(60)
     assert stage.master() == "a"
     stage.etcd.freeze()
@@ -429,7 +429,7 @@ async def test_the_others_hold_back_for_a_target_that_does_not_come(stage):
 @scene
 async def test_a_target_that_is_not_fit_is_waited_for_no_longer_than_that(stage):
     await stage.serving()
-    stage.nodes["b"].set_fit(False, "paused")
+    stage.nodes["b"].set_eligible(False, "paused")
     await stage.nodes["a"].hand_over("b")
     await stage.until(stage.master)
     assert stage.master() in {"a", "c"}
@@ -504,7 +504,7 @@ def test_hand_over_that_nobody_hears_of(happened):
             raise EtcdError("etcd etcd:2379: does not answer")
 
         client.change = unheard
-        stage.nodes["a"].set_fit(False, "paused")
+        stage.nodes["a"].set_eligible(False, "paused")
         handing_over = asyncio.create_task(stage.nodes["a"].hand_over("b"))
         await asyncio.sleep(0.5)
         assert stage.leadership("a").role == "follower"  # already
@@ -668,7 +668,7 @@ def test_a_cancelled_run_ends_whatever_rings_at_that_moment(rounds):
 async def test_who_hears_of_a_standing_first(stage):
     """The network of peers has it before the daemon acts on it."""
     told = []
-    node = stage.start("a", heard=lambda s: told.append(("heard", s.role, s.epoch)))
+    node = stage.start("a", on_leadership=lambda s: told.append(("heard", s.role, s.epoch)))
     stage.tasks["a"].cancel()
     running = asyncio.create_task(node.run(lambda s: told.append(("changed", s.role, s.epoch))))
     await stage.until(stage.master)

@@ -67,7 +67,7 @@ class Node:
             EtcdConfig("x", self.name, NAMES, ("etcd:2379",)), highest_epoch=self.highest,
             highest_master=self.highest_master, held_epoch=held_epoch, boot=self.boot, client=self.client, clock=self.clock,
         )  # fmt: skip
-        self.coordinator.set_fit(self.eligible, "" if self.eligible else "paused")
+        self.coordinator.set_eligible(self.eligible, "" if self.eligible else "paused")
         self.task = asyncio.create_task(self.coordinator.run(self.changed))
 
     async def stop(self):
@@ -179,7 +179,7 @@ class Lab:
             await self.hand_over()
         elif what == "fit":
             node.eligible = not node.eligible
-            node.coordinator.set_fit(node.eligible, "paused")
+            node.coordinator.set_eligible(node.eligible, "paused")
         elif what == "restart":
             held = node.epoch if node.serves() else 0
             await node.stop()
@@ -215,7 +215,7 @@ class Lab:
         self.etcd.old_leader_is_back()
         for node in self.nodes.values():
             node.eligible = True
-            node.coordinator.set_fit(True)
+            node.coordinator.set_eligible(True)
             client = node.client
             client.cut = client.to_stuck = False
             client.lost = client.unheard = client.late = client.stall = 0.0

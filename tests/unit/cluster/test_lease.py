@@ -71,7 +71,7 @@ class ScriptedElector:
         self.seen.append(("resign", to))
         return self.script.get_nowait()
 
-    def set_fit(self, eligible, why=""):
+    def set_eligible(self, eligible, why=""):
         self.eligible = eligible
 
     def view(self, now_seconds):
@@ -512,12 +512,12 @@ async def test_a_witness_never_becomes_fit(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "Elector", ScriptedElector)
     async with running(tmp_path, witness=True) as scene:
         assert scene.elector.eligible is False
-        scene.coordinator.set_fit(True)
+        scene.coordinator.set_eligible(True)
         assert scene.elector.eligible is False
 
 
 async def test_fitness_reaches_this_elector_and_the_next(scene):
-    scene.coordinator.set_fit(False, "paused")
+    scene.coordinator.set_eligible(False, "paused")
     assert scene.elector.eligible is False
     before = scene.elector
     scene.disk.broken = "io"

@@ -112,7 +112,7 @@ async def test_hello_is_answered_with_facts_view_and_times_and_both_sides_note_t
     secure.network.leadership = LeadershipState("master", 4, "a")
     other = secure.link_of("b")
     link = other.links["a"]
-    assert await other.greet(["a", "c"], 5.0) == {"a"}
+    assert await other.send_heartbeats(["a", "c"], 5.0) == {"a"}
     assert (link.facts.hash_seed, link.facts.role, link.facts.epoch) == ("0", "master", 4)
     assert other.leader_cache.newest == ClusterView(4, "a", "10.0.0.1")
     assert abs(link.clock.seconds) < 1.0
@@ -127,7 +127,7 @@ async def test_hello_is_answered_with_facts_view_and_times_and_both_sides_note_t
 async def test_a_view_in_a_hello_is_news_for_the_server_too(secure):
     other = secure.link_of("b")
     other.leader_cache.offer(ClusterView(9, "c"), 3, 0.0, "c")
-    await other.greet(["a"], 5.0)
+    await other.send_heartbeats(["a"], 5.0)
     assert secure.network.leader_cache.newest == ClusterView(9, "c")
     assert secure.network.leader_cache.entry.revision == 3
 
@@ -315,8 +315,8 @@ def _channel_with(served, ca, trusted, **issue):
 async def test_good_callers_are_not_counted_as_failed_handshakes(secure):
     for _ in range(3):
         other = secure.link_of("b")
-        assert await other.greet(["a"], 5.0) == {"a"}
-        assert await other.greet(["a"], 5.0) == {"a"}
+        assert await other.send_heartbeats(["a"], 5.0) == {"a"}
+        assert await other.send_heartbeats(["a"], 5.0) == {"a"}
     stub = health_pb2_grpc.HealthStub(secure.caller("c").channel)
     await stub.Check(health_pb2.HealthCheckRequest(), timeout=5)
     for _ in range(3):
@@ -345,7 +345,7 @@ async def test_a_server_with_a_wrong_certificate_is_not_believed_and_logged_once
             await other.server.start()
             with capture_logs() as logs:
                 for _ in range(3):
-                    assert await served.network.greet(["b"], 3.0) == set()
+                    assert await served.network.send_heartbeats(["b"], 3.0) == set()
         finally:
             await other.close()
         assert served.refused == {("b", cause): 3}

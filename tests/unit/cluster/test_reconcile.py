@@ -102,7 +102,7 @@ def test_an_endpoint_that_was_started_anew_is_pointed_again() -> None:
 
 
 def test_a_follower_s_endpoint_is_opened_for_the_process_that_the_master_has_opened() -> None:
-    held = EndpointSample(epoch=7, target="c", mode="recover", admission="survivors", life="40")
+    held = EndpointSample(epoch=7, target="c", mode="recover", admission="survivors", instance_id="40")
     for view, opened in (
         (ClusterView(epoch=7, master="c", served_life="40"), True),
         (ClusterView(epoch=7, master="c", served_life="39"), False),  # the process before this one
@@ -110,13 +110,13 @@ def test_a_follower_s_endpoint_is_opened_for_the_process_that_the_master_has_ope
         (ClusterView(epoch=6, master="c", served_life="40"), False),
     ):
         assert bool(of(OpenEndpoint, reconcile(seen(FOLLOWER, view=view, endpoint=held)))) is opened
-    gone = dataclasses.replace(held, life="")
+    gone = dataclasses.replace(held, instance_id="")
     view = ClusterView(epoch=7, master="c", served_life="")
     assert not of(OpenEndpoint, reconcile(seen(FOLLOWER, view=view, endpoint=gone)))
 
 
 def test_a_master_says_which_process_is_open_only_when_it_is() -> None:
-    endpoint = EndpointSample(epoch=5, target="a", life="9")
+    endpoint = EndpointSample(epoch=5, target="a", instance_id="9")
     assert reconcile(seen(endpoint=endpoint, tier_serving=True, tier_state="joinable"))[-1] == Publish(
         5, "joinable", "9"
     )
@@ -137,7 +137,7 @@ def test_the_endpoint_is_not_pointed_before_the_one_before_is_dead() -> None:
 
 
 def test_a_meta_service_that_answers_is_up_for_the_others() -> None:
-    answering = EndpointSample(epoch=5, target="a", life="9", mode="recover")
+    answering = EndpointSample(epoch=5, target="a", instance_id="9", mode="recover")
     assert reconcile(seen(endpoint=answering))[-1] == Publish(5, "meta_up", "")
     assert reconcile(seen(endpoint=answering, tier_state="pool_ready"))[-1] == Publish(5, "pool_ready", "")
     assert reconcile(seen(endpoint=dataclasses.replace(answering, target="")))[-1] == Publish(5, "down", "")
@@ -173,7 +173,7 @@ endpoints = st.none() | st.builds(
     target=st.sampled_from(["", "a", "b", "c"]),
     mode=st.sampled_from(["serve", "quiesce", "recover"]),
     admission=st.sampled_from(["all", "survivors"]),
-    life=st.sampled_from(lives),
+    instance_id=st.sampled_from(lives),
 )
 anything = st.builds(
     ReconcileInput,
@@ -224,7 +224,7 @@ def test_whatever_is_seen(what: ReconcileInput) -> None:
     if of(OpenEndpoint, found):
         assert what.view is not None
         assert what.endpoint is not None
-        assert what.endpoint.life == what.view.served_life != ""
+        assert what.endpoint.instance_id == what.view.served_life != ""
         assert what.endpoint.epoch == what.view.epoch
 
 

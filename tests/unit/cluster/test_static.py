@@ -163,13 +163,13 @@ async def test_a_record_of_another_cluster_is_refused(tmp_path):
 
 async def test_a_master_that_is_not_fit_does_not_serve_until_it_is(tmp_path):
     scene = Scene(tmp_path)
-    scene.coordinator.set_fit(False, "paused by an operator")
+    scene.coordinator.set_eligible(False, "paused by an operator")
     async with started(scene):
         await scene.until(lambda: "paused" in scene.leadership.why)
         assert scene.leadership.role == "unknown"
-        scene.coordinator.set_fit(True)
+        scene.coordinator.set_eligible(True)
         await scene.becomes("master", 1, "a")
-        scene.coordinator.set_fit(False, "paused by an operator")
+        scene.coordinator.set_eligible(False, "paused by an operator")
         await asyncio.sleep(0.05)
         assert scene.leadership.role == "master"
 
@@ -266,7 +266,7 @@ async def test_promote_on_the_master_and_on_a_node_that_is_not_fit(tmp_path):
         assert scene.leadership.epoch == 1
     async with running(tmp_path / "b", node="b") as scene:
         await scene.becomes("follower", 1, "a")
-        scene.coordinator.set_fit(False, "it has no MetaService")
+        scene.coordinator.set_eligible(False, "it has no MetaService")
         with pytest.raises(ClusterError) as raised:
             await scene.coordinator.promote()
         assert (raised.value.stable_code, raised.value.why) == ("cluster.unfit", "it has no MetaService")

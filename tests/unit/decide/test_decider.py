@@ -7,7 +7,7 @@ import json
 import pytest
 
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import Circumstances
+from kvtierd.decide.limits import DecisionContext
 from kvtierd.decide.proposals import (
     AddHolder,
     Advise,
@@ -111,8 +111,8 @@ def test_a_clock_that_goes_back_or_is_no_number_leads_to_nothing():
 @pytest.mark.parametrize(
     ("around", "words"),
     [
-        (Circumstances(paused=True), "paused"),
-        (Circumstances(no_master=True), "no master"),
+        (DecisionContext(paused=True), "paused"),
+        (DecisionContext(no_master=True), "no master"),
     ],
 )
 def test_nothing_is_done_while_paused_or_without_a_master(around, words):
@@ -132,12 +132,12 @@ def test_nor_when_the_snapshot_knows_no_master():
 def test_l3_is_taken_from_a_failing_engine_even_without_a_master_but_not_while_paused():
     failing = snapshot(engines=(engine("one", failed=50),), master="", is_master=False, pool=None)
     assert actions(play(Decider(policy()), failing, 10)) == [(0.0, DetachL3("kvtier-engine-one"))]
-    assert actions(play(Decider(policy()), failing, 10, around=Circumstances(paused=True))) == []
+    assert actions(play(Decider(policy()), failing, 10, around=DecisionContext(paused=True))) == []
 
 
 def test_advice_is_given_even_while_paused_and_repeated_seldom():
     scene = snapshot(engines=(engine("one", failed=1),))
-    fired = play(Decider(policy()), scene, 7 * HOUR, step=20.0, around=Circumstances(paused=True))
+    fired = play(Decider(policy()), scene, 7 * HOUR, step=20.0, around=DecisionContext(paused=True))
     assert [t for t, p in fired if p.rule == "failed-loads"] == [0.0, 6 * HOUR]
 
 
@@ -206,10 +206,11 @@ def test_another_nodes_disturbance_of_the_group_is_waited_for():
     decider = Decider(policy())
     scene = snapshot(engines=(engine("one", registered=False), engine("two")))
     for groups in ({"chat"}, {"*"}):
-        assert actions(play(decider, scene, 100, around=Circumstances(busy_groups=frozenset(groups)))) == []
+        assert actions(play(decider, scene, 100, around=DecisionContext(busy_groups=frozenset(groups)))) == []
     assert "another node" in verdict(decider, "engine-unregistered").verdict
     assert (
-        len(actions(play(decider, at(NOW + 105, scene), 0, around=Circumstances(busy_groups={"code"})))) == 1
+        len(actions(play(decider, at(NOW + 105, scene), 0, around=DecisionContext(busy_groups={"code"}))))
+        == 1
     )
 
 
@@ -217,7 +218,8 @@ def test_a_restart_that_the_queue_would_hold_back_is_not_proposed_and_costs_no_b
     decider = Decider(policy())
     scene = snapshot(engines=(engine("one", registered=False), engine("two", ready=False)))
     assert (
-        actions(play(decider, scene, 300, around=Circumstances(restart_waits=lambda _: "the last one"))) == []
+        actions(play(decider, scene, 300, around=DecisionContext(restart_waits=lambda _: "the last one")))
+        == []
     )
     assert (verdict(decider, "engine-unregistered").verdict, decider.limits.done) == ("the last one", [])
     alone = snapshot(engines=(engine("one", registered=False),))
@@ -424,5 +426,5 @@ def test_an_unknown_action_is_refused(kept):
 
 def test_a_hung_engine_is_restarted_without_a_master_and_beside_other_restarts():
     scene = snapshot(engines=(engine("one", ready=False, hung="nothing moves"),))
-    around = Circumstances(no_master=True, busy_groups={"chat"})
+    around = DecisionContext(no_master=True, busy_groups={"chat"})
     assert [p.rule for p in Decider(policy()).step(scene, around)] == ["engine-hung"]

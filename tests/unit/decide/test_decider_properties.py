@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvtierd.decide import limits
 from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import Blocked, Circumstances, Limits
+from kvtierd.decide.limits import Blocked, DecisionContext, Limits
 from kvtierd.decide.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
 from kvtierd.decide.recorded import snapshot_from_json, snapshot_line
 from kvtierd.decide.rules import readings
@@ -97,7 +97,7 @@ def one_run(rng):
     now, steps = NOW, []
     for _ in range(rng.randint(1, 6)):
         scene = scenes(rng, NOW)
-        around = Circumstances(
+        around = DecisionContext(
             paused=rng.choice([False, False, False, True]),
             no_master=rng.choice([False, False, False, True]),
             busy_groups=rng.choice([frozenset(), frozenset(), frozenset({"chat"}), frozenset({EVERYTHING})]),
@@ -250,7 +250,7 @@ def leaky(real, pass_on):
     def why_not(self, proposal, rule, now, around, master):
         blocked = real(self, proposal, rule, now, around, master)
         if blocked is not None and pass_on(blocked.why) is None:
-            return real(self, proposal, rule, now, Circumstances(busy_groups=around.busy_groups), "a")
+            return real(self, proposal, rule, now, DecisionContext(busy_groups=around.busy_groups), "a")
         return blocked
 
     return why_not

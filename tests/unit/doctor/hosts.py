@@ -25,9 +25,9 @@ import tempfile
 import tomllib
 from pathlib import Path
 
-from kvtierd.doctor.admission import Answers, admit
+from kvtierd.doctor.context import DaemonReport, build_context
 from kvtierd.doctor.registry import built_in
-from kvtierd.doctor.run import Examined, examine
+from kvtierd.doctor.run import CheckResult, examine
 from kvtierd.plugins import load_plugins
 
 HOSTS = Path(__file__).parents[2] / "fixtures" / "hosts"
@@ -39,7 +39,7 @@ def names() -> list[str]:
     return sorted(path.stem for path in HOSTS.glob("*.toml"))
 
 
-def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[Examined, ...]:
+def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[CheckResult, ...]:
     """What doctor finds on this host."""
     about = tomllib.loads((HOSTS / f"{name}.toml").read_text())
     root = HOSTS / name
@@ -48,13 +48,13 @@ def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[Examined, .
         if about.get("settings"):
             settings = Path(directory) / "kvtierd.toml"
             settings.write_text(about["settings"])
-        context = admit(
+        context = build_context(
             load_plugins(),
             root=root,
             settings_file=settings,
             confs=tuple(root / path.lstrip("/") for path in about.get("confs", [])),
             engine_argv=tuple(about.get("engine", [])),
-            daemon=Answers(**about["daemon"]) if "daemon" in about else None,
+            daemon=DaemonReport(**about["daemon"]) if "daemon" in about else None,
             now_unix=about.get("now", NOW).timestamp(),
             machine=about.get("machine"),
         )
@@ -62,7 +62,7 @@ def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[Examined, .
         return asyncio.run(examine(context, checks))
 
 
-def told(results: tuple[Examined, ...]) -> dict[str, list[str]]:
+def told(results: tuple[CheckResult, ...]) -> dict[str, list[str]]:
     """Check id -> [severity, found], without the paths of this checkout and of the test's directory."""
     found = {}
     for one in results:

@@ -11,8 +11,8 @@ import pytest
 
 from kvtierd.checks import Check, ok
 from kvtierd.control.client import ControlClient
-from kvtierd.doctor.admission import admit
 from kvtierd.doctor.bundle import TAIL_BYTES, journal_lines, tail, write_bundle
+from kvtierd.doctor.context import build_context
 from kvtierd.errors import KvtierError
 from kvtierd.plugins import PluginSet
 
@@ -62,7 +62,7 @@ def host(tmp_path):
 
 
 def bundle_of(host, **more):
-    context = admit(PluginSet({}, ()), root=host / "root", settings_file=host / "kvtierd.toml")
+    context = build_context(PluginSet({}, ()), root=host / "root", settings_file=host / "kvtierd.toml")
     output = host / "b.tar.gz"
     client = ControlClient(host / "run" / "kvtierd.sock")
     return asyncio.run(write_bundle(output, context, (CHECK,), client, **more))

@@ -1,6 +1,12 @@
 import pytest
 
-from kvtierd.doctor.known_issues import WORDS, evaluate_conditions, known_issues, parse_issues, read_version
+from kvtierd.doctor.known_issues import (
+    CONDITIONS,
+    evaluate_conditions,
+    known_issues,
+    parse_issues,
+    read_version,
+)
 from kvtierd.errors import UsageError
 from kvtierd.settings import Settings
 
@@ -28,7 +34,7 @@ def test_the_table_is_valid_and_every_word_and_component_is_used():
         "driver",
         "cann",
     }
-    assert {word for issue in issues for word in issue.when} == set(WORDS)
+    assert {word for issue in issues for word in issue.when} == set(CONDITIONS)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +108,7 @@ def test_words_by_the_settings():
     )
     holds = evaluate_conditions(settings)
     assert {word for word, true in holds.items() if true} == {"pool", "pipeline", "recompute", "direct"}
-    assert set(holds) <= set(WORDS)
+    assert set(holds) <= set(CONDITIONS)
     assert "hybrid-model" not in holds
     assert evaluate_conditions(None) == {}
 

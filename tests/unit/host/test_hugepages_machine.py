@@ -54,7 +54,7 @@ class MortalKernel(FakeKernel):
         self.writes.append((str(node), str(pages)))
         self._set_everywhere(page_size_bytes, pages)
 
-    def make_room(self, timeout_seconds: float) -> str:
+    def compact_memory(self, timeout_seconds: float) -> str:
         return ""
 
     def available_bytes(self) -> int | None:

@@ -164,7 +164,7 @@ async def test_all_ways_to_delimit_a_body(server: Server, answer: bytes) -> None
 async def test_a_body_without_end_is_cut_off(server: Server) -> None:
     server.answer = b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 300_000
     with pytest.raises(HttpError) as caught:
-        await http_get(server.url, most_body_bytes=100_000)
+        await http_get(server.url, max_body_bytes=100_000)
     assert caught.value.stable_code == "http.answer"
     assert "the limit is 100000" in caught.value.why
 

@@ -14,7 +14,7 @@ from kvtierd.events import EventLog
 from kvtierd.node import apply as apply_module
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.state_formats import ADJUSTMENTS
@@ -88,11 +88,11 @@ async def test_it_is_in_the_plan_in_the_files_and_on_disk(world: World) -> None:
     assert plan is world.node.plan
     assert "evict_threshold_high = 71" in world.conf()
     assert "evict_threshold_low = 51" in world.conf()
-    assert world.on_disk() == world.node.adjusted == lower(NOTHING)
+    assert world.on_disk() == world.node.adjusted == lower(NO_ADJUSTMENTS)
     plan = await world.applier.adjust(more)
     assert plan.unit("kvtier-pool-added-0") is not None
-    assert world.on_disk() == more(lower(NOTHING)), "one change does not take back another"
-    plan = await world.applier.adjust(lambda _: NOTHING)
+    assert world.on_disk() == more(lower(NO_ADJUSTMENTS)), "one change does not take back another"
+    plan = await world.applier.adjust(lambda _: NO_ADJUSTMENTS)
     assert plan.unit("kvtier-pool-added-0") is None
     assert not (world.node.state / ADJUSTMENTS.name).exists()
     assert "= 71" not in world.conf()
@@ -112,7 +112,7 @@ async def test_a_reload_keeps_what_was_changed(world: World) -> None:
     world.say(high=88)
     await world.applier.reload(False)
     assert "evict_threshold_high = 71" in world.conf()
-    assert world.node.adjusted == lower(NOTHING)
+    assert world.node.adjusted == lower(NO_ADJUSTMENTS)
 
 
 async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +128,7 @@ async def test_a_refused_plan_leaves_all_as_it_was(world: World, monkeypatch: py
     monkeypatch.setattr(apply_module, "plan_this_host", refused)
     with pytest.raises(PlanError, match=r"the plan is refused: no room for --api-key \*\*\*\n"):
         await world.applier.adjust(more)
-    assert (world.on_disk(), world.node.adjusted, world.node.plan) == (NOTHING, NOTHING, before)
+    assert (world.on_disk(), world.node.adjusted, world.node.plan) == (NO_ADJUSTMENTS, NO_ADJUSTMENTS, before)
     assert world.conf() == conf
     assert world.node.problems == [], "the settings are as good as before"
 
@@ -140,7 +140,7 @@ async def test_it_is_on_disk_before_anything_is_done(world: World, monkeypatch: 
         apply_module, "sync_files", lambda files: (seen.append(world.on_disk()), sync_files(files))[1]
     )
     await world.applier.adjust(lower)
-    assert seen == [lower(NOTHING)]
+    assert seen == [lower(NO_ADJUSTMENTS)]
 
 
 async def test_what_cannot_be_kept_is_not_done(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,7 +151,7 @@ async def test_what_cannot_be_kept_is_not_done(world: World, monkeypatch: pytest
     conf = world.conf()
     with pytest.raises(StateError, match="no space"):
         await world.applier.adjust(lower)
-    assert (world.node.adjusted, world.conf()) == (NOTHING, conf)
+    assert (world.node.adjusted, world.conf()) == (NO_ADJUSTMENTS, conf)
 
 
 async def test_what_cannot_be_taken_over_is_taken_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,7 +165,7 @@ async def test_what_cannot_be_taken_over_is_taken_back(world: World, monkeypatch
         patch.setattr(apply_module, "save_plan", full)  # after the files were written
         with pytest.raises(StateError, match="no space"):
             await world.applier.adjust(lower)
-    assert world.on_disk() == world.node.adjusted == more(NOTHING)
+    assert world.on_disk() == world.node.adjusted == more(NO_ADJUSTMENTS)
     assert world.conf() == conf
     assert world.told("policy.half-done") == []
 
@@ -198,14 +198,14 @@ async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_nex
     await world.applier.adjust(more)
     (world.node.state / ADJUSTMENTS.name).write_text("{")
     await world.applier.adjust(lower)
-    assert world.on_disk() == more(lower(NOTHING)), "what is in force is known without the file"
+    assert world.on_disk() == more(lower(NO_ADJUSTMENTS)), "what is in force is known without the file"
     (world.node.state / ADJUSTMENTS.name).write_text("{")
     for _ in range(2):
         await world.applier.reload(False)
     (said,) = world.told("policy.adjustments")
     assert ": thresholds and pool holders are as the settings say" in said
-    assert world.node.adjusted == NOTHING
-    write_adjustments(adjustments_file(world.node.state), NOTHING)
+    assert world.node.adjusted == NO_ADJUSTMENTS
+    write_adjustments(adjustments_file(world.node.state), NO_ADJUSTMENTS)
 
 
 async def test_a_preview_changes_nothing_and_says_what_apply_then_does(world: World) -> None:

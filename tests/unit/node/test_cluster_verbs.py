@@ -48,7 +48,7 @@ class World:
             n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25)) for n, f in self.facts.items()
         }
         network: Any = SimpleNamespace(
-            node="a", links=links, problem="", greet=self.greet, leader_cache=self, prepare=self.prepare,
+            node="a", links=links, problem="", send_heartbeats=self.send_heartbeats, leader_cache=self, prepare=self.prepare,
             facts=lambda: NodeFacts("a", memcache_version="1.3.0", world_size=16, role=leadership.role, epoch=4),
             contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
         )  # fmt: skip
@@ -56,8 +56,8 @@ class World:
             leadership=leadership, mode=cluster["mode"], hand_over=self.hand_over, promote=self.promote
         )
         mastership: Any = SimpleNamespace(
-            is_master=master, master="a" if master else "b", end_meta=self.end_meta, handing_over=False, clean_epoch=0,
-            judge_fitness=lambda: self.calls.append("judged"),
+            is_master=master, master="a" if master else "b", kill_meta=self.kill_meta, handing_over=False, clean_epoch=0,
+            update_fitness=lambda: self.calls.append("judged"),
         )  # fmt: skip
         self.mastership = self.node.mastership = mastership
         mastership.network, mastership.coordinator = network, coordinator
@@ -70,7 +70,7 @@ class World:
         self.calls.append("quiesce")
         return self.quiet
 
-    async def greet(self, names: list[str]) -> set[str]:
+    async def send_heartbeats(self, names: list[str]) -> set[str]:
         self.calls.append(("greet", *names))
         return self.answers & set(names)
 
@@ -79,7 +79,7 @@ class World:
         if self.unprepared:
             raise ClusterError("its MetaService does not come up", code="cluster.not-fit")
 
-    async def end_meta(self, why: str) -> None:
+    async def kill_meta(self, why: str) -> None:
         self.calls.append("end-meta")
         assert self.mastership.handing_over, "nothing may start it again"
         self.meta = None

@@ -50,7 +50,7 @@ async def test_what_the_others_say_later_is_minded_too_and_its_own_word_reaches_
     leader_cache.offer(ClusterView(70, "b"), 1, 0.0, "b")
     await made.fence._admit()
     assert coordinator._fence() == (70, "b")
-    coordinator._heard(LeadershipState("follower", 71, "c"))
+    coordinator._on_leadership(LeadershipState("follower", 71, "c"))
     assert made.network.hint == "c"
     assert made.network.leadership.epoch == 71
 

@@ -111,7 +111,7 @@ class World:
         self.fit: list[tuple[bool, str]] = []
         self.links: dict[str, Any] = {}
         coordinator = SimpleNamespace(
-            leadership=leadership, set_fit=lambda fit, why="": self.fit.append((fit, why))
+            leadership=leadership, set_eligible=lambda fit, why="": self.fit.append((fit, why))
         )
         network = SimpleNamespace(
             node="a", leader_cache=self.told, links=self.links, problem="", differences=dict, handlers=SimpleNamespace(),
@@ -220,7 +220,7 @@ def test_who_cannot_be_the_master_says_so(tmp_path: Path, change: dict[str, Any]
     world = World(tmp_path)
     for name, value in change.items():
         setattr(world.node, name, value)
-    world.mastership.judge_fitness()
+    world.mastership.update_fitness()
     assert world.fit[-1][0] is False
     assert why in world.fit[-1][1]
 

@@ -12,7 +12,7 @@ from kvtierd.act.interface import UnitCondition
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.policy import actions as actions_module
 from kvtierd.node.policy.actions import NodeActions
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
 GIB = 1024**3
 UNIT = "kvtier-pool-added-1"
@@ -37,7 +37,7 @@ class World:
             events=SimpleNamespace(add=lambda *a, **k: self.calls.append(("event", *a))),
             supervisor=SimpleNamespace(
                 wake=lambda: self.calls.append(("poke",)),
-                request_stop=lambda unit, remember: self.calls.append(("stop", unit, remember)),
+                request_stop=lambda unit, persist: self.calls.append(("stop", unit, persist)),
             ),
         )  # fmt: skip
         self.go_on = asyncio.Event()
@@ -110,14 +110,14 @@ async def test_a_unit_s_run_counts_only_while_it_runs(world: World) -> None:
 
 async def test_a_plan_that_is_being_taken_over_is_taken_over_whole(world: World) -> None:
     world.go_on.clear()
-    adjusting = asyncio.ensure_future(world.actions.adjust(lambda _: NOTHING))
+    adjusting = asyncio.ensure_future(world.actions.adjust(lambda _: NO_ADJUSTMENTS))
     await asyncio.sleep(0)
     adjusting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await adjusting
     world.go_on.set()
     await asyncio.sleep(0.01)
-    assert world.node.adjusted == NOTHING
+    assert world.node.adjusted == NO_ADJUSTMENTS
     await world.actions.adjust(lambda _: KEPT)
     assert world.calls[-1] == ("poke",)
 
@@ -152,12 +152,12 @@ async def test_l3_and_purge(world: World) -> None:
 async def test_only_the_master_has_holders_changed_elsewhere(world: World) -> None:
     world.join(is_master=False)
     with pytest.raises(ActionError, match="not the master any more"):
-        await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
+        await world.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB)
     world.join()
     with pytest.raises(ClusterError, match="c is no other node of this cluster"):
-        await world.actions.holder_elsewhere("c", "add-1", "why", add_bytes=GIB)
+        await world.actions.change_remote_holder("c", "add-1", "why", add_bytes=GIB)
     assert world.calls == []
-    assert await world.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
+    assert await world.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
     (name, epoch, token, reason, seconds, more) = world.calls[-1]
     assert (name, epoch, reason, seconds) == ("b", 4, "why", actions_module.REMOTE_SECONDS)
     assert more == {"add_bytes": GIB, "remove_unit": ""}
@@ -170,6 +170,6 @@ async def test_a_daemon_that_counts_anew_does_not_repeat_an_earlier_one_s_tokens
     for one in (world, World()):
         one.join()
         for _ in range(2):
-            await one.actions.holder_elsewhere("b", "add-1", "why", add_bytes=GIB)
+            await one.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB)
         tokens |= {call[2] for call in one.calls}
     assert len(tokens) == 2

@@ -24,7 +24,7 @@ from kvtierd.events import EventLog
 from kvtierd.node.policy import controller as controller_module
 from kvtierd.node.policy.controller import PolicyController
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.settings import Settings
 from kvtierd.state_formats import DECIDER
 
@@ -76,7 +76,7 @@ class World:
         )
         self.sources: Any = SimpleNamespace(
             observer=self.sight,
-            tell=self._tell,
+            add_facts=self._tell,
         )  # fmt: skip
         self.controller = self.begin()
 
@@ -413,7 +413,7 @@ async def test_all_is_taken_back_and_what_was_is_said_even_when_the_rest_fails(w
         "kvtier-pool-added-1 (1 GiB) was removed",
         "thresholds 80/70 are as the settings say again",
     ]
-    assert world.actions.kept == NOTHING
+    assert world.actions.kept == NO_ADJUSTMENTS
     assert await world.controller.undo_all() == []
 
 
@@ -461,7 +461,7 @@ async def test_the_master_is_obeyed_once(world: World, asked: Any) -> None:
     ]
     away = dataclasses.replace(ASKED, token="3-x-remove-2", add_bytes=0, remove_unit=UNIT)
     assert await asked.take(away) == (UNIT, 2 * GIB)
-    assert world.actions.kept == NOTHING
+    assert world.actions.kept == NO_ADJUSTMENTS
 
 
 @pytest.mark.parametrize("changes", [{"sender": "other"}, {"epoch": 2}, {"epoch": 4}])

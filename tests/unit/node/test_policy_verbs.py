@@ -18,7 +18,7 @@ from kvtierd.errors import ActionError, UsageError
 from kvtierd.events import EventLog
 from kvtierd.node.verbs import policy as policy_verbs
 from kvtierd.node.verbs.policy import PolicyVerbs
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.units import resolve_unit
 from kvtierd.settings import Settings
 from kvtierd.state_formats import ADJUSTMENTS
@@ -54,7 +54,7 @@ class World:
         }
         self.events = EventLog(directory)
         self.node: Any = SimpleNamespace(
-            state=directory, events=self.events, settings=Settings(pool={"dram": GIB}), adjusted=NOTHING,
+            state=directory, events=self.events, settings=Settings(pool={"dram": GIB}), adjusted=NO_ADJUSTMENTS,
             restarts=SimpleNamespace(requests=[]),
             view=self.views.get, resolve=lambda name: resolve_unit(name, list(self.views)),
         )  # fmt: skip

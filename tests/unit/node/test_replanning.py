@@ -155,6 +155,6 @@ def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     host.inventory = NO_CARDS
     keeper = mock.Mock()
     keeper.reserve.return_value.text.return_value = ""
-    monkeypatch.setattr("kvtierd.provision.carry_out.hugepage_keeper", lambda *_: keeper)
+    monkeypatch.setattr("kvtierd.provision.carry_out.hugepage_manager", lambda *_: keeper)
     hugepages(HugepagesAction.RESERVE, host.file)
     keeper.reserve.assert_called_once_with(host.node.plan.hugepages)

@@ -13,7 +13,7 @@ from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.report import tier_messages
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
-from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.families import ExporterState
 from kvtierd.observe.export.status import History, status_json
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot
@@ -62,7 +62,7 @@ def test_status_page_and_rules_show_the_same_hit_rates():
         )
         snapshot = builder.take(NodeSample(second, "a", engines=engines))
     shown = status(snapshot)["L1"]
-    page = json.loads(status_json(Exported(4000, 0, snapshot=snapshot), History()))["tiers"][0]
+    page = json.loads(status_json(ExporterState(4000, 0, snapshot=snapshot), History()))["tiers"][0]
     finding = next(zero_hits(snapshot, policy_from(Settings(pool={"dram": 2**30}).policy), Memory()))
     assert shown.hit_rate_5m == page["hit_rate"]["5m"] == finding.proposal.numbers["repeat_hit_rate"] == 0.25
     assert shown.hit_rate == page["hit_rate_since_start"] == 0.125

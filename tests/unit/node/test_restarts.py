@@ -43,25 +43,25 @@ async def one_round(node, during_drain=lambda: None):
     ],
 )
 async def test_what_is_said_of_a_restart(node, requester, drain, events):
-    node.ask_restart(Restart(A, requester, "why", drain=drain))
+    node.queue_restart(Restart(A, requester, "why", drain=drain))
     assert (await one_round(node), event_kinds(node)) == ([A], events)
 
 
 async def test_an_engine_whose_partner_crashes_during_the_drain_goes_on_serving(node):
-    node.ask_restart(Restart(A, "settings", "why", "settings 1"))
+    node.queue_restart(Restart(A, "settings", "why", "settings 1"))
     assert await one_round(node, lambda: node.supervisor.show(B, "starting")) == []
     node.supervisor.show(B)
     assert await one_round(node) == [A]
 
 
 async def test_one_that_is_stopped_during_the_drain_is_not_started_again(node):
-    node.ask_restart(Restart(A, "settings", "why"))
+    node.queue_restart(Restart(A, "settings", "why"))
     assert await one_round(node, lambda: node.restarts.drop(A, "stopped")) == []
 
 
 async def test_a_group_that_is_left_without_an_engine_is_said(node):
     node.supervisor.show(B, "stopped", pid=None)
-    node.ask_restart(Restart(A, "settings", "why"))
+    node.queue_restart(Restart(A, "settings", "why"))
     assert await one_round(node) == [A]
     assert "engine.last-of-group" in event_kinds(node)
 
@@ -70,7 +70,7 @@ async def test_a_drain_that_fails_cuts_nothing_off(node):
     def refuse():
         raise UnitError("it is no engine")
 
-    node.ask_restart(Restart(A, "settings", "why"))
+    node.queue_restart(Restart(A, "settings", "why"))
     assert (await one_round(node, refuse), event_kinds(node)) == ([], ["engine.restart-failed"])
 
 

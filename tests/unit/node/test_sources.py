@@ -15,7 +15,7 @@ from kvtierd.node.policy import sources as node_sources
 from kvtierd.node.policy.sources import NodeSources
 from kvtierd.observe.engines import TimedObservation
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
-from kvtierd.plan.adjustments import NOTHING, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.units import META_ID
 from kvtierd.settings import Settings
@@ -66,7 +66,7 @@ class World:
             for u in self.plan.units
         }
         self.node: Any = SimpleNamespace(
-            plan=self.plan, settings=Settings(pool={"dram": 8 * GIB, "host_free": 4 * GIB}), adjusted=NOTHING,
+            plan=self.plan, settings=Settings(pool={"dram": 8 * GIB, "host_free": 4 * GIB}), adjusted=NO_ADJUSTMENTS,
             keeper=SimpleNamespace(pool="the pool"), view=self.views.get,
             supervisor=SimpleNamespace(running_spec=lambda spec: spec),
             observer=SimpleNamespace(samples={}, problems={ENGINE: "no answer"}),
@@ -256,13 +256,13 @@ async def test_others_are_told_of_memory_ranks_and_engines(world: World) -> None
             total_bytes=64 * GIB, headroom_bytes=4 * GIB, room_bytes=GIB, holders=("kvtier-pool-added-0",)
         )
     )
-    facts = world.own.tell(NodeFacts("a", version="1"), seen)
+    facts = world.own.add_facts(NodeFacts("a", version="1"), seen)
     assert facts.version == "1"
     assert facts.memory == HostMemory(20 * GIB, 64 * GIB, 4 * GIB, GIB, ("kvtier-pool-added-0",))
     assert facts.ranks == (OwnRank(0, HOLDER), OwnRank(4, ENGINE), OwnRank(5, ENGINE))
     assert facts.engines == (EngineFacts(ENGINE, "chat", "0"),)
-    assert world.own.tell(NodeFacts("a"), None).memory is None
-    assert world.own.tell(NodeFacts("a"), snapshot(host=host(available_bytes=None))).memory is None
+    assert world.own.add_facts(NodeFacts("a"), None).memory is None
+    assert world.own.add_facts(NodeFacts("a"), snapshot(host=host(available_bytes=None))).memory is None
 
 
 async def test_engines_elsewhere(world: World) -> None:

@@ -25,7 +25,7 @@ from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
 from kvtierd.provision.assembly import inventory_of_this_host
-from kvtierd.provision.carry_out import make_directories, open_programs, sync_files
+from kvtierd.provision.carry_out import make_directories, sync_files, writable_program_warnings
 from kvtierd.secret_files import read_secret
 from kvtierd.settings import Settings
 from kvtierd.tier.keeper import TierKeeper
@@ -355,7 +355,7 @@ def test_it_is_said_who_can_change_what_runs_as_root(place: Path, change: str, w
         (place / "venv").chmod(0o777)
     program = str(place / "venv" / "python")
     unit = UnitSpec(id="kvtier-meta-main", kind="meta", name="main", argv=(program,))
-    said = open_programs(NodePlan(node="n", series="A3", units=(unit, *plan().units)))
+    said = writable_program_warnings(NodePlan(node="n", series="A3", units=(unit, *plan().units)))
     assert [text.partition(":")[0] for text in said] == [
         f"kvtier-meta-main runs {program} as root, and {who} can change that"
     ] * bool(who)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.events import Event
-from kvtierd.observe.export.families import Exported
+from kvtierd.observe.export.families import ExporterState
 from kvtierd.observe.logs.meta_log import ERROR_KINDS
 from kvtierd.observe.meta_metrics import COUNTERS
 from kvtierd.observe.snapshot import (
@@ -101,7 +101,7 @@ def full(**more):
         ),
         "actions": {("pool-small", "done"): 2, ("zero-hits", "said"): 1},
     }  # fmt: skip
-    return Exported(**(figures | more))
+    return ExporterState(**(figures | more))
 
 
 def crowded(engines=8, segments=256):

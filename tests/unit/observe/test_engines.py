@@ -1,7 +1,7 @@
 import asyncio
 import threading
 
-from kvtierd.observe.engines import EngineObserver, ScrapeTarget
+from kvtierd.observe.engines import EngineScraper, ScrapeTarget
 from kvtierd.plan.engine import EngineObservation, only_samples
 
 
@@ -25,7 +25,7 @@ async def test_a_broken_driver_or_engine_costs_only_itself():
             raise ConnectionRefusedError("nobody there")
         return "text"
 
-    observer = EngineObserver(fetch)
+    observer = EngineScraper(fetch)
     good = EngineObservation(l1_query_tokens=5)
     await observer.scrape(
         {
@@ -57,7 +57,7 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
     async def fetch(url):
         return "text"
 
-    observer = EngineObserver(fetch)
+    observer = EngineScraper(fetch)
     targets = {
         "hangs": ScrapeTarget("hangs", "http://x", Hangs()),
         "good": target("good", EngineObservation(running=1)),
@@ -85,7 +85,7 @@ async def test_an_old_sample_is_kept_while_an_engine_does_not_answer_and_forgott
             raise TimeoutError
         return "text"
 
-    observer = EngineObserver(fetch)
+    observer = EngineScraper(fetch)
     targets = {"e": target("e", EngineObservation(running=1))}
     await observer.scrape(targets)
     answers["up"] = False

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import MAX_ITEMS, MAX_LABEL_CHARS, Exported, metric_families
+from kvtierd.observe.export.families import MAX_ITEMS, MAX_LABEL_CHARS, ExporterState, metric_families
 from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.units.unit_state import UnitState
 
@@ -106,7 +106,7 @@ def test_before_the_first_snapshot_there_are_units_and_tier():
     names = {name for name, _ in samples(full(snapshot=None))}
     assert {"kvtierd_build_info", "kvtierd_unit_state", "kvtierd_tier_state"} <= names
     assert "kvtierd_picture_age_seconds" not in names
-    assert samples(Exported(0.0, 0.0))
+    assert samples(ExporterState(0.0, 0.0))
 
 
 def test_an_engine_that_cannot_be_read_is_down():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from plan_lab import GIB, MIB, configured, host, plan
 
-from kvtierd.plan.adjustments import NOTHING, AddedHolder, Adjustments
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
 SMALL = configured(node={"series": "emulated"}, pool={"dram": "256MiB", "host_reserve": "1GiB"})
 
@@ -87,7 +87,7 @@ def test_a_holder_without_a_die_of_its_own_or_beside_engines_that_hold_the_pool_
 
 
 def test_numbers_are_given_anew_when_they_are_free() -> None:
-    adjusted, first = NOTHING.with_holder(GIB)
+    adjusted, first = NO_ADJUSTMENTS.with_holder(GIB)
     adjusted, second = adjusted.with_holder(2 * GIB)
     assert (first.name, second.name, adjusted.added_bytes) == ("added-0", "added-1", 3 * GIB)
     adjusted, third = adjusted.without_holder("added-0").with_holder(GIB)

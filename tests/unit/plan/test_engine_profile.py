@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvtierd.plan.engine_profile import EngineProfile, misfits
+from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 
 PROFILE = EngineProfile.from_stored(
     {
@@ -38,7 +38,9 @@ PROFILE = EngineProfile.from_stored(
 
 
 def said(words: str) -> list[tuple[str, bool]]:
-    return [(f"{found.text} | {found.hint}", found.fatal) for found in misfits(words.split(), PROFILE)]
+    return [
+        (f"{found.text} | {found.hint}", found.fatal) for found in argument_problems(words.split(), PROFILE)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,7 @@ def test_what_does_not_fit_is_named_with_what_would(words, text, fatal):
 
 
 def test_an_unknown_engine_refuses_nothing():
-    assert list(misfits(["--anything"], EngineProfile())) == []
+    assert list(argument_problems(["--anything"], EngineProfile())) == []
     assert EngineProfile().has("anything") is None
     assert (PROFILE.has("enable-x"), PROFILE.has("old"), PROFILE.has("nothing")) == (True, False, False)
     assert (PROFILE.has_key("more", "known"), PROFILE.has_key("none", "x")) == (True, None)

@@ -6,7 +6,7 @@ import pytest
 from plan_lab import GIB, configured, engine, host, plan
 
 from kvtierd.errors import PlanError
-from kvtierd.plan.adjustments import NOTHING
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS
 from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.resize import resize_in_place
@@ -77,7 +77,7 @@ def test_a_cluster_is_told_how_to_keep_its_blocks_and_that_works():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_holders_of_apply_and_of_the_policy_never_displace_each_other(seed):
-    rng, gib, adjusted, before = random.Random(seed), 16, NOTHING, sized(16)
+    rng, gib, adjusted, before = random.Random(seed), 16, NO_ADJUSTMENTS, sized(16)
     for _ in range(7):
         if by_apply := rng.random() < 0.5:
             gib += rng.randint(1, 16)

@@ -91,7 +91,7 @@ class Keeper:
 
 async def test_a_refusal_of_the_kernel_is_told_not_raised(settings, monkeypatch):
     keeper = Keeper(HugepageError("cannot write nr_hugepages", why="needs root"))
-    monkeypatch.setattr(carry_out, "hugepage_keeper", lambda *_: keeper)
+    monkeypatch.setattr(carry_out, "hugepage_manager", lambda *_: keeper)
     state = await carry_out.reserve_hugepages(settings, HugepagePlan(pages=4), 0, print)
     assert state.got_pages is None
     assert state.problem == "cannot write nr_hugepages (needs root)"
@@ -100,6 +100,6 @@ async def test_a_refusal_of_the_kernel_is_told_not_raised(settings, monkeypatch)
 async def test_a_plan_without_pages_gives_back_what_was_raised_and_only_then(settings, monkeypatch):
     for raised, calls in [((), []), (("entry",), ["release"])]:
         keeper = Keeper(raised)
-        monkeypatch.setattr(carry_out, "hugepage_keeper", lambda *_, keeper=keeper: keeper)
+        monkeypatch.setattr(carry_out, "hugepage_manager", lambda *_, keeper=keeper: keeper)
         assert (await carry_out.reserve_hugepages(settings, HugepagePlan(), 0, print)).problem == ""
         assert keeper.calls == calls

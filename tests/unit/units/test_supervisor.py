@@ -444,7 +444,7 @@ async def test_a_stop_for_now_is_forgotten_by_the_next_daemon(
     world = make_world(state_dir=tmp_path)
     world.plan = [spec("a")]
     await world.steps()
-    world.supervisor.request_stop("kvtier-engine-a", remember=False)
+    world.supervisor.request_stop("kvtier-engine-a", persist=False)
     await world.steps()
     assert world.view("a").state is UnitState.STOPPED
     world.supervisor = world.new_supervisor()

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 from kvtierd.checks import Outcome
-from kvtierd.doctor.admission import Answers, admit
+from kvtierd.doctor.context import DaemonReport, build_context
 from kvtierd.doctor.recorded import DIRECTORY, recording_name
 from kvtierd.doctor.registry import built_in
 from kvtierd.doctor.run import examine
@@ -46,10 +46,10 @@ class SmallHost:
         if settings:
             file = self.root.parent / "kvtierd.toml"
             file.write_text('[pool]\ndram = "1GiB"\n[meta]\npython = "/opt/e/bin/python3"\n' + settings)
-        context = admit(
+        context = build_context(
             PluginSet({}, ()), root=self.root, settings_file=file,
             confs=tuple(self.root / c.lstrip("/") for c in confs), engine_argv=engine,
-            daemon=None if daemon is None else Answers(**daemon), now_unix=now, machine="aarch64",
+            daemon=None if daemon is None else DaemonReport(**daemon), now_unix=now, machine="aarch64",
         )  # fmt: skip
         assert not context.settings_problems
         (examined,) = asyncio.run(examine(context, [c for c in built_in() if c.id == check]))

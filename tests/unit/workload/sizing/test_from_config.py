@@ -9,7 +9,7 @@ import pytest
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.figures import TokenFigure, best_of, disagreements
-from kvtierd.workload.sizing.from_config import Spread, figure_of_config, parse_config
+from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config, parse_config
 
 # Fields as in the published configurations; only those that matter.
 QWEN3_32B = {
@@ -163,7 +163,9 @@ def test_each_kind_of_attention(config: dict[str, Any], bytes_per_token: int | N
 
 def test_the_model_of_the_known_logs_comes_out() -> None:
     """A 32B model with GQA takes a quarter of a GB for 1,000 tokens, as engines' logs of it say."""
-    assert figure_of_config(QWEN3_32B, spread=Spread(4)).gb_per_1k_tokens == pytest.approx(0.25, rel=0.05)
+    assert figure_of_config(QWEN3_32B, spread=Parallelism(4)).gb_per_1k_tokens == pytest.approx(
+        0.25, rel=0.05
+    )
 
 
 @pytest.mark.parametrize(
@@ -207,12 +209,12 @@ def test_a_configuration_that_quantises_the_cache(quantisation: dict[str, Any], 
 
 
 def test_cards_that_hold_the_same_are_counted_once_for_the_pool() -> None:
-    gqa = figure_of_config(QWEN3_32B, spread=Spread(tensor=16, pipeline=2))
+    gqa = figure_of_config(QWEN3_32B, spread=Parallelism(tensor=16, pipeline=2))
     assert (gqa.bytes_per_token, gqa.bytes_on_cards) == (262_144, 524_288)
-    mla = figure_of_config(DEEPSEEK_V3, spread=Spread(tensor=8, data=2))
+    mla = figure_of_config(DEEPSEEK_V3, spread=Parallelism(tensor=8, data=2))
     assert (mla.bytes_per_token, mla.bytes_on_cards) == (70_272, 8 * 70_272)
     assert any("2 data-parallel" in note for note in mla.notes)
-    assert figure_of_config(QWEN3_32B, spread=Spread(tensor=8, pipeline=4)).bytes_on_cards == 262_144
+    assert figure_of_config(QWEN3_32B, spread=Parallelism(tensor=8, pipeline=4)).bytes_on_cards == 262_144
 
 
 @pytest.mark.parametrize(
@@ -258,12 +260,12 @@ def test_what_is_not_known_is_never_guessed(changes: dict[str, Any], code: str) 
 @pytest.mark.parametrize(
     ("spread", "dtype", "code"),
     [
-        (Spread(3), None, "sizing.parallel"),
-        (Spread(1, 65), None, "sizing.parallel"),
-        (Spread(), "q8", "sizing.dtype"),
+        (Parallelism(3), None, "sizing.parallel"),
+        (Parallelism(1, 65), None, "sizing.parallel"),
+        (Parallelism(), "q8", "sizing.dtype"),
     ],
 )
-def test_cards_and_types_that_do_not_fit(spread: Spread, dtype: str | None, code: str) -> None:
+def test_cards_and_types_that_do_not_fit(spread: Parallelism, dtype: str | None, code: str) -> None:
     with pytest.raises(WorkloadError) as error:
         figure_of_config(QWEN3_32B, spread=spread, dtype=dtype)
     assert error.value.stable_code == code
@@ -277,7 +279,7 @@ def test_files_that_are_no_configuration(text: str | bytes) -> None:
 
 
 def test_sources_that_agree_and_that_do_not() -> None:
-    config = figure_of_config(QWEN3_32B, spread=Spread(4))
+    config = figure_of_config(QWEN3_32B, spread=Parallelism(4))
     log = TokenFigure("log", 262_312.0, 262_312.0, kv_tokens=150_800)
     assert disagreements([log, config]) == []
     assert best_of([config, log]) is log
@@ -292,7 +294,7 @@ def test_sources_that_agree_and_that_do_not() -> None:
 
 
 def test_a_log_of_cards_that_hold_copies_counts_one_of_them() -> None:
-    config = figure_of_config(DEEPSEEK_V3, spread=Spread(8))
+    config = figure_of_config(DEEPSEEK_V3, spread=Parallelism(8))
     log = TokenFigure("log", 8 * 70_300.0, 8 * 70_300.0, kv_tokens=1000)
     assert disagreements([log, config]) == []
     best = best_of([log, config])

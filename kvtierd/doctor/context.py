@@ -20,19 +20,19 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.assembly import inventory_of_this_host, plan_for
-from kvtierd.provision.host_plan import owned_here
+from kvtierd.provision.host_plan import owned_pids_and_pages
 from kvtierd.settings import check_settings
 
 
 @dataclasses.dataclass(slots=True)
-class Answers:
+class DaemonReport:
     """The status and peers reported by a running daemon. Implements :class:`kvtierd.checks.Daemon`."""
 
     status: Mapping[str, Any]
     peers: Mapping[str, Any]
 
 
-def admit(
+def build_context(
     plugins: PluginSet,
     *,
     root: Path = Path("/"),
@@ -79,7 +79,7 @@ def admit(
             with contextlib.suppress(
                 KvtierError
             ):  # only root can read the ledger; without it our own pages count as foreign
-                pids, pages = await owned_here(settings, found)
+                pids, pages = await owned_pids_and_pages(settings, found)
         return await asyncio.to_thread(
             lambda: plan_for(settings, found, plugins, owned_pids=pids, owned_pages=pages)
         )
