@@ -178,15 +178,16 @@ class _Reader:
                 self._storage(value)
             elif not self._is_managed(name):
                 self._flag(name, value)
+        uses_l1 = self.switches.get("l2", True) or self.switches.get("l3", True)
+        for name in seen:
+            if uses_l1 and (name == L1_OFF or _abbreviates(name, L1_OFF)):
+                self.refuse(
+                    "engine.l1-off",
+                    f"args: {name} turns off the radix cache, which is L1: L2 and L3 depend on it",
+                    'leave it out, or write l2 = "off" and l3 = "off" for an engine without any cache',
+                )
 
     def _is_managed(self, name: str) -> bool:
-        if name == L1_OFF or _abbreviates(name, L1_OFF):
-            self.refuse(
-                "engine.l1-off",
-                f"args: {name} turns off the radix cache, which is L1: L2 and L3 depend on it",
-                'leave it out; for an engine without L3 write l3 = "off"',
-            )
-            return True
         full = (
             name if name in MANAGED_FLAGS else next((o for o in MANAGED_FLAGS if _abbreviates(name, o)), None)
         )
