@@ -40,7 +40,7 @@ def test_found_through_its_entry_point_and_light_to_import() -> None:
 
 
 def test_every_mode_of_bench_compare_can_be_launched() -> None:
-    launches = [DRIVER.launch(context(l2_bytes=100 * GIB, args=dict(m.args))) for m in modes_for("sglang")]
+    launches = [DRIVER.launch(context(args=dict(m.args))) for m in modes_for("sglang")]
     assert [launch.refusals for launch in launches] == [(), (), ()]
     assert ["--disable-radix-cache" in launch.argv for launch in launches] == [True, False, False]
 

@@ -147,7 +147,7 @@ async def test_a_fault_of_ours_is_said_too(world: World, monkeypatch: pytest.Mon
 
 
 async def test_what_is_shown_is_the_node_now(world: World) -> None:
-    world.node.cluster, world.node.paused = ClusterState(master="b", epoch=4), ""
+    world.node.snapshot().cluster = ClusterState(master="b", epoch=4, paused=True)
     for number in range(60):
         world.events.add("info", "x", f"{number}")
     shown = world.metrics_server.collect()

@@ -4,10 +4,9 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvtierd.decide.policy import policy_from
 
 from kvtierd.control.messages import message_dict
-from kvtierd.decide.finding import Memory
+from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.rules.hits import zero_hits
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
@@ -63,7 +62,7 @@ def test_status_page_and_rules_show_the_same_hit_rates():
         snapshot = builder.take(NodeSample(second, "a", engines=engines))
     shown = status(snapshot)["L1"]
     page = json.loads(status_json(ExporterState(4000, 0, snapshot=snapshot), History()))["tiers"][0]
-    finding = next(zero_hits(snapshot, policy_from(Settings(pool={"dram": 2**30}).policy), Memory()))
+    finding = next(zero_hits(snapshot, (Settings(pool={"dram": 2**30}).policy), ActionHistory()))
     assert shown.hit_rate_5m == page["hit_rate"]["5m"] == finding.proposal.numbers["repeat_hit_rate"] == 0.25
     assert shown.hit_rate == page["hit_rate_since_start"] == 0.125
 
