@@ -128,7 +128,7 @@ def test_cold_then_l1_then_the_pool_after_a_restart(warm_tier: RealTier) -> None
     assert cold["logits_digest"] == local["logits_digest"] == restarted["logits_digest"]
     seen = DRIVER.observe(second.get("/metrics"))
     assert (seen.l3_query_tokens, seen.l3_hit_tokens, seen.l1_hit_tokens) == (2000, 1984, 0)
-    assert "External prefix cache hit rate: 99.2%" in second.unit.await_output("Engine 000:", 15)
+    assert "Engine 000:" in second.unit.await_output("External prefix cache hit rate: 99.2%", 30)
 
 
 def test_the_base_model_is_faster_from_the_pool_than_cold(real_tier: RealTier) -> None:

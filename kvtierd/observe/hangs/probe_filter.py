@@ -22,22 +22,23 @@ class ProbeFilter:
         self._last = EngineObservation()
         self._tokens: Counter[str] = Counter()
         self._buckets: Counter[float] = Counter()
-        self._tokens_due = self._ttft_due = False  # engines count the two at different moments
+        self._tokens_due = self._ttft_due = 0  # engines count the two at different moments
 
     def expect_probe(self) -> None:
         """The next growth of the counters is a probe's, if it is small enough for one."""
-        self._tokens_due = self._ttft_due = True
+        # Up to two: the next scrape may show only the probe before this one.
+        self._tokens_due, self._ttft_due = min(self._tokens_due + 1, 2), min(self._ttft_due + 1, 2)
 
     def apply(self, seen: EngineObservation) -> EngineObservation:
         """The observation without the probes so far."""
         last, self._last = self._last, seen
         increase = {name: (getattr(seen, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
         if self._tokens_due and increase["l1_query_tokens"]:
-            self._tokens_due = False
+            self._tokens_due -= 1
             if 0 < increase["l1_query_tokens"] <= MAX_PROBE_TOKENS:
                 self._tokens.update(increase)
         if self._ttft_due and (requests := Counter(seen.ttft_buckets) - Counter(last.ttft_buckets)):
-            self._ttft_due = False
+            self._ttft_due -= 1
             if max(requests.values()) == 1:
                 self._buckets.update(requests)
         update: dict[str, object] = {
