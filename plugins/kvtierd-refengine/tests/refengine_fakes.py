@@ -4,19 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import threading
-import time
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from kvtierd_refengine.l3store import KEY_GONE, SIZE_DIFFERS, Span
 from kvtierd_refengine.l3tier import FailedLoad
-
-
-def wait_for(condition: Callable[[], Any], what: str, timeout_seconds: float = 30.0) -> None:
-    deadline = time.monotonic() + timeout_seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {timeout_seconds} s: {what}"
-        time.sleep(0.002)
 
 
 class FakeStore:

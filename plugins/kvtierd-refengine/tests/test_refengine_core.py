@@ -22,7 +22,8 @@ from kvtierd_refengine.l3tier import L3Tier, TierOptions
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.stats import EngineStats
 from kvtierd_refengine.tokenizer import decode, encode
-from refengine_fakes import FakeStore, wait_for
+from refengine_fakes import FakeStore
+from waiting import wait_for
 
 BLOCK = 16
 BLOCK_BYTES = PRESETS["tiny"].kv_bytes_per_token * BLOCK

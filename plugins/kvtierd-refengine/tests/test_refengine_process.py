@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from refengine_fakes import wait_for
+from waiting import wait_for
 
 Start = Callable[..., "Server"]
 

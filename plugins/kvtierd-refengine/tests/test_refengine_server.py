@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from kvtierd_refengine.app import EngineServer
 from kvtierd_refengine.options import options
 from refengine_fakes import FakeStore
+from waiting import until
 
 SMALL: dict[str, Any] = {
     "preset": "tiny", "block_size": 16, "max_model_len": 4096, "l1": 2 * 1024**2, "max_num_seqs": 2, "max_queue": 2,
@@ -38,9 +39,7 @@ class Lab:
             return response.status, await response.json()
 
     async def until_idle(self) -> None:
-        async with asyncio.timeout(10):
-            while self.server.core.load().running or self.server.core.pool.owned:
-                await asyncio.sleep(0.01)
+        await until(lambda: not (self.server.core.load().running or self.server.core.pool.owned))
 
     def metric(self, name: str, **labels: str) -> float | None:
         stats = self.server._stats
@@ -167,9 +166,7 @@ async def test_a_client_that_goes_away_frees_everything(stream: bool) -> None:
         if stream:
             await reader.readuntil(b"data: ")
         else:
-            async with asyncio.timeout(10):
-                while not lab.server.core.load().running:
-                    await asyncio.sleep(0.005)
+            await until(lambda: lab.server.core.load().running)
         writer.transport.abort()
         await lab.until_idle()
         generated = lab.metric("vllm:generation_tokens_total")
@@ -304,9 +301,7 @@ async def test_reset_clears_l1_only() -> None:
     async with running(store) as lab:
         await lab.post("/v1/completions", COMPLETION)
         assert lab.server.tier is not None
-        async with asyncio.timeout(5):
-            while not lab.server.tier.drained():
-                await asyncio.sleep(0.01)
+        await until(lambda: lab.server.tier.drained())
         status, body = await lab.post("/reset_prefix_cache", b"")
         assert (status, body) == (200, {"forgotten_blocks": len(PROMPT) // 16})
         usage = (await lab.post("/v1/completions", COMPLETION))[1]["usage"]["kvtier"]
@@ -336,11 +331,9 @@ async def test_serves_from_l1_when_the_pool_cannot_be_joined(
 async def test_stopping_finishes_what_runs_and_refuses_the_rest() -> None:
     async with running() as lab:
         long = asyncio.create_task(lab.post("/v1/completions", COMPLETION | {"max_tokens": 400}))
-        async with asyncio.timeout(5):
-            while not lab.server.core.load().running:
-                await asyncio.sleep(0.005)
+        await until(lambda: lab.server.core.load().running)
         drained = asyncio.create_task(lab.server.drain(10))
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0)  # the drain begins
         assert (await lab.post("/v1/completions", COMPLETION))[0] == 503
         assert (await lab.get("/health"))[0] == 503
         status, body = await long
@@ -381,9 +374,7 @@ async def test_l3_goes_off_and_on_and_no_request_fails() -> None:
         _, first = await lab.post("/v1/completions", COMPLETION)
         tier = lab.server.tier
         assert tier is not None
-        async with asyncio.timeout(10):
-            while not tier.drained():
-                await asyncio.sleep(0.01)
+        await until(lambda: tier.drained())
 
         async def cold() -> tuple[int, str]:
             await lab.post("/reset_prefix_cache", "")

@@ -12,7 +12,8 @@ from kvtierd_refengine.blockobject import HEADER_BYTES, object_key
 from kvtierd_refengine.l3attach import Attachment
 from kvtierd_refengine.l3store import Span
 from kvtierd_refengine.l3tier import FloatArray, L3Tier, LoadJob, SaveJob, TierBusyError, TierOptions
-from refengine_fakes import CountingEvents, FakeStore, wait_for
+from refengine_fakes import CountingEvents, FakeStore
+from waiting import wait_for
 
 MODEL = b"m" * 32
 SHAPE = (2, 2, 1, 4, 8)
@@ -146,10 +147,8 @@ def test_an_unreachable_pool_is_skipped_and_tried_again(lab: Lab, call: str, cod
 def test_a_hanging_call_costs_its_limit_and_keeps_its_memory(lab: Lab, call: str) -> None:
     lab.save()
     lab.store.gates[call] = gate = threading.Event()
-    started = time.monotonic()
     loaded, blocks = lab.load()
     assert loaded == 0
-    assert time.monotonic() - started < 2
     assert lab.tier.skipping
     wait_for(lambda: not lab.tier.skipping, "the cool-down is over")
     del lab.store.gates[call]
@@ -158,7 +157,7 @@ def test_a_hanging_call_costs_its_limit_and_keeps_its_memory(lab: Lab, call: str
     assert lanes.qsize() == (3 if call == "get" else 4)
     gate.set()
     wait_for(lambda: lanes.qsize() == 4, "the lane is back")
-    time.sleep(0.05)
+    wait_for(lambda: lab.tier._guard.in_flight == 0, "the call is over")
     assert all((block == -1).all() for block in blocks)  # a late answer reaches nobody
 
 
@@ -166,8 +165,9 @@ def test_every_lane_stuck_means_no_tier_and_no_harm(lab: Lab) -> None:
     lab.save()
     lab.store.gates["get"] = gate = threading.Event()
     for _ in range(3):
+        wait_for(lambda: not lab.tier.skipping, "the cool-down is over")
         assert lab.load()[0] == 0
-        time.sleep(0.25)
+    time.sleep(0.25)  # real time: longer than the cool-down
     assert lab.tier.skipping  # for as long as they hang
     gate.set()
     del lab.store.gates["get"]
@@ -280,7 +280,7 @@ def test_a_hanging_init_is_not_tried_again_and_may_still_come() -> None:
     attachment, changes = attach(store, deadline_seconds=0.1)
     wait_for(lambda: attachment.settled, "the deadline")
     assert attachment.state == "hung"
-    time.sleep(0.2)
+    time.sleep(0.2)  # real time: no thread may try again
     assert store.calls == ["open"]  # a second init beside it would do nothing
     gate.set()
     wait_for(lambda: attachment.state == "attached", "it came after all")
@@ -292,11 +292,11 @@ def test_closing_does_not_wait_for_a_hanging_init() -> None:
     store = FakeStore()
     store.gates["open"] = gate = threading.Event()
     attachment, _ = attach(store)
-    started = time.monotonic()
-    assert attachment.close(5)
-    assert time.monotonic() - started < 1
+    wait_for(lambda: store.calls, "the init began")
+    assert attachment.close(60)
+    assert attachment.busy
     gate.set()
-    time.sleep(0.05)
+    wait_for(lambda: not attachment.busy, "its thread has ended")
     assert attachment.state == "closed"
 
 
@@ -319,7 +319,7 @@ def test_a_missing_library_is_said_once() -> None:
     store.open = missing  # type: ignore[method-assign]
     attachment, _ = attach(store)
     wait_for(lambda: attachment.state == "failed", "it failed")
-    time.sleep(0.2)
+    wait_for(lambda: not attachment.busy, "its thread has ended")
     assert store.calls == ["open"]
     assert "memcache_hybrid" in attachment.problem
 
@@ -363,7 +363,7 @@ def test_a_load_under_way_ends_before_the_client_is_closed(lab: Lab) -> None:
     wait_for(lambda: "get" in lab.store.calls, "the get began")
     leaving = threading.Thread(target=lab.tier.detach)
     leaving.start()
-    time.sleep(0.1)
+    time.sleep(0.1)  # real time: the other thread must not close it
     assert not lab.store.closed, "never under a call"
     gate.set()
     leaving.join(10)

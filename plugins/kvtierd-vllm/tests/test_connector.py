@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,6 +25,7 @@ from kvtierd_vllm.connector.planning import BlockRef, LoadJob, Planner, Schedule
 from kvtierd_vllm.connector.signals import kept_handlers
 from kvtierd_vllm.connector.store import KEY_GONE, SIZE_DIFFERS, Span
 from kvtierd_vllm.connector.transfers import FinishedLoad, Transfers
+from waiting import wait_for
 
 BLOCK = 4  # tokens
 BLOCK_BYTES = 16
@@ -32,13 +33,6 @@ IDENTITY = ModelIdentity(
     model="m", dtype="bfloat16", layers=("bfloat16 2x64 4096",), tensor_parallel_size=1, hash_algorithm="sha256",
     extra=("kv=auto",),
 )  # fmt: skip
-
-
-def eventually(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + 5
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
 
 
 class FakeStore:
@@ -135,13 +129,13 @@ class Worker:
     def load(self, *blocks: BlockRef) -> FinishedLoad:
         self.transfers.submit_load(LoadJob("r", blocks))
         found: list[FinishedLoad] = []
-        eventually(lambda: found.extend(self.transfers.finished_loads()) or found)
+        wait_for(lambda: found.extend(self.transfers.finished_loads()) or found)
         assert len(found) == 1
         return found[0]
 
     def save(self, *blocks: BlockRef) -> None:
         assert self.transfers.save(blocks) == 0
-        eventually(lambda: all(block.key in self.store.objects for block in blocks))
+        wait_for(lambda: all(block.key in self.store.objects for block in blocks))
 
 
 def make_worker(*, lane_count: int = 2, rank: int = 0, ranks: int = 1) -> Worker:
@@ -485,10 +479,10 @@ def test_a_hang_costs_one_caller_and_a_probe_brings_the_tier_back() -> None:
     guard = TierGuard("test", limit_seconds=1, probe=probe, probe_seconds=0.005)
     guard.trip("it broke")
     guard.trip("it broke again")  # one prober is enough
-    eventually(lambda: len(probes) >= 2)
+    wait_for(lambda: len(probes) >= 2)
     assert guard.skipping
     broken.clear()
-    eventually(lambda: not guard.skipping)
+    wait_for(lambda: not guard.skipping)
     assert guard.call("fine", lambda: 1) == 1
 
 
@@ -496,10 +490,10 @@ def test_no_more_than_so_many_calls_are_left_behind() -> None:
     release = threading.Event()
     guard = TierGuard("test", limit_seconds=0.001, probe=lambda: release.wait(10), probe_seconds=0.001)
     guard.trip("hang")
-    time.sleep(0.3)
+    time.sleep(0.3)  # real time: no further probe may start
     assert guard.in_flight <= TierGuard.MAX_LATE + 1
     release.set()
-    eventually(lambda: not guard.skipping)
+    wait_for(lambda: not guard.skipping)
     guard.shut()
 
 
@@ -568,7 +562,7 @@ def test_a_hanging_get_ends_the_load_in_time_and_writes_to_no_block(worker: Work
     assert time.monotonic() - started < 1
     worker.cache.blocks[11] = content(7)  # computed meanwhile
     worker.store.release.set()  # now the old call goes on and finds its lane
-    eventually(lambda: worker.guard.in_flight == 0)
+    wait_for(lambda: worker.guard.in_flight == 0)
     assert worker.cache.blocks[11] == content(7)
 
 
@@ -577,10 +571,10 @@ def test_a_hanging_put_stores_what_was_there_when_it_was_saved(worker: Worker) -
     worker.store.hang = True
     assert worker.transfers.save(refs(("k1", 1))) == 0
     worker.cache.blocks[1] = content(9)  # the block serves another request
-    eventually(lambda: worker.guard.skipping)
+    wait_for(lambda: worker.guard.skipping)
     worker.store.release.set()
     worker.store.hang = False
-    eventually(lambda: "k1" in worker.store.objects)
+    wait_for(lambda: "k1" in worker.store.objects)
     assert worker.store.objects["k1"] == seal("k1") + content(1) + seal("k1")
 
 
@@ -589,7 +583,7 @@ def test_a_pool_that_takes_nothing_is_left_alone_for_a_moment_but_still_read(wor
     worker.save(*refs(("k1", 1)))
     worker.store.codes["put"] = [-3000]
     assert worker.transfers.save(refs(("k2", 2))) == 0
-    eventually(lambda: worker.transfers.save(refs(("k2", 2))) == 1)
+    wait_for(lambda: worker.transfers.save(refs(("k2", 2))) == 1)
     assert not worker.guard.skipping
     assert worker.load(*refs(("k1", 11))).failed_block_ids == frozenset()
 
@@ -599,7 +593,7 @@ def test_every_lane_comes_back(worker: Worker) -> None:
     worker.load(*refs(("k1", 11)))
     worker.store.release.set()
     worker.store.hang = False
-    eventually(lambda: not worker.guard.skipping and worker.guard.in_flight == 0)
+    wait_for(lambda: not worker.guard.skipping and worker.guard.in_flight == 0)
     lanes = [worker.load_lanes.take(1), worker.load_lanes.take(1)]
     assert None not in lanes
     assert worker.load_lanes.take(0) is None
@@ -617,7 +611,7 @@ def test_a_rank_has_its_own_object() -> None:
     worker = make_worker(rank=1, ranks=2)
     worker.cache.blocks = {1: content(1)}
     worker.transfers.save(refs(("k", 1)))
-    eventually(lambda: list(worker.store.objects) == ["k@1.2"])
+    wait_for(lambda: list(worker.store.objects) == ["k@1.2"])
     assert worker.load(*refs(("k", 11))).failed_block_ids == frozenset()
 
 
@@ -665,9 +659,7 @@ def test_a_slow_lookup_is_asked_for_again_and_given_up_in_time() -> None:
     scheduler.store.hang = True
     started = time.monotonic()
     answers: list[int | None] = []
-    eventually(
-        lambda: answers.append(scheduler.lookups.loadable_blocks("r", 17, 0)) or answers[-1] is not None
-    )
+    wait_for(lambda: answers.append(scheduler.lookups.loadable_blocks("r", 17, 0)) or answers[-1] is not None)
     assert answers[0] is None
     assert answers[-1] == 0
     assert scheduler.store.calls == ["exists"]  # one call, however often it is asked for
@@ -703,7 +695,7 @@ def test_joining_registers_and_leaving_closes() -> None:
     store = FakeStore()
     membership = Membership("test", store, [Span(0, 64)], deadline_seconds=5)
     membership.start()
-    eventually(lambda: membership.state == "joined")
+    wait_for(lambda: membership.state == "joined")
     assert membership.leave(5)
     assert store.calls == ["open", "register 64", "close"]
 
@@ -713,9 +705,9 @@ def test_a_failed_join_is_tried_again() -> None:
     store.open_code = -1
     membership = Membership("test", store, [], deadline_seconds=5, first_retry_seconds=0.01)
     membership.start()
-    eventually(lambda: store.calls.count("open") >= 2)
+    wait_for(lambda: store.calls.count("open") >= 2)
     store.open_code = 0
-    eventually(lambda: membership.state == "joined")
+    wait_for(lambda: membership.state == "joined")
 
 
 def test_a_hanging_join_is_named_and_may_still_succeed() -> None:
@@ -723,9 +715,9 @@ def test_a_hanging_join_is_named_and_may_still_succeed() -> None:
     store.hang = True
     membership = Membership("test", store, [], deadline_seconds=0.01)
     membership.start()
-    eventually(lambda: membership.state == "hung")
+    wait_for(lambda: membership.state == "hung")
     store.release.set()
-    eventually(lambda: membership.state == "joined")
+    wait_for(lambda: membership.state == "joined")
 
 
 def test_leaving_while_joining_hangs_does_not_wait() -> None:
@@ -742,7 +734,7 @@ def test_leaving_waits_only_so_long() -> None:
     store = FakeStore()
     membership = Membership("test", store, [], deadline_seconds=5)
     membership.start()
-    eventually(lambda: membership.state == "joined")
+    wait_for(lambda: membership.state == "joined")
     store.hang = True
     assert not membership.leave(0.01)
     store.release.set()

@@ -89,7 +89,7 @@ class LabClock:
 
     async def step(self):
         """Called while a test waits; the clock never runs faster than real time."""
-        await asyncio.sleep(self.STEP_SECONDS)
+        await asyncio.sleep(self.STEP_SECONDS)  # real time: gRPC works between the steps
         if not self._pauses:
             self._seconds += self.STEP_SECONDS
 

@@ -2,11 +2,14 @@
 
 import asyncio
 
+import pytest
 from fake_network import FakeNetwork
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.etcd.announcer import Announcer
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 def master(epoch=7, left=5.0):

@@ -1,7 +1,7 @@
 """All ways of naming a master under one suite: by the voters' lease, by the operator's word, by an etcd.
 
-The nodes are in one process, the voters' and the etcd's faults in memory; files and times are real. The same suite over a
-real etcd is in ``tests/etcd``.
+The nodes are in one process, the voters' and the etcd's faults in memory; files are real, time is virtual. The same suite
+over a real etcd is in ``tests/etcd``.
 """
 
 import asyncio
@@ -19,6 +19,8 @@ from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 LEASE_SECONDS = 1.0
 

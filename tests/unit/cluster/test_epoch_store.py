@@ -198,7 +198,7 @@ def test_kill_9_in_the_middle_of_writes_forgets_nothing_that_was_answered(path):
             [sys.executable, "-c", WRITER, str(path), str(epoch)], stdout=subprocess.PIPE, text=True
         ) as writer:
             answered = int(writer.stdout.readline())
-            time.sleep(0.003 * turn)
+            time.sleep(0.003 * turn)  # real time: varies where the kill hits
             writer.kill()
             rest = writer.stdout.read().split()
         answered = int(rest[-1]) if rest else answered

@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
-import threading
 
 import pytest
 from fake_network import FakeNetwork
+from virtual_time import Gate
+from waiting import until
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
@@ -31,6 +32,8 @@ from kvtierd.cluster.election.messages import (
 from kvtierd.cluster.election.view import ElectorView
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.errors import ClusterError, StateError
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 CONFIG = ElectorConfig("prod", "a", ("a", "b", "c"), lease_seconds=1.0)
 
@@ -88,7 +91,7 @@ class Disk:
         self.saved = []
         self.broken = ""
         self.loads = 0
-        self.free = threading.Event()
+        self.free = Gate()
         self.free.set()
 
     def load(self):
@@ -130,9 +133,7 @@ class Scene:
         return MADE[-1]
 
     async def until(self, condition, seconds=5.0):
-        async with asyncio.timeout(seconds):
-            while not condition():
-                await asyncio.sleep(0.002)
+        await until(condition, seconds)
 
     def script(self, *effects):
         self.elector.script.put_nowait(list(effects))
@@ -157,7 +158,7 @@ async def running(tmp_path, **more):
         if task.done():
             task.result()
     finally:
-        getattr(scene.disk, "free", threading.Event()).set()
+        getattr(scene.disk, "free", Gate()).set()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await scene.coordinator.close()

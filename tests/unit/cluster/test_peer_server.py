@@ -11,6 +11,7 @@ from certificates_lab import CLUSTER, put, yesterday
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from peer_lab import free_port, settings
 from structlog.testing import capture_logs
+from waiting import until
 
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal
@@ -365,7 +366,7 @@ async def test_a_message_that_is_too_large_is_refused_counted_and_logged_once(se
             metadata = (("kvtierd-node", "b"),)
             status = await status_of(caller.stub.Hello(large, timeout=1, metadata=metadata))
             assert status in {grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED}
-        await asyncio.sleep(0.5)
+        await until(lambda: secure.refused == {("b", "unreadable"): 3})
     assert secure.refused == {("b", "unreadable"): 3}
     assert len(logs) == 1
     assert "262144 bytes" in logs[0]["why"]
@@ -415,8 +416,8 @@ async def test_a_watcher_gets_what_there_is_each_change_and_signs_of_life(secure
     again = await views_of(call, 3)
     assert all((v.epoch, v.revision) == (3, 1) for v in again)
     secure.network.leader_cache.withdraw()
-    await asyncio.sleep(0.3)
-    assert (await views_of(call, 4))[-1].age_seconds > 0.2
+    while (await views_of(call, 1))[0].age_seconds <= 0.2:  # until the deadline of the call
+        pass
     call.cancel()
 
 
@@ -452,9 +453,7 @@ async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
     await views_of(call, 1)
     assert secure.network.server.streams == 1
     call.cancel()
-    async with asyncio.timeout(5):
-        while secure.network.server.streams:
-            await asyncio.sleep(0.01)
+    await until(lambda: not secure.network.server.streams)
 
 
 async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on(secure, monkeypatch):
@@ -472,9 +471,7 @@ async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on
                     pass
     assert secure.refused == {("b", "slow"): 1}
     assert len(logs) == 1
-    async with asyncio.timeout(5):
-        while secure.network.server.streams != 1:
-            await asyncio.sleep(0.01)
+    await until(lambda: secure.network.server.streams == 1)
     quick.cancel()
     slow.cancel()
 

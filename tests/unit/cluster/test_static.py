@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
-import threading
 
 import pytest
 from fake_network import FakeNetwork
+from virtual_time import Gate
+from waiting import until
 
 from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.coordinators import static as module
@@ -13,6 +14,8 @@ from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.leadership import FOREVER, ClusterView
 from kvtierd.errors import ClusterError, StateError
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 class Store(MasterStore):
@@ -22,7 +25,7 @@ class Store(MasterStore):
 
     def __init__(self, path):
         super().__init__(path, "prod")
-        self.free = threading.Event()
+        self.free = Gate()
         self.free.set()
         self.saved = None
 
@@ -49,9 +52,7 @@ class Scene:
         self.network.leader_cache.offer(ClusterView(epoch, master, **more), revision, 0.0, source)
 
     async def until(self, condition, seconds=5.0):
-        async with asyncio.timeout(seconds):
-            while not condition():
-                await asyncio.sleep(0.002)
+        await until(condition, seconds)
 
     async def becomes(self, role, epoch, master):
         await self.until(lambda: self.told and (self.told[-1].role, self.told[-1].epoch) == (role, epoch))

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
+from waiting import until
 
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.leader_cache import LeaderCache
@@ -11,6 +12,8 @@ from kvtierd.cluster.peers.link import Offer
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.view_stream import ViewStream
 from kvtierd.errors import ClusterError
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 class FakeLink:
@@ -68,9 +71,7 @@ class Scene:
         return self.links[name]
 
     async def until(self, condition, seconds=3.0):
-        async with asyncio.timeout(seconds):
-            while not condition():
-                await asyncio.sleep(0.002)
+        await until(condition, seconds)
 
 
 @contextlib.asynccontextmanager

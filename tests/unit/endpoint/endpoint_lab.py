@@ -6,15 +6,16 @@ import asyncio
 import contextlib
 import datetime
 import json
+import math
 import struct
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import trustme
+from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.peers.names import certificate_names
@@ -24,6 +25,7 @@ from kvtierd.memcache.framing import FrameDecoder, Opcode
 from kvtierd.workload.demo import free_ports
 
 CLUSTER = "prod"
+NEVER_SECONDS = 60.0  # a timeout longer than any wait of a test, so that no answer comes from it
 RANKED = framing.HANDSHAKE_MAGIC + bytes(12)
 
 
@@ -71,9 +73,15 @@ class FakeMeta:
         except OSError:
             return b""
 
+    async def freeze_in_call(self, client: Client, request: bytes) -> None:
+        """Freezes, and returns once the client's lookup has arrived here."""
+        self.frozen = True
+        before = self.seen.count(Opcode.IS_EXIST)
+        client.writer.write(request)
+        await until(lambda: self.seen.count(Opcode.IS_EXIST) > before)
+
     async def _thawed(self) -> None:
-        while self.frozen:
-            await asyncio.sleep(0.01)
+        await until(lambda: not self.frozen, math.inf)
 
     async def _meta(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writers.add(writer)
@@ -109,15 +117,15 @@ class Client:
         client.writer.write(hello)
         return client
 
-    async def greeted(self, timeout_seconds: float = 5.0) -> bytes:
+    async def greeted(self, timeout_seconds: float = PATIENCE_SECONDS) -> bytes:
         async with asyncio.timeout(timeout_seconds):
             return await self.reader.readexactly(2)
 
-    async def ask(self, data: bytes, timeout_seconds: float = 5.0) -> framing.Frame:
+    async def ask(self, data: bytes, timeout_seconds: float = PATIENCE_SECONDS) -> framing.Frame:
         self.writer.write(data)
         return await self.frame(timeout_seconds)
 
-    async def frame(self, timeout_seconds: float = 5.0) -> framing.Frame:
+    async def frame(self, timeout_seconds: float = PATIENCE_SECONDS) -> framing.Frame:
         async with asyncio.timeout(timeout_seconds):
             while not self.frames:
                 data = await self.reader.read(65536)
@@ -126,7 +134,7 @@ class Client:
                 self.frames += self.decoder.feed(data)
         return self.frames.pop(0)
 
-    async def ended(self, timeout_seconds: float = 5.0) -> None:
+    async def ended(self, timeout_seconds: float = PATIENCE_SECONDS) -> None:
         async with asyncio.timeout(timeout_seconds):
             with contextlib.suppress(ConnectionError):
                 while await self.reader.read(65536):
@@ -165,6 +173,29 @@ class Authority:
         return {kind: str(path) for kind, path in paths.items()}
 
 
+async def until_status(
+    control: EndpointControl, folder: Path, condition: Callable[[dict[str, Any]], bool]
+) -> dict[str, Any]:
+    """The first status of the endpoint in ``folder`` that meets the condition."""
+    status: dict[str, Any] = {}
+
+    async def holds() -> bool:
+        nonlocal status
+        with contextlib.suppress(EndpointError):
+            status = await control.status()
+            return condition(status)
+        return False
+
+    await until(holds, describe=lambda: f"{json.dumps(status)}\n{(folder / 'endpoint.log').read_text()}")
+    return status
+
+
+async def until_saved(folder: Path, condition: Callable[[dict[str, Any]], object]) -> None:
+    """Waits for the state file, which is written in the background."""
+    path = folder / "state.json"
+    await until(lambda: path.exists() and condition(json.loads(path.read_text())), describe=path.read_text)
+
+
 class Node:
     """One endpoint process of a cluster; ``node-a`` is 127.0.0.1, ``node-b`` 127.0.0.2, and so on."""
 
@@ -181,7 +212,7 @@ class Node:
             "target": None,
             "control_socket": str(self.folder / "control.sock"),
             "state_file": str(self.folder / "state.json"),
-            "silence_seconds": 0.8,
+            "silence_seconds": NEVER_SECONDS,
             "hold_seconds": 0.3,
             "handshake_seconds": 1.0,
             "cluster": CLUSTER,
@@ -214,18 +245,8 @@ class Node:
             self.process.wait(10)
             self.process = None
 
-    async def until(
-        self, condition: Callable[[dict[str, Any]], bool], timeout_seconds: float = 25.0
-    ) -> dict[str, Any]:
-        deadline = time.monotonic() + timeout_seconds
-        status: dict[str, Any] = {}
-        while time.monotonic() < deadline:
-            with contextlib.suppress(EndpointError):
-                status = await self.control.status()
-                if condition(status):
-                    return status
-            await asyncio.sleep(0.02)
-        raise AssertionError(f"{self.name}, never: {json.dumps(status)}\n{self.log}")
+    async def until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        return await until_status(self.control, self.folder, condition)
 
     async def control_ready(self) -> None:
         await self.until(lambda s: True)

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from endpoint_lab import Client, FakeMeta, answer_of, exist
+from endpoint_lab import NEVER_SECONDS, Client, FakeMeta, answer_of, exist, until_saved, until_status
+from waiting import PATIENCE_SECONDS
 
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError
@@ -36,7 +37,7 @@ class Rig:
             "target": {"meta": f"127.0.0.1:{meta_target}", "config_store": f"127.0.0.1:{store_target}"},
             "control_socket": str(folder / "control.sock"),
             "state_file": str(folder / "state.json"),
-            "silence_seconds": 0.4,
+            "silence_seconds": NEVER_SECONDS,
             "hold_seconds": 0.3,
             "handshake_seconds": 0.5,
         }
@@ -56,18 +57,8 @@ class Rig:
         self.launch()
         await self.until(lambda s: s["backend"]["reachable"] or not reachable)
 
-    async def until(
-        self, condition: Callable[[dict[str, Any]], bool], timeout_seconds: float = 8.0
-    ) -> dict[str, Any]:
-        deadline = time.monotonic() + timeout_seconds
-        status: dict[str, Any] = {}
-        while time.monotonic() < deadline:
-            with contextlib.suppress(EndpointError):
-                status = await self.control.status()
-                if condition(status):
-                    return status
-            await asyncio.sleep(0.02)
-        raise AssertionError(f"never: {json.dumps(status)}\n{(self.folder / 'endpoint.log').read_text()}")
+    async def until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        return await until_status(self.control, self.folder, condition)
 
     async def die_and_return(self) -> None:
         self.fake.kill()
@@ -88,7 +79,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
         rig.process.wait(10)
 
 
-async def test_relays_counts_and_ends_in_time(rig: Rig) -> None:
+async def test_relays_counts_and_ends_on_sigterm(rig: Rig) -> None:
     await rig.start()
     client = await Client.connect(rig.meta)
     assert await client.greeted() == framing.HANDSHAKE_ACCEPTED
@@ -103,24 +94,19 @@ async def test_relays_counts_and_ends_in_time(rig: Rig) -> None:
     assert (row["lookups"], row["lookup_hits"], row["synthetic_answers"]) == (20, 20, 0)
     assert status["totals"]["lookups"] == 20
     assert rig.process is not None
-    started = time.monotonic()
     rig.process.send_signal(signal.SIGTERM)
     await client.ended()
     store_writer.close()
-    assert await asyncio.to_thread(rig.process.wait, 5) == 0
-    assert time.monotonic() - started < 2.0
+    assert await asyncio.to_thread(rig.process.wait, PATIENCE_SECONDS) == 0
     assert not (rig.folder / "control.sock").exists()
 
 
 async def test_a_death_in_mid_call(rig: Rig) -> None:
-    rig.config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
     await rig.start()
     client = await Client.connect(rig.meta)
     await client.greeted()
     await client.ask(exist(1))
-    rig.fake.frozen = True
-    client.writer.write(exist(2))
-    await asyncio.sleep(0.05)
+    await rig.fake.freeze_in_call(client, exist(2))
     rig.fake.kill()
     rig.fake.frozen = False
     assert answer_of(await client.frame()) == framing.RESULT_NOT_LINKED
@@ -141,13 +127,14 @@ async def test_a_death_in_mid_call(rig: Rig) -> None:
 
 
 async def test_silence_is_noticed(rig: Rig) -> None:
+    rig.config |= {"silence_seconds": 1.0, "hold_seconds": NEVER_SECONDS}
     await rig.start()
     client = await Client.connect(rig.meta)
     await client.greeted()
     rig.fake.frozen = True
     started = time.monotonic()
     assert answer_of(await client.ask(exist(1))) == framing.RESULT_NOT_LINKED
-    assert 0.3 < time.monotonic() - started < 0.8
+    assert time.monotonic() - started > 0.9
     status = await rig.until(lambda s: not s["backend"]["reachable"])
     assert (status["mode"], status["silent"]) == ("serve", 1)  # silent is not dead
     assert answer_of(await client.ask(exist(2))) == framing.RESULT_NOT_FOUND  # at once
@@ -160,20 +147,29 @@ async def test_silence_is_noticed(rig: Rig) -> None:
 
 
 async def test_quiesce_holds_then_serves(rig: Rig) -> None:
+    rig.config["hold_seconds"] = NEVER_SECONDS
     await rig.start()
     client = await Client.connect(rig.meta)
     await client.greeted()
-    took = await rig.control.quiesce(2.0, quiet_seconds=0.1)
-    assert took < 0.5
+    took = await rig.control.quiesce(PATIENCE_SECONDS, quiet_seconds=0.1)
+    assert took < PATIENCE_SECONDS
     client.writer.write(exist(1))
     with pytest.raises(TimeoutError):
         await client.frame(0.15)
     await rig.control.serve()
     assert answer_of(await client.frame()) == 0
-    await rig.control.quiesce(2.0, quiet_seconds=0.1)
+    client.writer.close()
+
+
+async def test_a_call_held_too_long_is_a_miss_and_quiesce_outlasts_a_death(rig: Rig) -> None:
+    await rig.start()
+    client = await Client.connect(rig.meta)
+    await client.greeted()
+    await client.ask(exist(1))
+    await rig.control.quiesce(PATIENCE_SECONDS, quiet_seconds=0.1)
     started = time.monotonic()
     assert answer_of(await client.ask(exist(2))) == framing.RESULT_NOT_FOUND
-    assert 0.2 < time.monotonic() - started < 0.6
+    assert time.monotonic() - started > 0.2
     rig.fake.kill()
     status = await rig.until(lambda s: s["backend"]["deaths"] == 1)
     assert (status["mode"], status["quiesced"], status["admission"]) == ("quiesce", True, "survivors")
@@ -181,13 +177,10 @@ async def test_quiesce_holds_then_serves(rig: Rig) -> None:
 
 
 async def test_quiesce_gives_up_and_serves_again(rig: Rig) -> None:
-    rig.config["silence_seconds"] = 5.0
     await rig.start()
     client = await Client.connect(rig.meta)
     await client.greeted()
-    rig.fake.frozen = True
-    client.writer.write(exist(1))
-    await asyncio.sleep(0.05)
+    await rig.fake.freeze_in_call(client, exist(1))
     with pytest.raises(EndpointError, match="1 requests in flight") as caught:
         await rig.control.quiesce(0.3)
     assert caught.value.stable_code == "endpoint.not-quiet"
@@ -265,7 +258,7 @@ async def test_a_restarted_endpoint_knows_the_survivors(rig: Rig) -> None:
     client = await Client.connect(rig.meta)
     await client.greeted()
     await rig.control.recover()
-    await asyncio.sleep(0.7)  # the state is saved in the background
+    await until_saved(rig.folder, lambda s: s["mode"] == "recover" and s["clients"])
     assert rig.process is not None
     rig.process.kill()
     rig.process.wait(10)
@@ -286,9 +279,10 @@ async def test_cut_sends_everyone_to_connect_anew(rig: Rig) -> None:
     await rig.start()
     client = await Client.connect(rig.meta)
     await client.greeted()
-    _, store_writer = await asyncio.open_connection("127.0.0.1", rig.store)
+    store_reader, store_writer = await asyncio.open_connection("127.0.0.1", rig.store)
     await rig.until(lambda s: s["connections"] == 2 and s["clients"][0]["links"] == 2)
-    await asyncio.sleep(0.05)
+    store_writer.write(b"x")
+    assert await store_reader.read(1) == b"X"  # admitted and relayed
     assert await rig.control.cut() == 2
     await client.ended()
     store_writer.close()

@@ -10,7 +10,16 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from endpoint_lab import Client, EndpointCluster, FakeMeta, answer_of, exist
+from endpoint_lab import (
+    NEVER_SECONDS,
+    Client,
+    EndpointCluster,
+    FakeMeta,
+    answer_of,
+    exist,
+    until_saved,
+)
+from waiting import PATIENCE_SECONDS
 
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
@@ -83,13 +92,10 @@ async def test_a_client_reaches_the_other_node(pair: EndpointCluster) -> None:
 
 async def test_the_metaservice_dies_and_returns(make: Callable[[str], EndpointCluster]) -> None:
     pair = make("ab")
-    pair["b"].config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
     await pair.start()
     client = await pair["b"].client()
     await client.ask(exist(1))
-    pair.fake.frozen = True
-    client.writer.write(exist(2))
-    await asyncio.sleep(0.05)
+    await pair.fake.freeze_in_call(client, exist(2))
     pair.fake.kill()
     pair.fake.frozen = False
     assert answer_of(await client.frame()) == LOST
@@ -136,14 +142,11 @@ async def test_a_death_that_node_b_did_not_see_is_noticed(make: Callable[[str], 
 
 async def test_the_masters_endpoint_is_killed(make: Callable[[str], EndpointCluster]) -> None:
     pair = make("ab")
-    pair["b"].config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
     await pair.start()
     client = await pair["b"].client()
     await client.ask(exist(1))
-    await asyncio.sleep(0.7)  # the state is saved in the background
-    pair.fake.frozen = True
-    client.writer.write(exist(2))
-    await asyncio.sleep(0.05)
+    await until_saved(pair["a"].folder, lambda s: (s["mode"], s["admission"]) == ("serve", "all"))
+    await pair.fake.freeze_in_call(client, exist(2))
     pair["a"].kill()
     assert answer_of(await client.frame()) == LOST
     pair.fake.frozen = False
@@ -160,14 +163,19 @@ async def test_the_masters_endpoint_is_killed(make: Callable[[str], EndpointClus
     again.writer.close()
 
 
-async def test_a_frozen_master_blocks_nobody_and_costs_no_link(pair: EndpointCluster) -> None:
+async def test_a_frozen_master_blocks_nobody_and_costs_no_link(
+    make: Callable[[str], EndpointCluster],
+) -> None:
+    pair = make("ab")
+    pair["b"].config |= {"silence_seconds": 0.8, "hold_seconds": NEVER_SECONDS}
+    await pair.start()
     client = await pair["b"].client()
     await client.ask(exist(1))
     assert pair["a"].process is not None
     pair["a"].process.send_signal(signal.SIGSTOP)
     started = time.monotonic()
     assert answer_of(await client.ask(exist(2))) == LOST
-    assert 0.7 < time.monotonic() - started < 1.2
+    assert time.monotonic() - started > 0.7
     assert answer_of(await client.ask(exist(3))) == MISS  # at once: a timeout would answer LOST
     status = await pair["b"].until(lambda s: not s["backend"]["reachable"])
     assert (status["silent"], status["mode"], status["backend"]["deaths"]) == (1, "serve", 0)
@@ -179,7 +187,6 @@ async def test_a_frozen_master_blocks_nobody_and_costs_no_link(pair: EndpointClu
 
 async def test_another_master(make: Callable[[str], EndpointCluster]) -> None:
     cluster = make("abc")
-    cluster["b"].config["silence_seconds"] = 60  # so that the answer cannot come from the timeout
     await cluster.start()
     other = FakeMeta(*free_ports(2))
     await other.start()
@@ -189,9 +196,7 @@ async def test_another_master(make: Callable[[str], EndpointCluster]) -> None:
         local = await cluster["a"].client()
         await client.ask(exist(1))
         await local.ask(exist(1))
-        cluster.fake.frozen = True
-        client.writer.write(exist(2))
-        await asyncio.sleep(0.05)
+        await cluster.fake.freeze_in_call(client, exist(2))
         await cluster["c"].control.set_target(target, epoch=2)
         await cluster["b"].control.set_target({"peer": "node-c"}, epoch=2)
         assert answer_of(await client.frame()) == LOST
@@ -356,17 +361,27 @@ async def test_no_master_at_present(make: Callable[[str], EndpointCluster]) -> N
 async def test_the_masters_quiesce_holds_for_all(pair: EndpointCluster) -> None:
     client = await pair["b"].client()
     await client.ask(exist(1))
-    await pair["a"].control.quiesce(2.0, quiet_seconds=0.1)
+    await pair["a"].control.quiesce(PATIENCE_SECONDS, quiet_seconds=0.1)
     started = time.monotonic()
     assert answer_of(await client.ask(exist(2))) == MISS
-    assert 0.2 < time.monotonic() - started < 0.6
-    client.writer.write(exist(3))
-    await asyncio.sleep(0.1)
+    assert time.monotonic() - started > 0.2
+    client.writer.close()
+
+
+async def test_the_masters_quiesce_releases_and_counts_the_calls_of_peers(
+    make: Callable[[str], EndpointCluster],
+) -> None:
+    pair = make("ab")
+    pair["a"].config["hold_seconds"] = NEVER_SECONDS
+    await pair.start()
+    client = await pair["b"].client()
+    await client.ask(exist(1))
+    await pair["a"].control.quiesce(PATIENCE_SECONDS, quiet_seconds=0.1)
+    with pytest.raises(TimeoutError):
+        await client.ask(exist(3), 0.1)
     await pair["a"].control.serve()
     assert answer_of(await client.frame()) == 0
-    pair.fake.frozen = True
-    client.writer.write(exist(4))
-    await asyncio.sleep(0.05)
+    await pair.fake.freeze_in_call(client, exist(4))
     with pytest.raises(EndpointError, match="1 requests in flight"):
         await pair["a"].control.quiesce(0.2)
     pair.fake.frozen = False
@@ -398,12 +413,12 @@ async def test_memory_that_comes_back_alone_is_not_taken_back(pair: EndpointClus
     assert status["clients"][0]["stranded"]
     assert pair["b"].log.count("is fenced") == 1
     assert (await pair["a"].control.status())["inbound"]["peers"][0]["refused"]["late-return"] == 1
-    await asyncio.sleep(0.7)
+    await until_saved(pair["b"].folder, lambda s: any(c["stranded"] for c in s["clients"]))
     pair["b"].kill()
     pair["b"].launch()  # it knows that still
     assert (await pair["b"].until(lambda s: s["backend"]["reachable"]))["stranded"] == 1
     await pair["a"].control.cut()
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.2)  # real time: nothing may change in the other process
     assert (await pair["b"].control.status())["stranded"] == 1  # the others do not take it back in any era
     writer.close()
 

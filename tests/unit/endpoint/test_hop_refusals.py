@@ -5,26 +5,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trustme
-from endpoint_lab import CLUSTER, Client, EndpointCluster, Node, answer_of, exist
+from endpoint_lab import CLUSTER, NEVER_SECONDS, Client, EndpointCluster, Node, answer_of, exist
 
+from kvtierd.endpoint.inbound import MAX_UNKNOWN_PER_HOST
 from kvtierd.endpoint.peers import hop
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopReply, HopVerdict, Port
 from kvtierd.memcache import framing
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[EndpointCluster]:
+async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[EndpointCluster]:
     """node-a is master and listens; node-b is listed and not running."""
     cluster = EndpointCluster(tmp_path, "ab")
     await cluster.fake.start()
     node = cluster["a"]
+    node.config |= getattr(request, "param", {})
     node.launch()
     await node.until(lambda s: s["inbound"]["listen_error"] == "")
     await node.control.set_target(cluster.local, epoch=3)
@@ -187,24 +188,33 @@ async def test_another_version_is_told_so(cluster: EndpointCluster) -> None:
     assert answer.verdict == HopVerdict.OTHER_VERSION
 
 
+@pytest.mark.parametrize(
+    "cluster", [{"handshake_seconds": NEVER_SECONDS, "hop_seconds": NEVER_SECONDS}], indirect=True
+)
 async def test_a_connection_flood_is_bounded_and_does_not_keep_others_out(cluster: EndpointCluster) -> None:
+    node = cluster["a"]
+    crowd = [await asyncio.open_connection(node.ip, node.peer_port) for _ in range(MAX_UNKNOWN_PER_HOST + 20)]
+    await node.until(lambda s: s["inbound"]["refused"].get("crowded") == 20)
+    client = await node.client()
+    assert answer_of(await client.ask(exist(1))) == framing.RESULT_NOT_FOUND  # mode recover
+    assert (await node.control.status())["inbound"]["refused"] == {"crowded": 20}  # the others still wait
+    for _, writer in crowd:
+        writer.transport.abort()
+    client.writer.close()
+
+
+async def test_a_silent_flood_is_dropped_and_leaves_nothing_behind(cluster: EndpointCluster) -> None:
     node = cluster["a"]
     assert node.process is not None
     descriptors = Path(f"/proc/{node.process.pid}/fd")
     before = len(list(descriptors.iterdir()))
-    crowd = [await asyncio.open_connection(node.ip, node.peer_port) for _ in range(200)]
-    await node.until(lambda s: s["inbound"]["refused"].get("crowded", 0) >= 72)
-    client = await node.client()
-    started = time.monotonic()
-    assert answer_of(await client.ask(exist(1))) == framing.RESULT_NOT_FOUND  # mode recover
-    assert time.monotonic() - started < 0.5
-    await node.until(lambda s: s["inbound"]["refused"].get("slow", 0) >= 100)
+    crowd = [await asyncio.open_connection(node.ip, node.peer_port) for _ in range(MAX_UNKNOWN_PER_HOST)]
+    await node.until(lambda s: s["inbound"]["refused"].get("slow") == len(crowd))
     files = cluster.authority.issue("node-b", "127.0.0.2")
     answer = HopReply.decode(await _first(node, context(files), hello()))
     assert answer.verdict == HopVerdict.ACCEPTED
     for _, writer in crowd:
         writer.transport.abort()
-    client.writer.close()
     await node.until(lambda s: s["inbound"]["links"] == 0 and len(list(descriptors.iterdir())) <= before + 2)
 
 

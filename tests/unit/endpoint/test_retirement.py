@@ -81,7 +81,7 @@ def test_on_a_connection() -> None:
     assert took >= RETIREMENT_SECONDS * 0.9
 
 
-def test_what_is_no_protocol_closes_it_early() -> None:
-    got, took = asyncio.run(_served(RetireServer(b"", NOTHING, NOTHING), b"\xff" * 64))
+def test_what_is_no_protocol_closes_it_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{retire.__module__}.RETIREMENT_SECONDS", 3600)
+    got, _ = asyncio.run(_served(RetireServer(b"", NOTHING, NOTHING), b"\xff" * 64))
     assert got == b""
-    assert took < RETIREMENT_SECONDS

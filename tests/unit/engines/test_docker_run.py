@@ -4,10 +4,10 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from waiting import wait_for
 
 from kvtierd.plan.docker import container_of, docker_argv
 from kvtierd.plan.toolchain import Toolchain
@@ -20,12 +20,16 @@ with (home / "calls").open("a") as calls:
     calls.write(json.dumps(sys.argv[1:]) + "\\n")
 verb, rest = sys.argv[1], sys.argv[2:]
 if verb == "run":
-    time.sleep(float(os.environ.get("SLOW_START", "0")))
+    if (home / "slow").exists():
+        (home / "slow").read_text()  # a FIFO: blocks until a stop has failed
     image = rest.index("IMAGE")
     child = subprocess.Popen(rest[image + 1 :], start_new_session=True)
     (home / "container").write_text(str(child.pid))
     sys.exit(child.wait() % 256)
 if verb == "stop" and not (home / "container").exists():
+    if (home / "slow").exists():
+        (home / "slow").write_text("")
+        (home / "slow").unlink()
     sys.exit(1)
 if verb in ("stop", "rm") and (home / "container").exists():
     pid = int((home / "container").read_text())
@@ -67,19 +71,16 @@ def test_the_container_s_status_is_the_unit_s_and_what_was_left_behind_is_remove
 
 def test_sigterm_becomes_docker_stop(docker):
     process = subprocess.Popen(argv("sleep", "60"))
-    while not (docker / "container").exists():
-        time.sleep(0.02)
-    time.sleep(0.3)
+    wait_for(lambda: (docker / "container").exists() and (docker / "container").read_text())
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) != 0
     assert ["stop", "-t", "20", "kvtier-engine-e"] in calls(docker)
 
 
-def test_a_stop_that_comes_before_the_container_is_repeated_and_one_that_waits_is_not(docker, monkeypatch):
-    monkeypatch.setenv("SLOW_START", "1.5")
+def test_a_stop_that_comes_before_the_container_is_repeated_and_one_that_waits_is_not(docker):
+    os.mkfifo(docker / "slow")
     process = subprocess.Popen(argv("sleep", "60"))
-    while ["run"] != [c[0] for c in calls(docker)][1:] if (docker / "calls").exists() else True:
-        time.sleep(0.02)
+    wait_for(lambda: (docker / "calls").exists() and [c[0] for c in calls(docker)][1:] == ["run"])
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) != 0
     assert [c[0] for c in calls(docker)].count("stop") == 2

@@ -2,6 +2,7 @@ import asyncio
 import json
 
 import pytest
+from waiting import until
 
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
@@ -21,12 +22,12 @@ async def engine():
     """An HTTP server whose answer the test sets; counts requests."""
 
     class Server:
-        status, body, delay, asked = 200, b'{"text": "x"}', 0.0, 0
+        status, body, held, asked = 200, b'{"text": "x"}', False, 0
 
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         Server.asked += 1
-        await asyncio.sleep(Server.delay)
+        await until(lambda: not Server.held)
         head = f"HTTP/1.1 {Server.status} X\r\nContent-Length: {len(Server.body)}\r\n\r\n"
         writer.write(head.encode() + Server.body)
         await writer.drain()
@@ -80,11 +81,10 @@ async def test_an_engine_that_answers_but_does_not_generate_is_not_ready(engine,
 
 
 async def test_a_slow_first_token_is_waited_for_without_holding_anybody_up(engine, proof):
-    engine.delay = 0.6
-    started = asyncio.get_running_loop().time()
-    assert await proof.check(unit(engine), process()) == "waits for its first generated token"
-    assert asyncio.get_running_loop().time() - started < 0.5
-    await asyncio.sleep(0.7)
+    engine.held = True
+    assert "waits" in await proof.check(unit(engine), process())
+    engine.held = False
+    await until(lambda: all(task.done() for _, task in proof._requests.values()))
     assert await proof.check(unit(engine), process()) is None
     assert engine.asked == 1
 

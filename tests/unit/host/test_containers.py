@@ -3,10 +3,10 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from waiting import wait_for
 
 from kvtierd.host.containers import container_hosts_file, container_pid
 from kvtierd.host.hosts_file import address_of, point_alias
@@ -63,10 +63,7 @@ def test_a_container_s_hosts_file_is_found_and_changed_where_the_container_sees_
          "import sys, time; time.sleep(30)"],
     )  # fmt: skip
     try:
-        deadline = time.monotonic() + 10
-        while (file := container_hosts_file("kvtier-engine-e", str(program))) is None:
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        file = wait_for(lambda: container_hosts_file("kvtier-engine-e", str(program)))
         before, inode = file.read_bytes(), file.stat().st_ino
         point_alias("kvtierd-meta.prod-1", "10.0.0.7", path=file, in_place=True)
         assert file.stat().st_ino == inode

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.host.view import OUTPUT_LIMIT_BYTES, HostView, RecordedRunner, SystemRunner
 
@@ -50,17 +51,13 @@ async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> Non
     )
     started = time.monotonic()
     result = await SystemRunner().run([sys.executable, "-c", script], timeout_seconds=1.5)
-    assert time.monotonic() - started < 6
+    assert time.monotonic() - started < PATIENCE_SECONDS
     assert result.timed_out
     assert result.code is None
     assert result.stdout == "started\n"
     assert "no answer within" in result.describe()
     child = int(pid_file.read_text())
-    for _ in range(100):  # the kernel reaps it a moment later
-        if not _alive(child):
-            break
-        time.sleep(0.02)
-    assert not _alive(child)
+    await until(lambda: not _alive(child))  # the kernel reaps it a moment later
 
 
 def _alive(pid: int) -> bool:

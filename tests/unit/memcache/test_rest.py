@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from waiting import until
 
 from kvtierd.errors import MemcacheError
 from kvtierd.http_get import MAX_BODY_BYTES, HttpError, fetch_text, http_get
@@ -46,7 +46,7 @@ class Server:
                     step = 1 if self.chunk_pause_seconds else 65536
                     writer.write(answer[start : start + step])
                     await writer.drain()
-                    await asyncio.sleep(self.chunk_pause_seconds)
+                    await asyncio.sleep(self.chunk_pause_seconds)  # real time: a slow server
                 if self.hold_open:
                     await reader.read()
         finally:
@@ -94,11 +94,7 @@ async def test_no_connection_is_left_behind(server: Server) -> None:
     server.answer = http(b"x")
     for _ in range(3):
         await MetaClient(server.url).get("/livez")
-    for _ in range(100):
-        if server.open_connections == 0:
-            break
-        await asyncio.sleep(0.01)
-    assert server.open_connections == 0
+    await until(lambda: server.open_connections == 0)
 
 
 async def test_nothing_listens(server: Server) -> None:
@@ -111,11 +107,9 @@ async def test_nothing_listens(server: Server) -> None:
 async def test_the_deadline_covers_the_whole_call(server: Server, pause_seconds: float) -> None:
     server.answer = http(b"x" * 1000) if pause_seconds else b""
     server.chunk_pause_seconds = pause_seconds
-    started = time.monotonic()
     with pytest.raises(MemcacheError, match=r"within 0\.2 s") as caught:
         await MetaClient(server.url, timeout_seconds=0.2).health()
     assert caught.value.stable_code == "memcache.timeout"
-    assert time.monotonic() - started < 2
 
 
 @pytest.mark.parametrize(

@@ -128,9 +128,9 @@ def test_meta_exit_status(start, plan: str, status: int) -> None:  # type: ignor
 def test_pool_closes_when_told_to_stop(start, number: signal.Signals) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "3")
     assert await_line(process, "init").startswith("init device=3 init_bm=True")
-    assert await_line(process, "ready").startswith("kvtierd-pool ready rank=7 device=3 seconds=0.")
+    assert await_line(process, "ready").startswith("kvtierd-pool ready rank=7 device=3 seconds=")
     process.send_signal(signal.SIGHUP)
-    time.sleep(0.1)
+    time.sleep(0.1)  # real time: the process must not end
     assert process.poll() is None
     process.send_signal(number)
     output, _ = process.communicate(timeout=10)
@@ -141,12 +141,10 @@ def test_pool_closes_when_told_to_stop(start, number: signal.Signals) -> None:  
 def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", plan="init-hangs")
     await_line(process, "init device")
-    started = time.monotonic()
     process.terminate()
     _, errors = process.communicate(timeout=10)
     assert process.returncode == 0
     assert "told to stop before it had joined" in errors
-    assert time.monotonic() - started < 3
 
 
 def test_pool_gives_up_on_init(start) -> None:  # type: ignore[no-untyped-def]

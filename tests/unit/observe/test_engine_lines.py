@@ -2,6 +2,7 @@ import asyncio
 import threading
 
 import pytest
+from waiting import until
 
 from kvtierd.observe.logs import engine_lines as module
 from kvtierd.observe.logs.engine_lines import LineObserver, merged
@@ -45,18 +46,16 @@ async def output():
     return Output()
 
 
-async def say(output, unit, *lines):
+def say(output, unit, *lines):
     for line in lines:
         output.queue(unit).put_nowait(line)
-    for _ in range(20):  # the lines are read in another thread
-        await asyncio.sleep(0.005)
 
 
 async def test_what_lines_say_is_kept_and_joined(output):
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    await say(output, "e", "hello", "tokens=5", "EngineCore dead", "tokens=7")
-    assert observer.readings["e"] == EngineObservation(kv_tokens=7, fatal="EngineCore dead")
+    say(output, "e", "hello", "tokens=5", "EngineCore dead", "tokens=7")
+    await until(lambda: observer.readings.get("e") == EngineObservation(kv_tokens=7, fatal="EngineCore dead"))
     await observer.close()
     assert output.open == 0
 
@@ -64,33 +63,35 @@ async def test_what_lines_say_is_kept_and_joined(output):
 async def test_failed_loads_are_told_line_by_line_and_added_up(output):
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    await say(output, "e", "load failed", "load failed", "tokens=5")
-    await say(output, "e", "load failed")
-    assert observer.readings["e"] == EngineObservation(kv_tokens=5, failed_loads=6)
+    say(output, "e", "load failed", "load failed", "tokens=5")
+    await until(lambda: "e" in observer.readings)
+    say(output, "e", "load failed")
+    await until(lambda: observer.readings.get("e") == EngineObservation(kv_tokens=5, failed_loads=6))
     await observer.close()
 
 
 async def test_another_run_starts_from_nothing_and_a_gone_engine_is_forgotten(output):
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    await say(output, "e", "tokens=5")
+    say(output, "e", "tokens=5")
+    await until(lambda: "e" in observer.readings)
     observer.watch({"e": ("two", Driver())})
-    await say(output, "e")
+    await until(lambda: len(output.followed) == 2)
     assert observer.readings == {}
     assert output.followed == [("e", "one"), ("e", "two")]
     observer.watch({})
-    await say(output, "e")
-    assert output.open == 0
+    await until(lambda: output.open == 0)
 
 
 async def test_a_driver_that_raises_is_named_and_then_left_alone(output):
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    await say(output, "e", "boom", "tokens=5")
+    say(output, "e", "boom", "tokens=5")
+    await until(lambda: "e" in observer.readings)
     assert observer.readings["e"].kv_tokens == 5, "one bad line costs only itself"
-    assert "ZeroDivisionError" in observer.problems["e"]
-    await say(output, "e", *["boom"] * module.MAX_ERRORS, "tokens=9")
-    assert "not asked any more" in observer.problems["e"]
+    await until(lambda: "ZeroDivisionError" in observer.problems.get("e", ""))
+    say(output, "e", *["boom"] * module.MAX_ERRORS, "tokens=9")
+    await until(lambda: "not asked any more" in observer.problems.get("e", ""))
     assert observer.readings["e"].kv_tokens == 5
     await observer.close()
 
@@ -99,13 +100,12 @@ async def test_a_driver_that_is_slow_again_and_again_is_left_alone(output, monke
     monkeypatch.setattr(module, "SLOW_SECONDS", -1.0)
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    await say(output, "e", *["x"] * (module.MAX_SLOW + 5))
-    assert "too slow" in observer.problems["e"]
+    say(output, "e", *["x"] * (module.MAX_SLOW + 5))
+    await until(lambda: "too slow" in observer.problems.get("e", ""))
     await observer.close()
 
 
 async def test_a_driver_that_hangs_is_named_and_the_loop_goes_on(output, monkeypatch):
-    monkeypatch.setattr(module, "DRIVER_SECONDS", 0.05)
     release = threading.Event()
 
     class Hangs(Driver):
@@ -116,9 +116,14 @@ async def test_a_driver_that_hangs_is_named_and_the_loop_goes_on(output, monkeyp
 
     observer = LineObserver(output.follow)
     observer.watch({"bad": ("one", Hangs()), "good": ("one", Driver())})
-    await say(output, "bad", "tokens=3")
-    await say(output, "bad", "hang", "tokens=4")
-    await say(output, "good", "tokens=5")
+    say(output, "bad", "tokens=3")
+    await until(lambda: "bad" in observer.readings)
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "DRIVER_SECONDS", 0.05)
+        say(output, "bad", "hang", "tokens=4")
+        await until(lambda: "bad" in observer.problems)
+    say(output, "good", "tokens=5")
+    await until(lambda: "good" in observer.readings)
     assert "read_line() for bad has not come back" in observer.problems["bad"]
     assert observer.readings["bad"].kv_tokens == 3, "what it said before stays"
     assert observer.readings["good"].kv_tokens == 5
@@ -135,8 +140,8 @@ async def test_a_driver_that_lies_about_a_line_is_named(output):
 
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Lies())})
-    await say(output, "e", "x")
-    assert "read_line() returned dict" in observer.problems["e"]
+    say(output, "e", "x")
+    await until(lambda: "read_line() returned dict" in observer.problems.get("e", ""))
     assert "e" not in observer.readings
     await observer.close()
 
@@ -146,11 +151,7 @@ async def test_many_lines_are_read_in_order_and_all(output):
     observer.watch({"e": ("one", Driver())})
     for number in range(3 * module.MAX_WAITING):
         output.queue("e").put_nowait(f"tokens={number}")
-    for _ in range(200):
-        await asyncio.sleep(0.01)
-        if observer.readings.get("e") == EngineObservation(kv_tokens=3 * module.MAX_WAITING - 1):
-            break
-    assert observer.readings["e"].kv_tokens == 3 * module.MAX_WAITING - 1
+    await until(lambda: observer.readings.get("e") == EngineObservation(kv_tokens=3 * module.MAX_WAITING - 1))
     await observer.close()
 
 

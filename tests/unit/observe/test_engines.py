@@ -1,5 +1,6 @@
-import asyncio
 import threading
+
+from waiting import until
 
 from kvtierd.observe.engines import EngineScraper, ScrapeTarget
 from kvtierd.plan.engine import EngineObservation, only_samples
@@ -68,10 +69,7 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
     assert "hangs" in observer.problems["hangs"]
     assert "good" in observer.samples
     release.set()
-    for _ in range(100):
-        await asyncio.sleep(0.01)
-        if _reading("hangs") == 0:
-            break
+    await until(lambda: _reading("hangs") == 0)
     targets["hangs"] = target("hangs", EngineObservation(running=2))
     await observer.scrape(targets)
     assert observer.samples["hangs"].observation.running == 2

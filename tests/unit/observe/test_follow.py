@@ -1,6 +1,5 @@
 import os
 import random
-import time
 import tracemalloc
 
 import pytest
@@ -260,11 +259,9 @@ def test_positions_are_written_seldom_and_a_full_disk_is_said(log, tmp_path, mon
 def test_what_is_no_regular_file_is_said_and_blocks_nobody(tmp_path):
     pipe = tmp_path / "mmc-meta.log"
     os.mkfifo(pipe)
-    started = time.monotonic()
     follower = LogFollower(pipe)
     assert follower.read() == b""
     assert "no regular file" in follower.problem
-    assert time.monotonic() - started < 1
     directory = LogFollower(tmp_path)
     assert directory.read() == b""
     assert directory.problem

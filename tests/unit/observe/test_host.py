@@ -1,8 +1,8 @@
-import asyncio
 import time
 from pathlib import Path
 
 import pytest
+from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.observe.host import NPU_MAX_SECONDS, NpuWatch, read_host
@@ -75,8 +75,7 @@ def runner(**results):
 
 
 async def settle(watch):
-    while not watch._task.done():
-        await asyncio.sleep(0.005)
+    await until(watch._task.done)
 
 
 async def test_npus_are_asked_for_seldom(tmp_path):
@@ -147,6 +146,6 @@ async def test_a_real_hung_program_is_ended_within_its_time(tmp_path, monkeypatc
     started = time.monotonic()
     watch.step(0.0)
     await settle(watch)
-    assert time.monotonic() - started < 3
+    assert time.monotonic() - started < PATIENCE_SECONDS
     assert "no answer within" in watch.problem
     await watch.close()

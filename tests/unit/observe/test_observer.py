@@ -2,10 +2,11 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-import time
 from pathlib import Path
 
 import pytest
+from virtual_time import Gate
+from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.observe import observer as module
@@ -28,7 +29,7 @@ class Meta:
 
     def __init__(self):
         self.answer = http(METRICS)
-        self.drip_seconds = 0.0
+        self.stalled = False
         self.asked = 0
 
     @contextlib.asynccontextmanager
@@ -43,13 +44,11 @@ class Meta:
         with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
             await reader.readuntil(b"\r\n\r\n")
             self.asked += 1
-            if self.drip_seconds:
-                for byte in self.answer:
-                    writer.write(bytes([byte]))
-                    await asyncio.sleep(self.drip_seconds)
-            writer.write(self.answer)
+            writer.write(self.answer[:1])
+            await until(lambda: not self.stalled)
+            writer.write(self.answer[1:])
             await writer.drain()
-            await asyncio.sleep(0.2)
+            await reader.read()
         writer.close()
 
 
@@ -148,15 +147,15 @@ async def test_a_metaservice_that_says_nonsense_is_named(host, clock, monkeypatc
 
 async def test_a_slow_loris_delays_nothing_and_is_asked_once_at_a_time(host, clock):
     meta = Meta()
-    meta.drip_seconds = 0.5
+    meta.stalled = True
     async with meta.serve() as url:
         observer = Observer(sources(pool=at(url)), view=host, clock=clock)
         await observer.step()
-        started = time.monotonic()
+        await until(lambda: meta.asked)
         for _ in range(10):
             clock.now += 10
             snapshot = await observer.step()
-        assert time.monotonic() - started < 1.0
+        assert not observer._polls["meta"]._task.done()
         assert meta.asked == 1
         assert snapshot.host.available_bytes is not None
         await observer.close()
@@ -179,7 +178,7 @@ async def test_metrics_of_an_earlier_run_are_forgotten(host, clock):
 async def test_an_answer_that_comes_after_the_next_run_began_is_not_that_runs(host, clock, monkeypatch):
     monkeypatch.setattr(module, "WAIT_SECONDS", 0.05)
     meta = Meta()
-    meta.drip_seconds, meta.answer = 0.01, http(b"memcache_stored_keys 7\n")
+    meta.stalled, meta.answer = True, http(b"memcache_stored_keys 7\n")
     async with meta.serve() as url:
         current = ["meta-1"]
         observer = Observer(
@@ -188,7 +187,8 @@ async def test_an_answer_that_comes_after_the_next_run_began_is_not_that_runs(ho
         await observer.step()
         current[0] = "meta-2"
         await observer.step()
-        await asyncio.sleep(1.2)
+        meta.stalled = False
+        await until(observer._polls["meta"]._task.done)
         assert meta.asked == 1
         assert (await observer.step()).pool.stored_keys is None
         await observer.close()
@@ -217,18 +217,22 @@ async def test_a_source_that_raises_costs_its_own_part(host, clock):
     await observer.close()
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_files_of_a_host_that_never_answer_delay_nothing(host, clock, monkeypatch):
+    gate = Gate()
+
     def hangs(*_, **__):
-        time.sleep(1.5)
+        gate.wait(PATIENCE_SECONDS)
 
     monkeypatch.setattr(module, "read_host", hangs)
     observer = Observer(sources(), view=host, clock=clock)
-    started = time.monotonic()
+    started = asyncio.get_running_loop().time()
     for _ in range(5):
         clock.now += 10
         snapshot = await observer.step()
-    assert time.monotonic() - started < 1.0
+    assert asyncio.get_running_loop().time() - started < 1.0
     assert snapshot.host is None
+    gate.set()
 
 
 async def test_the_state_of_the_pool_has_the_age_of_its_answer(host, clock):

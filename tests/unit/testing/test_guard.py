@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from waiting import PATIENCE_SECONDS
 
 from kvtierd.testing.guard import TookTooLongError, timed, watched
 
@@ -54,10 +55,14 @@ def backtrack() -> object:
     return re.match(r"(a+)+$", "a" * 40 + "b")
 
 
+def hang() -> None:
+    threading.Event().wait(2 * PATIENCE_SECONDS)
+
+
 def swallow() -> None:
     while True:
         try:
-            time.sleep(10)
+            hang()
         except BaseException:
             continue_once.append(1)
             if len(continue_once) > 2:
@@ -67,13 +72,13 @@ def swallow() -> None:
 continue_once: list[int] = []
 
 
-@pytest.mark.parametrize("call", [backtrack, swallow, lambda: time.sleep(60)])
+@pytest.mark.parametrize("call", [backtrack, swallow, hang])
 def test_a_call_that_does_not_come_back_is_ended(call: Callable[[], object]) -> None:
     continue_once.clear()
     started = time.monotonic()
     with pytest.raises(TookTooLongError):
         timed(call, 0.02)
-    assert time.monotonic() - started < 5
+    assert time.monotonic() - started < PATIENCE_SECONDS
 
 
 def test_processor_time_counts() -> None:
@@ -86,7 +91,7 @@ def test_in_another_thread_too() -> None:
 
     def work() -> None:
         outcome.append(timed(lambda: 7, 1))
-        for call in (lambda: time.sleep(5), lambda: 1 / 0):
+        for call in (lambda: threading.Event().wait(5), lambda: 1 / 0):
             try:
                 timed(call, 0.01)
             except Exception as error:

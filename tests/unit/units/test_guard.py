@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from waiting import wait_for
 
 from kvtierd.units.guard import EXIT_NO_LEASE, guarded_argv
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
@@ -65,7 +66,7 @@ def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
         assert process.stdout is not None
         assert process.stdout.readline() == "up\n"
         for _ in range(3):  # extended in time, again and again
-            time.sleep(0.5)
+            time.sleep(0.5)  # real time: the guard reads the kernel's clock
             until = now_seconds() + 1.5
             write_deadline(str(file), until)
         assert process.poll() is None
@@ -105,10 +106,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
         guard = guard_of(process.pid)
         process.communicate("\n", timeout=20)
         assert process.returncode == 7
-        deadline = time.monotonic() + 5
-        while Path(f"/proc/{guard}").exists():
-            assert time.monotonic() < deadline, "the guard stayed behind"
-            time.sleep(0.01)
+        wait_for(lambda: not Path(f"/proc/{guard}").exists(), "the guard ends")
 
 
 def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
@@ -119,7 +117,7 @@ def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         os.kill(guard_of(process.pid), signal.SIGTERM)
-        time.sleep(0.3)
+        time.sleep(0.3)  # real time: the guard must not end
         write_deadline(str(file), 0.0)
         assert process.wait(20) == -signal.SIGKILL, "the guard is still there"
 

@@ -2,9 +2,9 @@ import json
 import os
 import subprocess
 import sys
-import time
 
 import psutil
+from waiting import wait_for
 
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.toolchain import Toolchain
@@ -43,9 +43,7 @@ def test_the_processes_of_a_unit_s_container_are_ours_too(tmp_path):
     client = subprocess.Popen(docker_argv(tools, name="n", image="IMAGE", command=("x",), env={}))
     try:
         record(tmp_path / "units" / "u", client.pid)
-        deadline = time.monotonic() + 10
-        while inside.pid not in pids_under_shims(tmp_path / "units") and time.monotonic() < deadline:
-            time.sleep(0.05)
+        wait_for(lambda: inside.pid in pids_under_shims(tmp_path / "units"))
         assert {client.pid, inside.pid} <= pids_under_shims(tmp_path / "units")
     finally:
         for child in psutil.Process(client.pid).children(recursive=True):

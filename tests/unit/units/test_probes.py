@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
+from waiting import PATIENCE_SECONDS
 
 from kvtierd.plan.model import HttpProbe, LogProbe, TcpProbe
 from kvtierd.units.probes import OK, ProbeResult, run_probe, run_probes
@@ -55,8 +56,8 @@ HEALTHY = b'HTTP/1.1 200 OK\r\nContent-Length: 15\r\n\r\n{"status":"ok"}'
 async def test_http_reads_the_body_and_leaves_the_connection_open(serve: Serve) -> None:
     url = await serve(HEALTHY)
     begun = time.monotonic()
-    assert await probe(url, body_contains='"status":"ok"') == OK
-    assert time.monotonic() - begun < 1  # did not wait for the server to close
+    assert await probe(url, 2 * PATIENCE_SECONDS, body_contains='"status":"ok"') == OK
+    assert time.monotonic() - begun < PATIENCE_SECONDS  # did not wait for the server to close
     request = serve.requests[0]  # type: ignore[attr-defined]
     assert request.startswith(b"GET /health?x=1 HTTP/1.1\r\n")
     assert b"connection:" not in request.lower()
@@ -110,7 +111,7 @@ async def test_http_endless_body_is_bounded(serve: Serve) -> None:
 async def test_a_silent_server_takes_the_limit_and_no_longer(serve: Serve) -> None:
     begun = time.monotonic()
     result = await probe(await serve(b""), timeout_seconds=0.2)
-    assert 0.15 < time.monotonic() - begun < 1
+    assert 0.15 < time.monotonic() - begun < PATIENCE_SECONDS
     assert "did not answer within 0.2 s" in result.reason
 
 

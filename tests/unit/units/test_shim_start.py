@@ -1,8 +1,9 @@
 import os
 import sys
-import time
+from pathlib import Path
 
 import pytest
+from waiting import wait_for
 
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim import start as shim_start
@@ -39,12 +40,9 @@ def test_a_unit_that_ends_at_once_keeps_its_exit_status_for_the_keeper(request_o
     def write_slowly(directory, record):
         """A disk that takes its time: the unit is over before its start is."""
         really_write(directory, record)
-        deadline = time.monotonic() + 20
-        while record["pid"] and time.monotonic() < deadline:
-            with open(f"/proc/{record['pid']}/stat") as stat:
-                if stat.read().rsplit(")", 1)[1].split()[0] == "Z":
-                    return
-            time.sleep(0.01)
+        if record["pid"]:
+            stat = Path(f"/proc/{record['pid']}/stat")
+            wait_for(lambda: stat.read_text().rsplit(")", 1)[1].split()[0] == "Z")
 
     monkeypatch.setattr(shim_record, "write_record", write_slowly)
     fifo = shim_start.open_fifo(keep_existing=False)

@@ -620,6 +620,7 @@ async def test_a_result_of_an_earlier_run_is_not_taken_for_this_one(make_world: 
     assert len(set(calls)) == 2
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_wait_ends_at_a_request_at_a_change_and_at_what_is_due(world: World) -> None:
     world.plan = [spec()]
     await world.steps()

@@ -1,12 +1,12 @@
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import time
 from pathlib import Path
 
 import pytest
+from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd import journal
@@ -109,7 +109,7 @@ async def test_a_journalctl_that_hangs_is_ended_in_time(journalctl):
     with pytest.raises(UnitError) as caught:
         await journal.read(["--lines=1"], 0.3)
     assert caught.value.stable_code == "unit.journal"
-    assert time.monotonic() - begun < 3
+    assert time.monotonic() - begun < PATIENCE_SECONDS
 
 
 async def test_no_journalctl_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
@@ -170,14 +170,18 @@ async def test_last_lines_come_from_memory_once_they_are_known(journalctl, tmp_p
     (tmp_path / "old").write_bytes(line(1, "one") + line(2, "two"))
     (tmp_path / "new").write_bytes(line(2, "two") + line(3, "three") + line(4, "other", "another run"))
     calls = journalctl(
-        f'case "$*" in *--follow*) sleep 0.5; cat {tmp_path}/new; exec sleep 300;; *) cat {tmp_path}/old;; esac'
+        f'case "$*" in *--follow*) until [ -e {tmp_path}/go ]; do sleep 0.01; done; '
+        f"cat {tmp_path}/new; exec sleep 300;; *) cat {tmp_path}/old;; esac"
     )
     lines = journal.LastLines("kvtierd.slice")
     try:
         assert await lines.tail("run", 20) == ["one", "two"]
-        async with asyncio.timeout(5):
-            while await lines.tail("run", 1) != ["three"]:
-                await asyncio.sleep(0.02)
+
+        async def followed():
+            return await lines.tail("run", 1) == ["three"]
+
+        (tmp_path / "go").touch()
+        await until(followed)
         assert await lines.tail("run", 20) == ["one", "two", "three"]
         assert await lines.tail("run", 0) == []
         assert len(calls.read_text().splitlines()) == 2

@@ -118,19 +118,19 @@ class FakeOpenAi:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
         if not self.early:
-            await asyncio.sleep(self.ttft)
+            await asyncio.sleep(self.ttft)  # real time: the latency to measure
         await response.write(b": ping\n\n" if self.early else b"")
         if chat:
             await response.write(event(chunk({"role": "assistant", "content": ""})))
         if self.early:
-            await asyncio.sleep(self.ttft)
+            await asyncio.sleep(self.ttft)  # real time: the latency to measure
         if fault == "hang":
-            await asyncio.sleep(3600)
+            await asyncio.Event().wait()
         if fault == "empty":
             count = 0
         for index in range(count):
             if index:
-                await asyncio.sleep(self.gap)
+                await asyncio.sleep(self.gap)  # real time: the latency to measure
             word = f"w{index} "
             if fault == "reasoning":
                 data = event(chunk({"reasoning_content": word}))

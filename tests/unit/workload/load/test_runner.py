@@ -7,9 +7,9 @@ import os
 import signal
 import socket
 import threading
-import time
 
 import pytest
+from waiting import wait_for
 
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.workload.load.results import read_requests, read_result
@@ -359,8 +359,7 @@ def test_ctrl_c_keeps_what_was_measured(tmp_path):
     request = RunRequest(qa_file(tmp_path, QA * 20), tmp_path / "out", load_settings(concurrency=2))
 
     def press():
-        while len(server.bodies) < 10:
-            time.sleep(0.02)
+        wait_for(lambda: len(server.bodies) >= 10)
         os.kill(os.getpid(), signal.SIGINT)
 
     with serving(server) as url:
