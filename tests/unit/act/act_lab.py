@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import itertools
 from collections.abc import Callable
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -31,13 +32,11 @@ def proposal(action: Action, **changes: Any) -> Proposal:
     )
 
 
-def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Waiting takes a moment, not minutes."""
-    for name, seconds in (("LIVE_SECONDS", 0.1), ("CAPACITY_SECONDS", 0.1), ("RESTART_SECONDS", 0.3)):
-        monkeypatch.setattr(executor, name, seconds)
-    for module in (executor, holders):
-        monkeypatch.setattr(module, "POLL_SECONDS", 0.005)
-    monkeypatch.setattr(holders, "ADJUST_SECONDS", 0.3)
+def use_loop_clock(monkeypatch: pytest.MonkeyPatch, *more: ModuleType) -> None:
+    """The deadlines of actions follow the loop's clock, so that they pass in virtual time."""
+    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+    for module in (executor, holders, *more):
+        monkeypatch.setattr(module, "time", clock)
 
 
 class FakeActions:

@@ -6,12 +6,16 @@ import asyncio
 
 import pytest
 
-from kvtierd.act.holders import HolderRequests, Holders
+from kvtierd.act.holders import ADJUST_SECONDS, HolderRequests, Holders
 from kvtierd.act.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
-from .act_lab import GIB, FakeActions, fault, hurry
+from ..message_facts import Mentions, raises_code
+from .act_lab import GIB, FakeActions, fault, use_loop_clock
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 
 UNIT = "kvtier-pool-added-0"
 ONE = Adjustments(holders=(AddedHolder(index=0, dram_bytes=2 * GIB),))
@@ -19,7 +23,7 @@ ONE = Adjustments(holders=(AddedHolder(index=0, dram_bytes=2 * GIB),))
 
 @pytest.fixture
 def actions(monkeypatch: pytest.MonkeyPatch) -> FakeActions:
-    hurry(monkeypatch)
+    use_loop_clock(monkeypatch)
     return FakeActions()
 
 
@@ -46,7 +50,7 @@ async def test_no_room_in_the_plan(actions: FakeActions) -> None:
 
 async def test_hugepages_that_cannot_be_had(actions: FakeActions) -> None:
     actions.short = "asked for 512 pages, got 3"
-    with pytest.raises(ActionError, match="not enough hugepages: asked for 512 pages, got 3"):
+    with raises_code(ActionError, "act.hugepages", actions.short):
         await Holders(actions).add(GIB)
     assert actions.kept == NO_ADJUSTMENTS, "the pages that were had are given back with the plan"
     assert ("stop", UNIT) in actions.calls
@@ -64,7 +68,7 @@ async def test_one_that_does_not_come_up_is_taken_away(
 ) -> None:
     actions.starts_as = state
     with pytest.raises(ActionError, match=told) as raised:
-        await Holders(actions, join_seconds=0.03).add(GIB)
+        await Holders(actions).add(GIB)
     assert (raised.value.stable_code, state.reason in raised.value.why) == (code, True)
     assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
     assert [c[0] for c in actions.calls] == ["adjust", "stop", "adjust"], "stopped before the plan forgets it"
@@ -80,7 +84,7 @@ async def test_what_never_became_part_of_the_plan_is_not_taken_away(actions: Fak
 async def test_an_undo_that_does_not_undo_is_half_done(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("failed", reason="no such device")
     actions.fails["stop"] = fault("it did not stop")
-    with pytest.raises(PartiallyAppliedError, match=f"{UNIT} could not be undone: it did not stop") as raised:
+    with raises_code(PartiallyAppliedError, "act.half-done", UNIT, "it did not stop") as raised:
         await Holders(actions).add(GIB)
     assert "no such device" in raised.value.why
     assert actions.kept.holders, "and that is true"
@@ -124,7 +128,7 @@ async def test_a_plan_that_is_never_taken_over_is_not_waited_for_without_end(act
     await asyncio.sleep(0.02)
     adding.cancel()
     with pytest.raises(PartiallyAppliedError, match="still being applied"):
-        await asyncio.wait_for(adding, 2.0)
+        await asyncio.wait_for(adding, ADJUST_SECONDS + 1)
 
 
 async def test_a_daemon_that_ends_does_not_wait_for_units_that_nobody_stops(actions: FakeActions) -> None:
@@ -141,9 +145,8 @@ async def test_a_daemon_that_ends_does_not_wait_for_units_that_nobody_stops(acti
 
 
 async def test_only_what_was_added_is_removed(actions: FakeActions) -> None:
-    with pytest.raises(ActionError, match="no pool holder that kvtierd has added") as raised:
+    with raises_code(ActionError, "act.not-added", "kvtier-pool-0"):
         await Holders(with_one(actions)).remove("kvtier-pool-0")
-    assert raised.value.stable_code == "act.not-added"
     assert actions.calls == []
     assert await Holders(actions).remove(UNIT) == (UNIT, 2 * GIB)
     assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
@@ -158,9 +161,7 @@ async def test_one_that_the_plan_left_out_can_be_removed(actions: FakeActions) -
 @pytest.mark.parametrize("call", ["stop", "adjust"])
 async def test_a_removal_that_stops_half_way_is_half_done(actions: FakeActions, call: str) -> None:
     with_one(actions).fails[call] = fault("it did not work")
-    with pytest.raises(
-        PartiallyAppliedError, match=f"{UNIT} was told to stop, but it is not gone: it did not work"
-    ):
+    with raises_code(PartiallyAppliedError, "act.half-done", UNIT, "it did not work"):
         await Holders(actions).remove(UNIT)
     assert actions.kept == ONE
 
@@ -177,7 +178,7 @@ async def test_one_change_at_a_time(actions: FakeActions) -> None:
 
 async def test_the_64_numbers_run_out_with_words() -> None:
     full = Adjustments(holders=tuple(AddedHolder(index=i, dram_bytes=1) for i in range(64)))
-    with pytest.raises(KvtierError, match="64 pool holders were added already"):
+    with pytest.raises(KvtierError, match="64 pool holders"):
         full.with_holder(1)
 
 
@@ -201,9 +202,7 @@ async def test_a_refusal_is_repeated_too_and_said_once(actions: FakeActions) -> 
     for _ in range(2):
         with pytest.raises(ActionError, match="no room"):
             await requests.take("t", add_bytes=GIB, remove_unit="", say=said.append)
-    assert said == [
-        "that did not work and has changed nothing: the plan of this node has no room for one more pool holder"
-    ]
+    assert said == [Mentions("changed nothing", "no room")]
 
 
 async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:
@@ -238,7 +237,7 @@ async def test_answers_are_not_kept_without_end(actions: FakeActions) -> None:
         for n in range(HolderRequests.MAX_KEPT)
     ]
     await asyncio.sleep(0.02)
-    with pytest.raises(ActionError, match="too many changes are under way"):
+    with raises_code(ActionError, "act.busy"):
         await requests.take("one more", add_bytes=GIB, remove_unit="", say=lambda _: None)
     for task in (*hanging, *requests._answers.values()):
         task.cancel()

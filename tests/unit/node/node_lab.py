@@ -1,23 +1,58 @@
 """A real ``Node`` with a fake supervisor: tests set its unit states and read the requests it recorded."""
 
-from types import SimpleNamespace
+import dataclasses
+from pathlib import Path
 
+from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.events import EventLog
 from kvtierd.node.state import Node
-from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.settings import Settings
+from kvtierd.observe.engines import EngineScraper
+from kvtierd.observe.logs.engine_lines import LineObserver
+from kvtierd.plan.model import MetaAddress, NodePlan, UnitSpec
+from kvtierd.plugins import load_plugins
+from kvtierd.settings import Settings, load_settings
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+
+META_ADDRESS = MetaAddress(
+    server_meta_url="tcp://127.0.0.1:5001",
+    server_config_store_url="tcp://127.0.0.1:6001",
+    client_meta_url="tcp://127.0.0.1:5000",
+    client_config_store_url="tcp://127.0.0.1:6000",
+    metrics_url="http://127.0.0.1:8000",
+)
+
+
+def unit_spec(unit, **fields):
+    """The spec of a unit named ``[kvtier-]KIND-NAME``."""
+    kind, name = unit.removeprefix("kvtier-").split("-", 1)
+    return UnitSpec(**{"id": unit, "kind": kind, "name": name, "argv": (unit,)} | fields)
 
 
 class FakeSupervisor:
     def __init__(self, group):
         self.group = group
-        self.shown, self.problems, self.restarted = {}, {}, []
+        self.shown, self.problems, self.digests = {}, {}, {}
+        self.restarted, self.calls = [], []
+        self.wakes = self._changes = 0
 
-    def show(self, unit, state="ready", run="1", pid=1):
-        self.shown[unit] = SimpleNamespace(
-            id=unit, kind=unit.split("-")[0], state=state, instance=run, pid=pid, reason="exit 1",
-            serving=state == "ready", since_unix_seconds=object(), group=self.group,
+    def show(self, unit, state="ready", run="1", pid=1, reason="exit 1", **fields):
+        spec = unit_spec(unit)
+        self._changes += 1
+        self.shown[unit] = UnitView(
+            id=unit, kind=spec.kind, name=spec.name, state=UnitState(state), instance=run, pid=pid, reason=reason,
+            serving=state == "ready", since_unix_seconds=float(self._changes), group=self.group, restarts=0,
+            next_try_in_seconds=None, last_lines=(), stale=False, last_exit=None, **fields,
         )  # fmt: skip
+
+    def change(self, unit, **fields):
+        self.shown[unit] = dataclasses.replace(self.shown[unit], **fields)
+
+    def run(self, specs):
+        """Exactly these units run."""
+        self.shown, self.digests = {}, {spec.id: spec.digest for spec in specs}
+        for unit in self.digests:
+            self.show(unit)
 
     def views(self):
         return tuple(self.shown.values())
@@ -25,28 +60,80 @@ class FakeSupervisor:
     def view(self, unit):
         return self.shown.get(unit)
 
+    def running_digests(self):
+        return self.digests
+
+    def running_spec(self, planned):
+        return planned
+
     def set_problem(self, unit, _source, text):
         self.problems[unit] = text
 
-    def request_restart(self, unit, _reason, *, automatic):
+    def request_restart(self, unit, _reason, *, automatic=False):
         self.restarted.append(unit)
 
+    def request_start(self, unit):
+        self.calls.append(("start", unit))
+
+    def request_stop(self, unit, *, persist=True):
+        self.calls.append(("stop", unit, persist))
+
+    def set_suspended(self, unit, why):
+        self.calls.append(("suspend", unit, why))
+
+    async def kill_now(self, unit):
+        self.calls.append(("kill", unit))
+
     def wake(self):
-        """No loop runs."""
+        self.wakes += 1
 
 
-def make_node(directory, *units, group=None):
-    """With these units ready; each is named ``KIND-NAME``."""
-    supervisor, off = FakeSupervisor(group), set()
-    for unit in units:
-        supervisor.show(unit)
-    specs = tuple(UnitSpec(id=u, kind=u.split("-")[0], name=u, argv=(u,), group=group) for u in units)
-    return Node(
-        directory / "kvtierd.toml", Settings(pool={"dram": 1 << 30}, paths={"state": str(directory)}), None,
-        EventLog(directory), None, supervisor, None, None, SimpleNamespace(off=off, is_off=lambda u, _: u in off),
+class FakeBackend:
+    """Every unit has printed ``output``."""
+
+    name = "shim"
+    output = ()
+
+    async def tail(self, _unit, lines=20):
+        return list(self.output[-lines:])
+
+
+def make_node(directory, *units, group=None, **fields):
+    """Node ``a`` with these units (ids or specs) planned and ready; ``fields`` are set on the ``Node``."""
+    specs = tuple(unit_spec(u, group=group) if isinstance(u, str) else u for u in units)
+    supervisor = FakeSupervisor(group)
+    supervisor.run(specs)
+    settings = Settings(
+        pool={"dram": 1 << 30}, paths=dict.fromkeys(("state", "runtime", "logs"), str(directory))
+    )
+    node = Node(
+        directory / "kvtierd.toml", settings, None, EventLog(directory), FakeBackend(), supervisor,
+        EngineScraper(None), LineObserver(None), DetachedEngines(directory / "l3.json"),
         plan=NodePlan(node="a", master="a", series="emulated", units=specs),
     )  # fmt: skip
+    return dataclasses.replace(node, **fields)
+
+
+def node_from_file(file):
+    """A node with these settings and the installed plugins, before its first plan."""
+    settings = load_settings(file)
+    return make_node(
+        Path(settings.paths.state), settings_file=file, settings=settings, plugins=load_plugins(), plan=None
+    )
+
+
+def set_settings(node, **sections):
+    """Replaces the settings; the node keeps its directories."""
+    node.settings = Settings(**{"pool": {"dram": 1 << 30}, "paths": node.settings.paths} | sections)
+
+
+def change_plan(node, **fields):
+    node.plan = node.plan.model_copy(update=fields)
 
 
 def event_kinds(node):
     return [event.kind for event in node.events.last(0)]
+
+
+def event_messages(node, kind):
+    return [event.message for event in node.events.last(0) if event.kind == kind]

@@ -7,6 +7,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event, EventLog
 from kvtierd.node.cluster.events import MISSING, ClusterEvents
@@ -77,8 +79,8 @@ async def test_a_node_that_does_not_answer_is_named_once(tmp_path: Path) -> None
     assert [e.kind for _, e in await reader.next(0)] == [MISSING]
 
 
-async def test_following_goes_on(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("kvtierd.node.cluster.events.POLL_SECONDS", 0.01)
+@pytest.mark.usefixtures("virtual_time")
+async def test_following_goes_on(tmp_path: Path) -> None:
     reader, own, link = world(tmp_path)
     own.add("info", "k", "a first")
     own.add("info", "k", "a second")

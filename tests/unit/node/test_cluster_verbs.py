@@ -12,7 +12,14 @@ from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
 from kvtierd.node.verbs.cluster import ClusterVerbs
-from kvtierd.settings import Settings
+from kvtierd.plan.units import META_ID
+
+from ..message_facts import raises_code
+from .node_lab import (
+    event_kinds,
+    make_node,
+    set_settings,
+)
 
 PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]
 PEERS.append({"name": "d", "address": "10.0.0.4", "voter": False})
@@ -20,12 +27,11 @@ ALONE: dict[str, Any] = {"mode": "standalone"}
 LEASE: dict[str, Any] = {"mode": "lease", "peers": PEERS}
 
 
-class World:
-    """A node that takes part, its network and its coordinator; ``calls`` in the order they came."""
+class FakeCluster:
+    """The network, coordinator and tier keeper around ``node``; ``calls`` in the order they came."""
 
     def __init__(self, directory: Path, cluster: dict[str, Any] = LEASE, *, master: bool = True) -> None:
         self.calls: list[Any] = []
-        self.meta: Any = SimpleNamespace(pid=7, instance="i", state="ready")
         self.answers = {"b", "c", "d"}
         self.facts = {
             n: NodeFacts(n, memcache_version="1.3.0", world_size=16, role="follower") for n in "bcd"
@@ -38,11 +44,8 @@ class World:
             if master
             else LeadershipState("follower", 4, "b", "b has it")
         )
-        self.node: Any = SimpleNamespace(
-            state=directory, settings=Settings(pool={"dram": 1 << 30}, cluster=cluster), paused=None, plan=object(),
-            keeper=SimpleNamespace(quiesce=self.quiesce), view=lambda _: self.meta,
-            events=SimpleNamespace(add=lambda *a, **k: self.calls.append(a[1])),
-        )  # fmt: skip
+        self.node = make_node(directory, META_ID, keeper=self)
+        set_settings(self.node, cluster=cluster)
         self.verbs = ClusterVerbs(self.node)
         links = {
             n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25)) for n, f in self.facts.items()
@@ -82,10 +85,11 @@ class World:
     async def kill_meta(self, why: str) -> None:
         self.calls.append("end-meta")
         assert self.mastership.handing_over, "nothing may start it again"
-        self.meta = None
+        del self.node.supervisor.shown[META_ID]
 
     async def hand_over(self, to: str) -> None:
         self.calls.append(("hand-over", to, self.mastership.clean_epoch))
+        assert event_kinds(self.node) == [], "not reported before it is done"
         self.newest = ClusterView(5, to, served_life="2f")
 
     async def promote(self) -> None:
@@ -93,32 +97,33 @@ class World:
 
 
 async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    reply = await world.verbs.switchover("b", 5.0)
-    assert world.calls == [
+    cluster = FakeCluster(tmp_path)
+    reply = await cluster.verbs.switchover("b", 5.0)
+    assert cluster.calls == [
         ("greet", "b"), ("prepare", "b", 4), "quiesce", "end-meta", ("greet", "b"), ("hand-over", "b", 4),
-        "cluster.switchover",
     ]  # fmt: skip
+    assert event_kinds(cluster.node) == ["cluster.switchover"]
     assert (reply.epoch, reply.note) == (5, "")
-    assert not world.mastership.handing_over
+    assert not cluster.mastership.handing_over
 
 
 async def test_a_target_whose_meta_service_does_not_come_up_costs_nothing(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.unprepared = True
+    cluster = FakeCluster(tmp_path)
+    cluster.unprepared = True
     with pytest.raises(ClusterError, match="does not come up"):
-        await world.verbs.switchover("b", 5.0)
-    assert world.calls == [("greet", "b"), ("prepare", "b", 4)]
-    assert world.meta is not None
+        await cluster.verbs.switchover("b", 5.0)
+    assert cluster.calls == [("greet", "b"), ("prepare", "b", 4)]
+    assert event_kinds(cluster.node) == []
+    assert cluster.node.view(META_ID) is not None
 
 
 async def test_without_a_quiet_moment_the_next_master_is_not_told_that_all_is_in_order(
     tmp_path: Path,
 ) -> None:
-    world = World(tmp_path)
-    world.quiet = False
-    await world.verbs.switchover("b", 5.0)
-    assert ("hand-over", "b", 0) in world.calls
+    cluster = FakeCluster(tmp_path)
+    cluster.quiet = False
+    await cluster.verbs.switchover("b", 5.0)
+    assert ("hand-over", "b", 0) in cluster.calls
 
 
 @pytest.mark.parametrize(
@@ -133,48 +138,48 @@ async def test_without_a_quiet_moment_the_next_master_is_not_told_that_all_is_in
 async def test_a_target_that_cannot_be_the_master_changes_nothing(
     tmp_path: Path, to: str, code: str, text: str
 ) -> None:
-    world = World(tmp_path)
-    world.answers = {"b", "d"}
+    cluster = FakeCluster(tmp_path)
+    cluster.answers = {"b", "d"}
     with pytest.raises(ClusterError) as told:
-        await world.verbs.switchover(to, 5.0)
+        await cluster.verbs.switchover(to, 5.0)
     assert told.value.stable_code == code
     assert text in f"{told.value.message} {told.value.hint}"
-    assert "quiesce" not in world.calls
+    assert "quiesce" not in cluster.calls
 
 
 async def test_a_target_that_does_not_fit_is_refused_with_what_differs(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.mastership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
-    with pytest.raises(ClusterError, match=r"world_size is 32 there and 16 here.*memcache_version"):
-        await world.verbs.switchover("b", 5.0)
+    cluster = FakeCluster(tmp_path)
+    cluster.mastership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
+    with raises_code(ClusterError, "cluster.not-fit", "world_size", "32", "16", "memcache_version"):
+        await cluster.verbs.switchover("b", 5.0)
 
 
 async def test_only_the_master_can_hand_over(tmp_path: Path) -> None:
-    with pytest.raises(ClusterError, match="this node is not the master; b is"):
-        await World(tmp_path, master=False).verbs.switchover("c", 5.0)
+    with raises_code(ClusterError, "cluster.not-master", "b"):
+        await FakeCluster(tmp_path, master=False).verbs.switchover("c", 5.0)
 
 
 async def test_promote_needs_to_be_meant(tmp_path: Path) -> None:
-    world = World(tmp_path)
+    cluster = FakeCluster(tmp_path)
     with pytest.raises(ClusterError):
-        await world.verbs.promote(force=False)
-    await world.verbs.promote(force=True)
-    assert "promote" in world.calls
+        await cluster.verbs.promote(force=False)
+    await cluster.verbs.promote(force=True)
+    assert "promote" in cluster.calls
 
 
 async def test_without_a_cluster_there_is_nothing_to_switch(tmp_path: Path) -> None:
-    verbs = World(tmp_path, ALONE).verbs
-    with pytest.raises(ClusterError, match="there is no cluster"):
+    verbs = FakeCluster(tmp_path, ALONE).verbs
+    with raises_code(ClusterError, "cluster.none"):
         await verbs.switchover("b", 5.0)
     assert verbs.peers().mode == "standalone"
     assert list(verbs.peers().problems) == []
 
 
 def test_peers_tell_who_is_who_and_what_is_wrong(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.answers.discard("c")
-    world.mastership.network.links["b"].facts = NodeFacts("b", world_size=32)  # type: ignore[union-attr]
-    reply = world.verbs.peers()
+    cluster = FakeCluster(tmp_path)
+    cluster.answers.discard("c")
+    cluster.mastership.network.links["b"].facts = NodeFacts("b", world_size=32)  # type: ignore[union-attr]
+    reply = cluster.verbs.peers()
     assert (reply.role, reply.master, reply.epoch, reply.since) == ("master", "a", 4, 1000.0)
     assert [(p.name, p.this_node, p.voter) for p in reply.peers] == [
         ("a", True, True), ("b", False, True), ("c", False, True), ("d", False, False),
@@ -187,12 +192,12 @@ def test_peers_tell_who_is_who_and_what_is_wrong(tmp_path: Path) -> None:
 
 
 def test_a_pause_outlives_the_daemon(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    assert world.verbs.pause(on=True, reason="new cards").paused
-    assert world.node.paused == "new cards"
-    assert "judged" in world.calls, "at once"
-    again = World(tmp_path)
+    cluster = FakeCluster(tmp_path)
+    assert cluster.verbs.pause(on=True, reason="new cards").paused
+    assert cluster.node.paused == "new cards"
+    assert "judged" in cluster.calls, "at once"
+    again = FakeCluster(tmp_path)
     assert again.node.paused == "new cards"
     assert not again.verbs.pause(on=False, reason="").paused
-    assert World(tmp_path).node.paused is None
+    assert FakeCluster(tmp_path).node.paused is None
     assert not again.verbs.pause(on=False, reason="").paused, "twice is no fault"

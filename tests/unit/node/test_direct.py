@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState
+from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.cluster.reconcile import ClientsTarget
 from kvtierd.errors import HostError
@@ -23,106 +23,94 @@ from kvtierd.memcache.answers import parse_cluster_status
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.clients import find_clients
 from kvtierd.node.cluster.direct import DirectClients, pool_ranks
+from kvtierd.node.state import Node
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.provision.stored_plan import restore_plan
-from kvtierd.settings import Settings
+
+from ..message_facts import Mentions
+from .node_lab import (
+    make_node,
+)
 
 NAME = "kvtierd-meta.prod-1"
+CONF = "conf/mmc-local-pool.conf"
 
 
-class World:
+def direct_node(directory: Path, *, port: int = 5000, argv: tuple[str, ...] = ("engine",)) -> Node:
     """A node of three with one pool holder (by file) and one engine (by name)."""
+    (directory / "hosts").write_bytes(b"127.0.0.1 localhost")
+    conf = directory / CONF
+    direct = DirectPlan(
+        alias=NAME, master="a", addresses={n: f"127.0.21.{i}" for i, n in enumerate("abc", 1)},
+        port=port, config_store_port=port + 1,
+        clients=(
+            DirectClient(unit="kvtier-pool-0", means="conf", why="x"),
+            DirectClient(unit="kvtier-engine-e", means="alias", why="y"),
+        ),
+    )  # fmt: skip
+    plan = NodePlan(
+        node="b", master="a", series="emulated", direct=direct,
+        meta=MetaAddress(
+            client_meta_url=f"tcp://{NAME}:{port}", client_config_store_url=f"tcp://{NAME}:{port + 1}",
+            server_meta_url=f"tcp://127.0.21.2:{port}", server_config_store_url=f"tcp://127.0.21.2:{port + 1}",
+            metrics_url="http://127.0.0.1:8000",
+        ),
+        pool=PoolPlan(dram_bytes_per_provider=64),
+        files=(FileSpec(path=str(conf), content=f"url = tcp://127.0.21.1:{port}\n"),),
+        units=(
+            UnitSpec(id="kvtier-pool-0", kind="pool", name="0", argv=("pool",), files=(str(conf),)),
+            UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=argv),
+        ),
+    )  # fmt: skip
+    node = make_node(directory, plan=restore_plan(plan.model_dump()))
+    node.backend.output = ["kvtierd-pool ready rank=3 device=0 seconds=0.1"]
+    return node
 
-    def __init__(self, directory: Path, *, port: int = 5000, argv: tuple[str, ...] = ("engine",)) -> None:
-        self.directory = directory
-        self.hosts = directory / "hosts"
-        self.hosts.write_bytes(b"127.0.0.1 localhost")
-        self.conf = directory / "conf" / "mmc-local-pool.conf"
-        self.views: dict[str, Any] = {}
-        self.events: list[tuple[str, ...]] = []
-        self.off: set[str] = set()
-        self.lines = ["kvtierd-pool ready rank=3 device=0 seconds=0.1"]
-        direct = DirectPlan(
-            alias=NAME, master="a", addresses={n: f"127.0.21.{i}" for i, n in enumerate("abc", 1)},
-            port=port, config_store_port=port + 1,
-            clients=(
-                DirectClient(unit="kvtier-pool-0", means="conf", why="x"),
-                DirectClient(unit="kvtier-engine-e", means="alias", why="y"),
-            ),
-        )  # fmt: skip
-        plan = NodePlan(
-            node="b", master="a", series="emulated", direct=direct,
-            meta=MetaAddress(
-                client_meta_url=f"tcp://{NAME}:{port}", client_config_store_url=f"tcp://{NAME}:{port + 1}",
-                server_meta_url=f"tcp://127.0.21.2:{port}", server_config_store_url=f"tcp://127.0.21.2:{port + 1}",
-                metrics_url="http://127.0.0.1:8000",
-            ),
-            pool=PoolPlan(dram_bytes_per_provider=64),
-            files=(FileSpec(path=str(self.conf), content=f"url = tcp://127.0.21.1:{port}\n"),),
-            units=(
-                UnitSpec(id="kvtier-pool-0", kind="pool", name="0", argv=("pool",), files=(str(self.conf),)),
-                UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=argv),
-            ),
-        )  # fmt: skip
-        self.node: Any = SimpleNamespace(
-            state=directory, plan=restore_plan(plan.model_dump()), view=self.views.get,
-            settings=Settings(pool={"dram": 1 << 30}, paths={"state": str(directory)}),
-            events=SimpleNamespace(add=lambda *a, **k: self.events.append(a), damaged=self.events.append),
-            supervisor=SimpleNamespace(views=self.views.values), endpoint_status=None, recovery=ClientRecovery(),
-            backend=SimpleNamespace(tail=self._tail),
-            detached=SimpleNamespace(is_off=lambda unit, _: unit in self.off),
-        )  # fmt: skip
-        self.clients = self.again()
 
-    def again(self) -> DirectClients:
-        """As a new daemon would find it."""
-        return DirectClients(self.node, hosts_file=self.hosts)
-
-    async def _tail(self, _: str, lines: int = 20) -> list[str]:
-        return self.lines
-
-    def show(
-        self, unit: str, kind: str, pid: int | None, instance: str = "run-1", state: str = "ready"
-    ) -> None:
-        self.views[unit] = SimpleNamespace(id=unit, kind=kind, pid=pid, instance=instance, state=state)
+def clients_of(node: Node) -> DirectClients:
+    """As a new daemon would find them."""
+    return DirectClients(node, hosts_file=node.state / "hosts")
 
 
 async def test_files_and_name_are_led_and_a_new_daemon_knows_it(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    assert world.clients.target == ClientsTarget(0, "")
-    await world.clients.point(4, "c")
-    assert world.conf.read_text() == "url = tcp://127.0.21.3:5000\n"
-    assert world.hosts.read_bytes().startswith(b"127.0.0.1 localhost\n")
-    assert address_of(world.hosts.read_bytes(), NAME) == "127.0.21.3"
-    kept = last_plan(world.node.settings, print)
+    node = direct_node(tmp_path)
+    clients = clients_of(node)
+    assert clients.target == ClientsTarget(0, "")
+    await clients.point(4, "c")
+    assert (tmp_path / CONF).read_text() == "url = tcp://127.0.21.3:5000\n"
+    assert (tmp_path / "hosts").read_bytes().startswith(b"127.0.0.1 localhost\n")
+    assert address_of((tmp_path / "hosts").read_bytes(), NAME) == "127.0.21.3"
+    kept = last_plan(node.settings, print)
     assert kept is not None
     assert kept.master == "c"
-    assert world.clients.target == world.again().target == ClientsTarget(4, "c")
-    assert world.again().instance_id == "epoch 4"
+    assert clients.target == clients_of(node).target == ClientsTarget(4, "c")
+    assert clients_of(node).instance_id == "epoch 4"
 
 
 async def test_a_plan_that_points_elsewhere_is_led_anew(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    before = world.node.plan
-    await world.clients.point(4, "c")
-    world.node.plan = before  # as a reload with old knowledge leaves it
-    assert world.clients.target == ClientsTarget(4, "")
-    await world.clients.point(4, "c")
-    assert world.clients.target == ClientsTarget(4, "c")
+    node = direct_node(tmp_path)
+    clients = clients_of(node)
+    before = node.plan
+    await clients.point(4, "c")
+    node.plan = before  # as a reload with old knowledge leaves it
+    assert clients.target == ClientsTarget(4, "")
+    await clients.point(4, "c")
+    assert clients.target == ClientsTarget(4, "c")
 
 
 async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.hosts.write_text(f"10.9.9.9 {NAME}\n")
+    node = direct_node(tmp_path)
+    clients = clients_of(node)
+    (tmp_path / "hosts").write_text(f"10.9.9.9 {NAME}\n")
     with pytest.raises(HostError) as caught:
-        await world.clients.point(4, "c")
+        await clients.point(4, "c")
     assert caught.value.stable_code == "hosts.foreign-line"
-    assert world.clients.target == ClientsTarget(0, "")
+    assert clients.target == ClientsTarget(0, "")
     with pytest.raises(HostError):
-        await world.clients.point(4, "stranger")
+        await clients.point(4, "stranger")
 
 
 async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> None:
@@ -134,17 +122,18 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
         tools, name="kvtier-engine-e", image="i", env={}, stop_seconds=1,
         command=(sys.executable, "-c", "import time; time.sleep(30)"),
     )  # fmt: skip
-    world = World(tmp_path, argv=argv)
+    node = direct_node(tmp_path, argv=argv)
+    clients = clients_of(node)
     run = subprocess.Popen(argv)
     try:
-        world.show("kvtier-engine-e", "engine", run.pid)
+        node.supervisor.show("kvtier-engine-e", pid=run.pid)
         file = tmp_path / "kvtier-engine-e.hosts"
         for _ in range(200):
             if (tmp_path / "kvtier-engine-e.json").exists():
                 break
             await asyncio.sleep(0.05)
         inode = file.stat().st_ino
-        await world.clients.point(4, "c")
+        await clients.point(4, "c")
         assert address_of(file.read_bytes(), NAME) == "127.0.21.3"
         assert file.stat().st_ino == inode, "the container sees this file by its inode"
     finally:
@@ -153,11 +142,11 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
 
 
 def test_nobody_starts_towards_another_master_or_before_the_survivors(tmp_path: Path) -> None:
-    clients = World(tmp_path).clients
-    assert clients.gate(4, up=True, is_open=True) == "waits until clients are pointed at a master"
+    clients = clients_of(direct_node(tmp_path))
+    assert clients.gate(4, up=True, is_open=True) == Mentions("clients", "master")
     asyncio.run(clients.point(4, "c"))
-    assert clients.gate(5, up=True, is_open=True) == "waits until clients are pointed at a master"
-    assert clients.gate(4, up=False, is_open=False) == "waits for the MetaService of c"
+    assert clients.gate(5, up=True, is_open=True) == Mentions("clients", "master")
+    assert clients.gate(4, up=False, is_open=False) == Mentions("MetaService", "c")
     assert "existing clients" in (clients.gate(4, up=True, is_open=False) or "")
     assert clients.gate(4, up=True, is_open=True) is None
 
@@ -174,8 +163,9 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
     with socket.create_server(("127.0.21.3", 0)) as meta:
         port = meta.getsockname()[1]
         with socket.create_server(("127.0.21.3", port + 1)) as store:
-            world = World(tmp_path, port=port)
-            await world.clients.point(4, "c")
+            node = direct_node(tmp_path, port=port)
+            clients = clients_of(node)
+            await clients.point(4, "c")
             ports = {"pool": (port, port + 1), "lost": (port + 1,)}
             processes = {
                 name: subprocess.Popen(
@@ -187,20 +177,20 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
                 for process in processes.values():
                     assert process.stdout is not None
                     await asyncio.to_thread(process.stdout.readline)
-                world.show("kvtier-pool-0", "pool", processes["pool"].pid)
-                world.show("kvtier-engine-e", "engine", processes["lost"].pid)
+                node.supervisor.show("kvtier-pool-0", pid=processes["pool"].pid)
+                node.supervisor.show("kvtier-engine-e", pid=processes["lost"].pid)
 
                 async def look(ranks: dict[int, PoolRank]) -> set[str]:
-                    clients = await find_clients(world.node, world.node.plan)
-                    world.node.recovery.step(MetaServiceState(4, True, True, ranks), clients, 0.0)
-                    return set(world.node.recovery.awaited)
+                    found = await find_clients(node, node.plan)
+                    node.recovery.step(MetaServiceState(4, True, True, ranks), found, 0.0)
+                    return set(node.recovery.awaited)
 
                 right = {3: PoolRank(3, "provider", True, 64)}
                 assert "kvtier-pool-0" in await look({3: PoolRank(3, "unknown", True, 64)})
                 assert "kvtier-pool-0" in await look({})
                 assert await look(right) == {"kvtier-engine-e"}
-                assert world.clients.missing == 1
-                world.off.add("kvtier-engine-e")
+                assert clients.missing == 1
+                node.detached.mark("kvtier-engine-e", "1")
                 assert not await look(right), "an operator took its L3 off"
             finally:
                 for process in processes.values():

@@ -2,36 +2,36 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.node.gating import Gates
+from kvtierd.node.state import Node
+from kvtierd.plan.model import PoolPlan, UnitSpec
+from kvtierd.provision.carry_out import HugepageState
+from kvtierd.tier.machine import TierView
 
-READY = {"kvtier-pool-0": SimpleNamespace(state="ready")}
+from ..message_facts import Mentions
+from .node_lab import (
+    change_plan,
+    make_node,
+    unit_spec,
+)
 
 
-def node(**more: Any) -> Any:
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
     """A node on which everything may start."""
-    return SimpleNamespace(
-        **{
-            "planned": True,
-            "mastership": mastership(may_run_meta=True),
-            "hugepages": SimpleNamespace(problem=""),
-            "tier": SimpleNamespace(state="joinable", phase="serving", reasons=()),
-            "endpoint": None,
-            "endpoint_status": None,
-            "keeper": None,
-            "incompatible_members": lambda _: [],
-            "plan": SimpleNamespace(pool=SimpleNamespace(placement="standalone")),
-            **more,
-        }
-    )
+    made = make_node(tmp_path, planned=True)
+    change_plan(made, pool=PoolPlan(placement="standalone"))
+    return made
 
 
-def unit(kind: str, **more: Any) -> Any:
-    return SimpleNamespace(**{"kind": kind, "blocked": None, "after": (), "uses_pool": False, **more})
+def unit(kind: str, **more: Any) -> UnitSpec:
+    return unit_spec(f"kvtier-{kind}-x", **more)
 
 
 def mastership(**more: Any) -> Any:
@@ -39,8 +39,8 @@ def mastership(**more: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["endpoint", "meta", "pool", "engine"])
-def test_when_all_is_well_everything_may_start(kind: str) -> None:
-    assert Gates(node()).why_not(unit(kind), {}) is None
+def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
+    assert Gates(node).why_not(unit(kind), {}) is None
 
 
 @pytest.mark.parametrize(
@@ -48,35 +48,40 @@ def test_when_all_is_well_everything_may_start(kind: str) -> None:
     [
         (unit("meta"), {"planned": False}, "settings are planned"),
         (unit("engine", blocked="device 3 is held by x"), {}, "device 3 is held"),
-        (unit("pool"), {"hugepages": SimpleNamespace(problem="too few\nmore")}, "too few (kvtierctl reload"),
+        (unit("pool"), {"hugepages": HugepageState(problem="too few\nmore")}, "too few (kvtierctl reload"),
         (unit("engine", after=("kvtier-pool-0",)), {}, "waits for kvtier-pool-0 (not there)"),
-        (unit("engine"), {"keeper": object(), "tier": SimpleNamespace(state="pool_ready", phase="serving", reasons=("x",))},
+        (unit("engine"), {"keeper": SimpleNamespace(view=TierView(state="pool_ready", phase="serving", reasons=("x",)))},
          "waits for the pool: x"),
-        (unit("pool"), {"keeper": object(), "tier": SimpleNamespace(state="joinable", phase="recovering", reasons=())},
+        (unit("pool"), {"keeper": SimpleNamespace(view=TierView(state="joinable", phase="recovering", reasons=()))},
          "are back"),
     ],
 )  # fmt: skip
-def test_what_may_not_start_says_why(spec: Any, what: dict[str, Any], word: str) -> None:
-    told = Gates(node(**what)).why_not(spec, {})
+def test_what_may_not_start_says_why(node: Node, spec: Any, what: dict[str, Any], word: str) -> None:
+    for name, value in what.items():
+        setattr(node, name, value)
+    told = Gates(node).why_not(spec, {})
     assert told is not None
     assert word in told
 
 
-def test_a_unit_waits_until_those_before_it_are_ready() -> None:
+def test_a_unit_waits_until_those_before_it_are_ready(node: Node) -> None:
     engine = unit("engine", after=("kvtier-pool-0",))
-    assert Gates(node()).why_not(engine, READY) is None  # type: ignore[arg-type]
-    starting: Any = {"kvtier-pool-0": SimpleNamespace(state="starting")}
-    assert Gates(node()).why_not(engine, starting) == "waits for kvtier-pool-0 (starting)"
+    node.supervisor.show("kvtier-pool-0")
+    assert Gates(node).why_not(engine, node.units()) is None
+    node.supervisor.show("kvtier-pool-0", "starting")
+    assert Gates(node).why_not(engine, node.units()) == "waits for kvtier-pool-0 (starting)"
 
 
-def test_a_meta_service_waits_for_mastership_and_nothing_else_does() -> None:
-    gates = Gates(node(mastership=mastership()))
-    assert gates.why_not(unit("meta"), {}) == "waits until this node is the master"
+def test_a_meta_service_waits_for_mastership_and_nothing_else_does(node: Node) -> None:
+    node.mastership = mastership()
+    gates = Gates(node)
+    assert gates.why_not(unit("meta"), {}) == Mentions("master")
     assert gates.why_not(unit("endpoint"), {}) is None
 
 
-def test_only_clients_wait_for_the_master() -> None:
-    gates = Gates(node(mastership=mastership(client_gate=lambda: "why")))
+def test_only_clients_wait_for_the_master(node: Node) -> None:
+    node.mastership = mastership(client_gate=lambda: "why")
+    gates = Gates(node)
     assert [gates.why_not(unit(kind), {}) for kind in ("pool", "engine", "endpoint")] == ["why", "why", None]
 
 
@@ -89,8 +94,8 @@ class StubChecks:
         return self.answer
 
 
-def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise() -> None:
-    gates = Gates(node())
+def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise(node: Node) -> None:
+    gates = Gates(node)
     checks = StubChecks("doctor ascend.driver: none")
     gates.start_checks = checks  # type: ignore[assignment]
     assert gates.why_not(unit("engine"), {}) == "doctor ascend.driver: none"

@@ -18,33 +18,33 @@ from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, Coordination, held_lease, settings_digest
 from kvtierd.node.cluster.mastership import Mastership
 from kvtierd.node.cluster.remote_clients import RemoteClients
+from kvtierd.plan.model import PoolPlan
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
 
-from .node_lab import event_kinds, make_node
+from ..message_facts import Mentions, raises_code
+from .node_lab import (
+    META_ADDRESS,
+    change_plan,
+    event_kinds,
+    make_node,
+    set_settings,
+    unit_spec,
+)
 
 PEERS = tuple({"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1))
 MASTER = LeadershipState("master", 4, "a", "elected", serve_after_seconds=0.0)
 
 
 class Told:
-    """A supervisor, an endpoint and a board in one: remembers, in order."""
+    """An endpoint and a leader cache that record their calls in the supervisor's list."""
 
-    def __init__(self) -> None:
-        self.calls: list[tuple[Any, ...]] = []
+    def __init__(self, calls: list[tuple[Any, ...]]) -> None:
+        self.calls = calls
         self.newest: ClusterView | None = None
         self.status_now: dict[str, Any] = endpoint_status()
         self.refuse = False
-
-    def wake(self) -> None:
-        """A round is due."""
-
-    def set_suspended(self, unit: str, why: str) -> None:
-        self.calls.append(("resting", unit, why))
-
-    async def kill_now(self, unit: str) -> None:
-        self.calls.append(("kill", unit))
 
     async def set_target(self, target: Any, *, epoch: int) -> None:
         if self.refuse:
@@ -81,33 +81,19 @@ def endpoint_status(**changes: Any) -> dict[str, Any]:
     } | changes  # fmt: skip
 
 
-class World:
+class FakeCluster:
+    """The endpoint, network and coordinator around ``node`` and its real ``Mastership``."""
+
     def __init__(
         self, directory: Path, leadership: LeadershipState = MASTER, *, guarded: bool = True
     ) -> None:
-        self.told = Told()
-        self.events: list[tuple[str, str, str]] = []
-        meta = SimpleNamespace(
-            guard_file=str(directory / LEASE_FILE) if guarded else None, env={}, kind="meta"
-        )
-        address = SimpleNamespace(
-            server_meta_url="tcp://127.0.0.1:5001",
-            server_config_store_url="tcp://127.0.0.1:6001",
-            client_meta_url="tcp://127.0.0.1:5000",
-            client_config_store_url="tcp://127.0.0.1:6000",
-        )
-        plan = SimpleNamespace(
-            node="a", meta=address, memcache_version="1.3.0", units=(), direct=None,
-            pool=SimpleNamespace(world_size=16, protocol="host_shm"),
-            unit=lambda unit_id: meta if unit_id == META_ID else None,
-        )  # fmt: skip
-        self.meta: Any = None
-        self.node: Any = SimpleNamespace(
-            runtime=directory, state=directory, plan=plan, supervisor=self.told, endpoint=self.told,
-            endpoint_status=self.told.status_now, keeper=None, paused=None, view=lambda _: self.meta,
-            settings=Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": PEERS}),
-            events=SimpleNamespace(add=lambda *a, **k: self.events.append(a), damaged=self.events.append, last=list),
-        )  # fmt: skip
+        self.node = node = make_node(directory)
+        self.told = node.endpoint = Told(node.supervisor.calls)
+        node.endpoint_status = self.told.status_now
+        set_settings(node, cluster={"mode": "lease", "peers": PEERS})
+        meta = unit_spec(META_ID, guard_file=str(directory / LEASE_FILE) if guarded else None)
+        pool = PoolPlan(world_size=16, protocol="host_shm")
+        change_plan(node, meta=META_ADDRESS, memcache_version="1.3.0", units=(meta,), pool=pool)
         self.fit: list[tuple[bool, str]] = []
         self.links: dict[str, Any] = {}
         coordinator = SimpleNamespace(
@@ -120,7 +106,7 @@ class World:
         part: Any = SimpleNamespace(
             coordinator=coordinator, network=network, security=SimpleNamespace(problem="")
         )
-        self.mastership = Mastership(self.node, part)
+        self.mastership = node.mastership = Mastership(self.node, part)
 
     def stand(self, leadership: LeadershipState) -> None:
         self.mastership.coordinator.leadership = leadership  # type: ignore[misc]
@@ -131,21 +117,21 @@ class World:
 
 async def test_a_master_arms_the_guard_before_anything_else(tmp_path: Path) -> None:
     until = now_seconds() + 6
-    world = World(tmp_path, dataclasses.replace(MASTER, until_seconds=until))
-    await world.mastership.round()
+    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=until))
+    await cluster.mastership.round()
     assert read_deadline(str(tmp_path / LEASE_FILE)) == pytest.approx(until)
     assert (tmp_path / LEASE_EPOCH_FILE).read_text() == "4"
-    assert world.told.calls[0] == ("resting", META_ID, "")
-    assert ("point", {"meta": "127.0.0.1:5001", "config_store": "127.0.0.1:6001"}, 4) in world.told.calls
-    (_, view) = next(call for call in world.told.calls if call[0] == "publish")
+    assert cluster.told.calls[0] == ("suspend", META_ID, "")
+    assert ("point", {"meta": "127.0.0.1:5001", "config_store": "127.0.0.1:6001"}, 4) in cluster.told.calls
+    (_, view) = next(call for call in cluster.told.calls if call[0] == "publish")
     assert (view.epoch, view.master, view.address, view.served_life) == (4, "a", "10.0.0.1", "")
-    assert world.fit[-1] == (True, "")
+    assert cluster.fit[-1] == (True, "")
 
 
 async def test_the_next_daemon_goes_on_with_the_lease_that_the_guard_enforces(tmp_path: Path) -> None:
     assert held_lease(tmp_path) is None
     until = now_seconds() + 6
-    await World(tmp_path, dataclasses.replace(MASTER, until_seconds=until)).mastership.round()
+    await FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=until)).mastership.round()
     held = held_lease(tmp_path)
     assert held is not None
     assert (held.epoch, held.until_seconds) == (4, pytest.approx(until))
@@ -154,27 +140,27 @@ async def test_the_next_daemon_goes_on_with_the_lease_that_the_guard_enforces(tm
 
 
 async def test_in_static_mode_there_is_no_guard_to_arm(tmp_path: Path) -> None:
-    await World(tmp_path, guarded=False).mastership.round()
+    await FakeCluster(tmp_path, guarded=False).mastership.round()
     assert not (tmp_path / LEASE_FILE).exists()
 
 
 async def test_a_deposed_master_takes_the_lease_back_and_kills(tmp_path: Path) -> None:
-    world = World(tmp_path, dataclasses.replace(MASTER, until_seconds=now_seconds() + 60))
-    await world.mastership.round()
-    world.meta = SimpleNamespace(pid=7, state="ready", reason="", instance="i")
-    world.stand(LeadershipState("follower", 5, "b", "b has it"))
-    world.told.calls.clear()
-    await world.mastership.round()
-    assert world.told.kinds()[:3] == ["withdraw", "resting", "kill"]
+    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=now_seconds() + 60))
+    await cluster.mastership.round()
+    cluster.node.supervisor.show(META_ID, pid=7, state="ready", reason="", run="i")
+    cluster.stand(LeadershipState("follower", 5, "b", "b has it"))
+    cluster.told.calls.clear()
+    await cluster.mastership.round()
+    assert cluster.told.kinds()[:3] == ["withdraw", "suspend", "kill"]
     assert read_deadline(str(tmp_path / LEASE_FILE)) == 0.0
-    assert [e[1] for e in world.events][-2:] == ["cluster.not-master", "cluster.meta-killed"]
+    assert event_kinds(cluster.node)[-2:] == ["cluster.not-master", "cluster.meta-killed"]
 
 
 async def test_a_follower_s_endpoint_goes_to_the_master_and_is_opened_by_its_word(tmp_path: Path) -> None:
-    world = World(tmp_path, LeadershipState("follower", 6, "b"))
-    world.told.newest = ClusterView(6, "b", tier_state="meta_up")
-    await world.mastership.round()
-    assert ("point", {"peer": "b"}, 6) in world.told.calls
+    cluster = FakeCluster(tmp_path, LeadershipState("follower", 6, "b"))
+    cluster.told.newest = ClusterView(6, "b", tier_state="meta_up")
+    await cluster.mastership.round()
+    assert ("point", {"peer": "b"}, 6) in cluster.told.calls
     held = endpoint_status(
         epoch=6,
         target={"peer": "b"},
@@ -182,70 +168,71 @@ async def test_a_follower_s_endpoint_goes_to_the_master_and_is_opened_by_its_wor
         admission="survivors",
         backend={"life": "2f", "reachable": True},
     )
-    world.node.endpoint_status = held
-    world.told.newest = ClusterView(6, "b", tier_state="joinable", served_life="2f")
-    await world.mastership.round()
-    assert world.told.kinds()[-2:] == ["serve", "admit"]
-    assert world.node.cluster.master == "b"
-    assert world.node.master_tier.state == "joinable"
+    cluster.node.endpoint_status = held
+    cluster.told.newest = ClusterView(6, "b", tier_state="joinable", served_life="2f")
+    await cluster.mastership.round()
+    assert cluster.told.kinds()[-2:] == ["serve", "admit"]
+    assert cluster.node.cluster.master == "b"
+    assert cluster.node.master_tier.state == "joinable"
 
 
 async def test_what_goes_wrong_is_said_once_and_tried_again(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.told.refuse = True
+    cluster = FakeCluster(tmp_path)
+    cluster.told.refuse = True
     for _ in range(3):
-        await world.mastership.round()
-    assert [e[1] for e in world.events].count("cluster.trouble") == 1
-    world.told.refuse = False
-    await world.mastership.round()
-    assert "point" in world.told.kinds()
+        await cluster.mastership.round()
+    assert event_kinds(cluster.node).count("cluster.trouble") == 1
+    cluster.told.refuse = False
+    await cluster.mastership.round()
+    assert "point" in cluster.told.kinds()
 
 
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"paused": "maintenance"}, "paused"),
-        ({"plan": None}, "no plan"),
+        (lambda node: setattr(node, "paused", "maintenance"), "paused"),
+        (lambda node: setattr(node, "plan", None), "no plan"),
         (
-            {"view": lambda _: SimpleNamespace(state="failed", reason="no wheel", pid=None)},
+            lambda node: node.supervisor.show(META_ID, state="failed", reason="no wheel", pid=None),
             "has failed: no wheel",
         ),
         (
-            {"view": lambda _: SimpleNamespace(state="planned", port_held=True, reason="held", pid=None)},
+            lambda node: node.supervisor.show(
+                META_ID, state="planned", port_held=True, reason="held", pid=None
+            ),
             "cannot start: held",
         ),
     ],
 )
-def test_who_cannot_be_the_master_says_so(tmp_path: Path, change: dict[str, Any], why: str) -> None:
-    world = World(tmp_path)
-    for name, value in change.items():
-        setattr(world.node, name, value)
-    world.mastership.update_fitness()
-    assert world.fit[-1][0] is False
-    assert why in world.fit[-1][1]
+def test_who_cannot_be_the_master_says_so(tmp_path: Path, change: Any, why: str) -> None:
+    cluster = FakeCluster(tmp_path)
+    change(cluster.node)
+    cluster.mastership.update_fitness()
+    assert cluster.fit[-1][0] is False
+    assert why in cluster.fit[-1][1]
 
 
 def test_survivors_of_other_nodes_count_as_long_as_those_nodes_are_there(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.node.endpoint_status = endpoint_status(backend={"life": "2f", "reachable": True})
-    world.peer("b", endpoint_life="2f", survivors_missing=2)
-    world.peer("c", endpoint_life="", survivors_missing=0)  # has not found the new MetaService yet
-    assert world.mastership.remote_clients.survivors_missing() == 3
-    world.peer("c", endpoint_life="", ago=10.0)
-    assert world.mastership.remote_clients.survivors_missing() == 2
-    world.peer("b", endpoint_life="2f")
-    assert world.mastership.remote_clients.survivors_missing() == 0
+    cluster = FakeCluster(tmp_path)
+    cluster.node.endpoint_status = endpoint_status(backend={"life": "2f", "reachable": True})
+    cluster.peer("b", endpoint_life="2f", survivors_missing=2)
+    cluster.peer("c", endpoint_life="", survivors_missing=0)  # has not found the new MetaService yet
+    assert cluster.mastership.remote_clients.survivors_missing() == 3
+    cluster.peer("c", endpoint_life="", ago=10.0)
+    assert cluster.mastership.remote_clients.survivors_missing() == 2
+    cluster.peer("b", endpoint_life="2f")
+    assert cluster.mastership.remote_clients.survivors_missing() == 0
 
 
 async def test_an_epoch_that_its_master_ended_in_order_needs_no_purge(tmp_path: Path) -> None:
-    world = World(tmp_path, LeadershipState("follower", 3, "b"))
-    world.told.newest = ClusterView(3, "b")
-    await world.mastership.round()
-    assert not world.mastership.remote_clients.handed_over
-    world.peer("b", clean_epoch=3)
-    assert world.mastership.remote_clients.handed_over
-    world.peer("b", clean_epoch=2)
-    assert not world.mastership.remote_clients.handed_over
+    cluster = FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
+    cluster.told.newest = ClusterView(3, "b")
+    await cluster.mastership.round()
+    assert not cluster.mastership.remote_clients.handed_over
+    cluster.peer("b", clean_epoch=3)
+    assert cluster.mastership.remote_clients.handed_over
+    cluster.peer("b", clean_epoch=2)
+    assert not cluster.mastership.remote_clients.handed_over
 
 
 def test_what_must_agree_is_in_the_digest_and_what_is_a_node_s_own_is_not() -> None:
@@ -272,82 +259,81 @@ def test_nodes_that_ask_another_etcd_or_look_at_other_keys_differ() -> None:
 
 
 def test_only_the_first_epoch_with_nobody_to_come_back_is_a_founding(tmp_path: Path) -> None:
-    world = World(tmp_path, dataclasses.replace(MASTER, epoch=1))
-    assert world.mastership.remote_clients.first_start
-    world.peer("b", survivors_missing=1)
-    assert not world.mastership.remote_clients.first_start
-    world.peer("b")
-    world.node.endpoint_status = endpoint_status(survivors={"expected": 1, "back": 0})
-    assert not world.mastership.remote_clients.first_start
-    world.node.endpoint_status = endpoint_status()
-    world.stand(dataclasses.replace(MASTER, epoch=2))
-    assert not world.mastership.remote_clients.first_start
+    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, epoch=1))
+    assert cluster.mastership.remote_clients.first_start
+    cluster.peer("b", survivors_missing=1)
+    assert not cluster.mastership.remote_clients.first_start
+    cluster.peer("b")
+    cluster.node.endpoint_status = endpoint_status(survivors={"expected": 1, "back": 0})
+    assert not cluster.mastership.remote_clients.first_start
+    cluster.node.endpoint_status = endpoint_status()
+    cluster.stand(dataclasses.replace(MASTER, epoch=2))
+    assert not cluster.mastership.remote_clients.first_start
 
 
 def test_the_end_of_the_wait_for_the_master_before_begins_a_round(tmp_path: Path) -> None:
-    world = World(tmp_path, dataclasses.replace(MASTER, serve_after_seconds=now_seconds() + 1.0))
-    assert 0.5 < world.mastership.due_in_seconds() <= 1.0
-    world.stand(dataclasses.replace(MASTER, serve_after_seconds=now_seconds() - 1.0))
-    assert world.mastership.due_in_seconds() == float("inf")
+    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, serve_after_seconds=now_seconds() + 1.0))
+    assert 0.5 < cluster.mastership.due_in_seconds() <= 1.0
+    cluster.stand(dataclasses.replace(MASTER, serve_after_seconds=now_seconds() - 1.0))
+    assert cluster.mastership.due_in_seconds() == float("inf")
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_the_target_of_a_switchover_has_its_meta_service_up_first(tmp_path: Path) -> None:
-    world = World(tmp_path, LeadershipState("follower", 3, "b"))
-    world.told.newest = ClusterView(3, "b")
-    world.meta = SimpleNamespace(pid=None, instance="", state="stopped", reason="")
+    cluster = FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
+    cluster.told.newest = ClusterView(3, "b")
+    cluster.node.supervisor.show(META_ID, pid=None, run="", state="stopped", reason="")
 
     async def preparing() -> None:
-        await world.mastership.prepare("b", 3, 30.0)
+        await cluster.mastership.prepare("b", 3, 30.0)
 
     task = asyncio.create_task(preparing())
     await asyncio.sleep(0.02)
-    await world.mastership.round()
-    assert ("resting", META_ID, "") in world.told.calls
+    await cluster.mastership.round()
+    assert ("suspend", META_ID, "") in cluster.told.calls
     until = read_deadline(str(tmp_path / LEASE_FILE))
     assert until is not None, "the guard knows before it starts"
     assert 20.0 < until - now_seconds() <= 30.0
     assert not (tmp_path / LEASE_EPOCH_FILE).exists(), "it is no lease"
     assert not task.done()
-    world.meta = SimpleNamespace(pid=9, instance="i", state="ready", reason="")
+    cluster.node.supervisor.show(META_ID, pid=9, run="i", state="ready", reason="")
     await asyncio.wait_for(task, 5.0)
-    world.told.calls.clear()
-    await world.mastership.round()
-    assert "kill" not in world.told.kinds()
+    cluster.told.calls.clear()
+    await cluster.mastership.round()
+    assert "kill" not in cluster.told.kinds()
 
 
-async def test_a_permit_ends_when_the_meta_service_does_not_come_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvtierd.node.cluster.mastership.PERMIT_MARGIN_SECONDS", 29.9)
-    world = World(tmp_path, LeadershipState("follower", 3, "b"))
-    world.told.newest = ClusterView(3, "b")
-    world.meta = SimpleNamespace(pid=9, instance="i", state="starting", reason="port 5001 is taken")
-    with pytest.raises(ClusterError, match="does not come up") as told:
-        await world.mastership.prepare("b", 3, 30.0)
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_permit_ends_when_the_meta_service_does_not_come_up(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
+    cluster.told.newest = ClusterView(3, "b")
+    cluster.node.supervisor.show(META_ID, pid=9, run="i", state="starting", reason="port 5001 is taken")
+    with raises_code(ClusterError, "cluster.not-fit", "MetaService") as told:
+        await cluster.mastership.prepare("b", 3, 30.0)
     assert "port 5001 is taken" in told.value.why
-    await world.mastership.round()
-    assert "kill" in world.told.kinds()
+    await cluster.mastership.round()
+    assert "kill" in cluster.told.kinds()
 
 
 @pytest.mark.parametrize(("master", "epoch"), [("c", 3), ("b", 2), ("b", 4)])
 async def test_only_the_master_may_ask_for_a_meta_service(tmp_path: Path, master: str, epoch: int) -> None:
-    world = World(tmp_path, LeadershipState("follower", 3, "b"))
-    world.told.newest = ClusterView(3, "b")
-    with pytest.raises(ClusterError, match="does not know"):
-        await world.mastership.prepare(master, epoch, 30.0)
-    world.node.paused = "new firmware"
+    cluster = FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
+    cluster.told.newest = ClusterView(3, "b")
+    with raises_code(ClusterError, "cluster.not-master"):
+        await cluster.mastership.prepare(master, epoch, 30.0)
+    cluster.node.paused = "new firmware"
     with pytest.raises(ClusterError, match="paused"):
-        await world.mastership.prepare("b", 3, 30.0)
+        await cluster.mastership.prepare("b", 3, 30.0)
 
 
 def test_other_cluster_settings_wait_for_a_restart_and_say_so(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.mastership.update_status()
-    assert world.node.cluster_problems == []
+    cluster = FakeCluster(tmp_path)
+    cluster.mastership.update_status()
+    assert cluster.node.cluster_problems == []
     peers = (*PEERS[:2], {"name": "d", "address": "10.0.0.9"})
-    world.node.settings = Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": peers})
-    world.mastership.update_status()
-    assert "until kvtierd is restarted" in world.node.cluster_problems[0]
+    set_settings(cluster.node, cluster={"mode": "lease", "peers": peers})
+    cluster.mastership.update_status()
+    assert "until kvtierd is restarted" in cluster.node.cluster_problems[0]
 
 
 class LedClients:
@@ -364,47 +350,47 @@ class LedClients:
         self.target, self.instance_id = ClientsTarget(epoch, master), f"epoch {epoch}"
 
 
-def without_endpoint(tmp_path: Path, leadership: LeadershipState = MASTER) -> tuple[World, LedClients]:
-    world, clients = World(tmp_path, leadership), LedClients()
-    world.node.endpoint = world.node.endpoint_status = None
-    world.mastership.clients = clients  # type: ignore[assignment]
-    world.mastership.remote_clients = RemoteClients(
-        world.node, world.mastership._coordination, world.mastership.clients
+def without_endpoint(tmp_path: Path, leadership: LeadershipState = MASTER) -> tuple[FakeCluster, LedClients]:
+    cluster, clients = FakeCluster(tmp_path, leadership), LedClients()
+    cluster.node.endpoint = cluster.node.endpoint_status = None
+    cluster.mastership.clients = clients  # type: ignore[assignment]
+    cluster.mastership.remote_clients = RemoteClients(
+        cluster.node, cluster.mastership._coordination, cluster.mastership.clients
     )
-    return world, clients
+    return cluster, clients
 
 
 async def test_clients_without_endpoints_are_led_to_this_node_when_it_is_the_master(tmp_path: Path) -> None:
-    world, clients = without_endpoint(tmp_path)
-    await world.mastership.round()
+    cluster, clients = without_endpoint(tmp_path)
+    await cluster.mastership.round()
     assert clients.led == [(4, "a")]
-    (_, view) = next(call for call in world.told.calls if call[0] == "publish")
+    (_, view) = next(call for call in cluster.told.calls if call[0] == "publish")
     assert view.meta_service_url == "tcp://127.0.0.1:5001", "what it listens at, not what clients are told"
-    assert world.mastership.facts().endpoint_life == "epoch 4"
-    assert world.mastership.facts().survivors_missing == 2
-    assert world.mastership.remote_clients.inherited, "epoch 4: others were there before"
-    world.stand(dataclasses.replace(MASTER, epoch=1))
-    assert not world.mastership.remote_clients.inherited
+    assert cluster.mastership.facts().endpoint_life == "epoch 4"
+    assert cluster.mastership.facts().survivors_missing == 2
+    assert cluster.mastership.remote_clients.inherited, "epoch 4: others were there before"
+    cluster.stand(dataclasses.replace(MASTER, epoch=1))
+    assert not cluster.mastership.remote_clients.inherited
 
 
 async def test_they_are_led_to_another_and_looked_at_with_what_it_says_of_the_pool(tmp_path: Path) -> None:
-    world, clients = without_endpoint(tmp_path, LeadershipState("follower", 6, "b"))
+    cluster, clients = without_endpoint(tmp_path, LeadershipState("follower", 6, "b"))
     rank = PoolRank(3, "provider", True, 64)
-    world.told.newest = ClusterView(6, "b", tier_state="pool_ready", pool_ranks=(rank,))
-    await world.mastership.round()
+    cluster.told.newest = ClusterView(6, "b", tier_state="pool_ready", pool_ranks=(rank,))
+    await cluster.mastership.round()
     assert clients.led == [(6, "b")]
-    assert world.mastership.meta_service() == MetaServiceState(6, True, False, {3: rank})
-    world.told.age_seconds = lambda: 60.0
-    assert world.mastership.meta_service().ranks is None, "an old view does not know who has joined since"
-    world.told.newest = ClusterView(6, "b", tier_state="down", served_life="epoch 6")
-    assert world.mastership.meta_service() == MetaServiceState(6)
+    assert cluster.mastership.meta_service() == MetaServiceState(6, True, False, {3: rank})
+    cluster.told.age_seconds = lambda: 60.0
+    assert cluster.mastership.meta_service().ranks is None, "an old view does not know who has joined since"
+    cluster.told.newest = ClusterView(6, "b", tier_state="down", served_life="epoch 6")
+    assert cluster.mastership.meta_service() == MetaServiceState(6)
 
 
 async def test_a_master_counts_the_survivors_of_nodes_without_endpoints(tmp_path: Path) -> None:
-    world, _ = without_endpoint(tmp_path)
-    world.peer("b", endpoint_life="epoch 4", survivors_missing=2)
-    world.peer("c", endpoint_life="epoch 3")
-    assert world.mastership.remote_clients.survivors_missing() == 3, "node c has not been led yet"
+    cluster, _ = without_endpoint(tmp_path)
+    cluster.peer("b", endpoint_life="epoch 4", survivors_missing=2)
+    cluster.peer("c", endpoint_life="epoch 3")
+    assert cluster.mastership.remote_clients.survivors_missing() == 3, "node c has not been led yet"
 
 
 @pytest.mark.parametrize(
@@ -414,18 +400,18 @@ async def test_a_master_counts_the_survivors_of_nodes_without_endpoints(tmp_path
 async def test_an_endpoint_that_heard_the_new_epoch_from_a_peer_first_gets_its_old_target_again(
     tmp_path: Path, leadership: LeadershipState, target: dict[str, str]
 ) -> None:
-    world = World(tmp_path, leadership)
-    world.told.newest = ClusterView(4, leadership.master, tier_state="meta_up")
-    world.node.endpoint_status = endpoint_status(epoch=2, epoch_seen=4, target=target)
-    await world.mastership.round()
-    assert [call[2] for call in world.told.calls if call[0] == "point"] == [4]
+    cluster = FakeCluster(tmp_path, leadership)
+    cluster.told.newest = ClusterView(4, leadership.master, tier_state="meta_up")
+    cluster.node.endpoint_status = endpoint_status(epoch=2, epoch_seen=4, target=target)
+    await cluster.mastership.round()
+    assert [call[2] for call in cluster.told.calls if call[0] == "point"] == [4]
 
 
 @pytest.mark.parametrize("reachable", [None, False, True])
 def test_clients_wait_until_their_endpoint_reaches_the_master(tmp_path, reachable):
-    world = World(tmp_path, LeadershipState("follower", 4, "b"))
-    world.node.endpoint_status = None if reachable is None else {"backend": {"reachable": reachable}}
-    assert world.mastership.client_gate() == (None if reachable else "waits for the MetaService of b")
+    cluster = FakeCluster(tmp_path, LeadershipState("follower", 4, "b"))
+    cluster.node.endpoint_status = None if reachable is None else {"backend": {"reachable": reachable}}
+    assert cluster.mastership.client_gate() == (None if reachable else Mentions("MetaService", "b"))
 
 
 @pytest.fixture

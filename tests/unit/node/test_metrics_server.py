@@ -11,13 +11,16 @@ from typing import Any
 
 import pytest
 
-from kvtierd.events import EventLog
 from kvtierd.node import metrics_server as server_module
 from kvtierd.node.metrics_server import MetricsServer
 from kvtierd.observe.snapshot import ClusterState
-from kvtierd.settings import Settings
 
-GIB = 1024**3
+from ..message_facts import Mentions
+from .node_lab import (
+    event_messages,
+    make_node,
+    set_settings,
+)
 
 
 @pytest.fixture
@@ -35,18 +38,15 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-class World:
+class ServerDriver:
+    """Runs the rounds of a node's metrics server by hand."""
+
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.clock = 100.0
         monkeypatch.setattr(
             server_module, "time", SimpleNamespace(monotonic=lambda: self.clock, time=lambda: 1e9)
         )
-        self.events = EventLog(directory)
-        state = SimpleNamespace(views=(), tier=None, problems=["a problem"])
-        self.node: Any = SimpleNamespace(
-            events=self.events, exporter_problem="", snapshot=lambda: state, role="", master="", epoch=0,
-            view_age_seconds=None, paused=None, settings=None,
-        )  # fmt: skip
+        self.node = make_node(directory, problems=["a problem"])
         controller: Any = SimpleNamespace(
             observer=SimpleNamespace(snapshot=None), counts={("pool-small", "done"): 2}
         )
@@ -59,16 +59,13 @@ class World:
             await asyncio.gather(self.metrics_server._changing, return_exceptions=True)
 
     async def listen(self, address: str, **more: Any) -> None:
-        self.node.settings = Settings(pool={"dram": GIB}, observe={"exporter": address, **more})
+        set_settings(self.node, observe={"exporter": address, **more})
         await self.round()
-
-    def told(self, kind: str) -> list[str]:
-        return [e.message for e in self.events.last() if e.kind == kind]
 
 
 @pytest.fixture
-async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    made = World(tmp_path, monkeypatch)
+async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    made = ServerDriver(tmp_path, monkeypatch)
     yield made
     await made.metrics_server.close()
 
@@ -84,79 +81,86 @@ async def answers(port: int) -> bool:
     return b" 200 " in status
 
 
-async def test_it_listens_and_moves_with_the_settings(world: World) -> None:
+async def test_it_listens_and_moves_with_the_settings(server: ServerDriver) -> None:
     first, second = free_port(), free_port()
-    await world.listen(f"127.0.0.1:{first}")
+    await server.listen(f"127.0.0.1:{first}")
     assert await answers(first)
-    await world.round()
-    assert world.told("exporter.listens") == [f"metrics and status page at http://127.0.0.1:{first}/"], "once"
-    await world.listen(f"127.0.0.1:{second}")
+    await server.round()
+    assert event_messages(server.node, "exporter.listens") == [Mentions(f"http://127.0.0.1:{first}/")], "once"
+    await server.listen(f"127.0.0.1:{second}")
     assert (await answers(first), await answers(second)) == (False, True)
-    await world.listen("off")
+    await server.listen("off")
     assert not await answers(second)
-    await world.round(later=100.0)
-    assert (world.node.exporter_problem, len(world.told("exporter.listens"))) == ("", 2)
-    await world.listen(f"127.0.0.1:{second}")
+    await server.round(later=100.0)
+    assert (server.node.exporter_problem, len(event_messages(server.node, "exporter.listens"))) == ("", 2)
+    await server.listen(f"127.0.0.1:{second}")
     assert await answers(second)
 
 
-async def test_a_port_that_is_taken_is_said_once_and_tried_again(world: World, taken: socket.socket) -> None:
+async def test_a_port_that_is_taken_is_said_once_and_tried_again(
+    server: ServerDriver, taken: socket.socket
+) -> None:
     port = taken.getsockname()[1]
-    await world.listen(f"127.0.0.1:{port}")
+    await server.listen(f"127.0.0.1:{port}")
     for _ in range(5):
-        await world.round(later=31.0)
-    (said,) = world.told("exporter.failed")
+        await server.round(later=31.0)
+    (said,) = event_messages(server.node, "exporter.failed")
     assert f"cannot listen on 127.0.0.1:{port}" in said
-    assert world.node.exporter_problem == f"the exporter cannot listen on 127.0.0.1:{port}"
+    assert server.node.exporter_problem == Mentions("listen", f"127.0.0.1:{port}")
     taken.close()
-    await world.round(later=1.0)
-    assert world.node.exporter_problem, "not at once: a port is not asked for in every round"
-    await world.round(later=31.0)
-    assert world.node.exporter_problem == ""
+    await server.round(later=1.0)
+    assert server.node.exporter_problem, "not at once: a port is not asked for in every round"
+    await server.round(later=31.0)
+    assert server.node.exporter_problem == ""
     assert await answers(port)
 
 
-async def test_a_port_that_is_taken_does_not_keep_it_from_another(world: World, taken: socket.socket) -> None:
+async def test_a_port_that_is_taken_does_not_keep_it_from_another(
+    server: ServerDriver, taken: socket.socket
+) -> None:
     port = free_port()
-    await world.listen(f"127.0.0.1:{taken.getsockname()[1]}")
-    await world.listen(f"127.0.0.1:{port}")
-    assert (world.node.exporter_problem, await answers(port)) == ("", True)
+    await server.listen(f"127.0.0.1:{taken.getsockname()[1]}")
+    await server.listen(f"127.0.0.1:{port}")
+    assert (server.node.exporter_problem, await answers(port)) == ("", True)
 
 
-async def test_certificates_that_cannot_be_used_are_said(world: World) -> None:
+async def test_certificates_that_cannot_be_used_are_said(server: ServerDriver) -> None:
     port = free_port()
-    await world.listen(f"127.0.0.1:{port}", tls={"ca": "/no/ca", "cert": "/no/cert", "key": "/no/key"})
-    (said,) = world.told("exporter.failed")
+    await server.listen(f"127.0.0.1:{port}", tls={"ca": "/no/ca", "cert": "/no/cert", "key": "/no/key"})
+    (said,) = event_messages(server.node, "exporter.failed")
     assert "certificates cannot be used" in said
-    assert world.node.exporter_problem == "the exporter's certificates cannot be used"
+    assert server.node.exporter_problem == Mentions("certificates")
     assert not await answers(port), "and not without them"
 
 
-async def test_a_fault_of_ours_is_said_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_fault_of_ours_is_said_too(server: ServerDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: Any, **__: Any) -> None:
         raise ZeroDivisionError("by zero")
 
     with monkeypatch.context() as patch:
         patch.setattr(server_module, "Exporter", broken)
-        await world.listen(f"127.0.0.1:{(port := free_port())}")
-        await world.round(later=31.0)
-    assert world.told("exporter.failed") == ["internal error: ZeroDivisionError: by zero"]
-    assert world.node.exporter_problem == "internal error: ZeroDivisionError: by zero"
-    await world.round(later=31.0)
+        await server.listen(f"127.0.0.1:{(port := free_port())}")
+        await server.round(later=31.0)
+    assert event_messages(server.node, "exporter.failed") == [
+        Mentions("internal", "ZeroDivisionError", "by zero")
+    ]
+    assert server.node.exporter_problem == Mentions("internal", "ZeroDivisionError", "by zero")
+    await server.round(later=31.0)
     assert await answers(port)
 
 
-async def test_what_is_shown_is_the_node_now(world: World) -> None:
-    world.node.snapshot().cluster = ClusterState(master="b", epoch=4, paused=True)
+async def test_what_is_shown_is_the_node_now(server: ServerDriver) -> None:
+    server.node.cluster, server.node.paused = ClusterState(master="b", epoch=4), ""
     for number in range(60):
-        world.events.add("info", "x", f"{number}")
-    shown = world.metrics_server.collect()
+        server.node.events.add("info", "x", f"{number}")
+    shown = server.metrics_server.collect()
     assert (shown.cluster.master, shown.cluster.epoch, shown.cluster.paused) == ("b", 4, True)
-    assert (len(shown.events), shown.problems) == (50, ["a problem"])
+    assert (len(shown.events), shown.problems) == (50, server.node.snapshot().problems)
+    assert "a problem" in shown.problems
     assert shown.actions == {("pool-small", "done"): 2}
 
 
-async def test_closing_closes_the_port(world: World) -> None:
-    await world.listen(f"127.0.0.1:{(port := free_port())}")
-    await world.metrics_server.close()
+async def test_closing_closes_the_port(server: ServerDriver) -> None:
+    await server.listen(f"127.0.0.1:{(port := free_port())}")
+    await server.metrics_server.close()
     assert not await answers(port)

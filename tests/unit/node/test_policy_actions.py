@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +14,18 @@ from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.policy import actions as actions_module
 from kvtierd.node.policy.actions import NodeActions
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
+from kvtierd.plan.model import PoolPlan
+from kvtierd.provision.carry_out import HugepageState
+
+from ..act.act_lab import use_loop_clock
+from ..message_facts import raises_code
+from .node_lab import (
+    change_plan,
+    make_node,
+    unit_spec,
+)
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 GIB = 1024**3
 UNIT = "kvtier-pool-added-1"
@@ -21,25 +34,14 @@ KEPT = Adjustments(
 )
 
 
-class World:
-    """A node, an applier, the verbs and a network that write down what they are asked for."""
+class FakeServices:
+    """The applier, verbs and network that a node's ``actions`` call; they record the calls."""
 
-    def __init__(self) -> None:
-        self.calls: list[tuple[Any, ...]] = []
-        self.views: dict[str, Any] = {}
-        self.units = {UNIT, "kvtier-pool-added-11", "kvtier-pool-0"}
-        self.node: Any = SimpleNamespace(
-            plan=SimpleNamespace(
-                node="a", unit=lambda u: u if u in self.units else None,
-                pool=SimpleNamespace(dram_bytes_per_provider=8 * GIB),
-            ),
-            adjusted=KEPT, hugepages=SimpleNamespace(problem=""), view=self.views.get,
-            events=SimpleNamespace(add=lambda *a, **k: self.calls.append(("event", *a))),
-            supervisor=SimpleNamespace(
-                wake=lambda: self.calls.append(("poke",)),
-                request_stop=lambda unit, persist: self.calls.append(("stop", unit, persist)),
-            ),
-        )  # fmt: skip
+    def __init__(self, directory: Path) -> None:
+        self.node = make_node(directory, adjusted=KEPT)
+        self.calls = self.node.supervisor.calls
+        units = tuple(map(unit_spec, (UNIT, "kvtier-pool-added-11", "kvtier-pool-0")))
+        change_plan(self.node, units=units, pool=PoolPlan(dram_bytes_per_provider=8 * GIB))
         self.go_on = asyncio.Event()
         self.go_on.set()
         self.actions = NodeActions(
@@ -72,102 +74,105 @@ class World:
         )  # fmt: skip
 
     def view(self, state: str, pid: int | None = None, instance: str | None = "1") -> None:
-        self.views[UNIT] = SimpleNamespace(state=state, pid=pid, instance=instance, reason="so it is")
+        self.node.supervisor.show(UNIT, state, instance, pid, "so it is")
 
 
 @pytest.fixture
-async def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr(actions_module, "POLL_SECONDS", 0.005)
-    return World()
+async def services(tmp_path: Path) -> FakeServices:
+    return FakeServices(tmp_path)
 
 
-async def test_what_it_says_of_the_node(world: World) -> None:
-    actions = world.actions
+async def test_what_it_says_of_the_node(services: FakeServices) -> None:
+    actions = services.actions
     assert (actions.node, actions.adjustments(), actions.shortage(), actions.snapshot()) == (
         "a",
         KEPT,
         "",
         None,
     )
-    world.node.hugepages.problem = "asked 512, got 3\nnode 0: 1\nnode 1: 2"
+    services.node.hugepages = HugepageState(problem="asked 512, got 3\nnode 0: 1\nnode 1: 2")
     assert actions.shortage() == "asked 512, got 3"
     assert actions.planned_bytes(UNIT) == 2 * GIB
     assert actions.planned_bytes("kvtier-pool-added-11") == 8 * GIB, "no rank brings more than the plan says"
     assert actions.planned_bytes("kvtier-pool-0") is None, "it was not added"
-    world.units.clear()
+    change_plan(services.node, units=())
     assert actions.planned_bytes(UNIT) is None, "the plan has left it out"
-    world.node.plan = None
+    services.node.plan = None
     assert (actions.node, actions.planned_bytes(UNIT)) == ("", None)
 
 
-async def test_a_unit_s_run_counts_only_while_it_runs(world: World) -> None:
-    assert world.actions.unit(UNIT) is None
-    world.view("ready", pid=7)
-    assert world.actions.unit(UNIT) == UnitCondition("ready", "1", "so it is")
-    world.view("stopped")
-    assert world.actions.unit(UNIT) == UnitCondition("stopped", None, "so it is")
+async def test_a_unit_s_run_counts_only_while_it_runs(services: FakeServices) -> None:
+    assert services.actions.unit(UNIT) is None
+    services.view("ready", pid=7)
+    assert services.actions.unit(UNIT) == UnitCondition("ready", "1", "so it is")
+    services.view("stopped")
+    assert services.actions.unit(UNIT) == UnitCondition("stopped", None, "so it is")
 
 
-async def test_a_plan_that_is_being_taken_over_is_taken_over_whole(world: World) -> None:
-    world.go_on.clear()
-    adjusting = asyncio.ensure_future(world.actions.adjust(lambda _: NO_ADJUSTMENTS))
+async def test_a_plan_that_is_being_taken_over_is_taken_over_whole(services: FakeServices) -> None:
+    services.go_on.clear()
+    adjusting = asyncio.ensure_future(services.actions.adjust(lambda _: NO_ADJUSTMENTS))
     await asyncio.sleep(0)
     adjusting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await adjusting
-    world.go_on.set()
+    services.go_on.set()
     await asyncio.sleep(0.01)
-    assert world.node.adjusted == NO_ADJUSTMENTS
-    await world.actions.adjust(lambda _: KEPT)
-    assert world.calls[-1] == ("poke",)
+    assert services.node.adjusted == NO_ADJUSTMENTS
+    wakes = services.node.supervisor.wakes
+    await services.actions.adjust(lambda _: KEPT)
+    assert services.node.supervisor.wakes == wakes + 1
 
 
-async def test_a_stop_waits_until_it_has_ended_and_is_not_the_operator_s(world: World) -> None:
-    world.view("ready", pid=7)
-    stopping = asyncio.ensure_future(world.actions.stop_unit(UNIT))
+async def test_a_stop_waits_until_it_has_ended_and_is_not_the_operator_s(services: FakeServices) -> None:
+    services.view("ready", pid=7)
+    stopping = asyncio.ensure_future(services.actions.stop_unit(UNIT))
     await asyncio.sleep(0.02)
-    assert world.calls == [("stop", UNIT, False)]
-    world.view("stopping")
+    assert services.calls == [("stop", UNIT, False)]
+    services.view("stopping")
     await asyncio.sleep(0.02)
     assert not stopping.done()
-    world.view("stopped")
+    services.view("stopped")
     await stopping
 
 
-async def test_a_stop_that_does_not_end_is_given_up(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(actions_module, "STOP_SECONDS", 0.02)
-    world.view("stopping", pid=7)
-    with pytest.raises(UnitError, match="did not stop within") as raised:
-        await world.actions.stop_unit(UNIT)
-    assert raised.value.stable_code == "unit.stop-late"
+async def test_a_stop_that_does_not_end_is_given_up(
+    services: FakeServices, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_loop_clock(monkeypatch, actions_module)
+    services.view("stopping", pid=7)
+    with raises_code(UnitError, "unit.stop-late", UNIT):
+        await services.actions.stop_unit(UNIT)
 
 
-async def test_l3_and_purge(world: World) -> None:
-    assert await world.actions.switch_l3("kvtier-engine-e", on=False) == "as it is"
-    assert world.calls == [("l3", "kvtier-engine-e", False, actions_module.L3_WAIT_SECONDS, "the policy")]
-    assert await world.actions.purge() == 2.5
-    assert world.calls[-1] == ("purge", "the policy")
+async def test_l3_and_purge(services: FakeServices) -> None:
+    assert await services.actions.switch_l3("kvtier-engine-e", on=False) == "as it is"
+    assert services.calls == [("l3", "kvtier-engine-e", False, actions_module.L3_WAIT_SECONDS, "the policy")]
+    assert await services.actions.purge() == 2.5
+    assert services.calls[-1] == ("purge", "the policy")
 
 
-async def test_only_the_master_has_holders_changed_elsewhere(world: World) -> None:
-    world.join(is_master=False)
-    with pytest.raises(ActionError, match="not the master any more"):
-        await world.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB)
-    world.join()
-    with pytest.raises(ClusterError, match="c is no other node of this cluster"):
-        await world.actions.change_remote_holder("c", "add-1", "why", add_bytes=GIB)
-    assert world.calls == []
-    assert await world.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
-    (name, epoch, token, reason, seconds, more) = world.calls[-1]
+async def test_only_the_master_has_holders_changed_elsewhere(services: FakeServices) -> None:
+    services.join(is_master=False)
+    with raises_code(ActionError, "act.not-master"):
+        await services.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB)
+    services.join()
+    with raises_code(ClusterError, "cluster.no-such-node", "c"):
+        await services.actions.change_remote_holder("c", "add-1", "why", add_bytes=GIB)
+    assert services.calls == []
+    assert await services.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
+    (name, epoch, token, reason, seconds, more) = services.calls[-1]
     assert (name, epoch, reason, seconds) == ("b", 4, "why", actions_module.REMOTE_SECONDS)
     assert more == {"add_bytes": GIB, "remove_unit": ""}
     assert token.startswith("4-")
     assert token.endswith("-add-1")
 
 
-async def test_a_daemon_that_counts_anew_does_not_repeat_an_earlier_one_s_tokens(world: World) -> None:
+async def test_a_daemon_that_counts_anew_does_not_repeat_an_earlier_one_s_tokens(
+    services: FakeServices,
+) -> None:
     tokens = set()
-    for one in (world, World()):
+    for one in (services, FakeServices(services.node.state)):
         one.join()
         for _ in range(2):
             await one.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB)

@@ -14,7 +14,10 @@ from kvtierd.cluster.leadership import PoolRank
 from kvtierd.node.clients import find_clients
 from kvtierd.node.recovery import ClientWatcher, meta_service_state
 
-from .node_lab import event_kinds, make_node
+from .node_lab import (
+    event_kinds,
+    make_node,
+)
 
 PARENT = """
 import subprocess, sys, time
@@ -62,7 +65,7 @@ async def test_a_client_is_its_unit_s_process_with_its_children(tmp_path, family
     }
     node.endpoint_status = {"clients": [row(parent, joined=False, back=False)]}
     assert (await find_clients(node, node.plan))["engine-e"].linked is None
-    node.detached.off.add("engine-e")
+    node.detached.mark("engine-e", "1")
     assert await find_clients(node, node.plan) == {}
 
 

@@ -2,22 +2,21 @@
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
-from kvtierd.events import EventLog
 from kvtierd.node import apply as applier
 from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
-from kvtierd.node.state import Node
-from kvtierd.plugins import load_plugins
 from kvtierd.provision import host_plan
 from kvtierd.provision.assembly import read_inventory
 from kvtierd.provision.carry_out import HugepageState, last_plan
-from kvtierd.settings import load_settings
+
+from .node_lab import (
+    node_from_file,
+)
 
 RECORDED = Path(__file__).parents[2] / "fixtures/inventory"
 WHOLE = read_inventory(RECORDED / "a2-8cards.json")
@@ -28,7 +27,7 @@ GIB = 1 << 30
 class Host:
     def __init__(self, directory):
         self.file = directory / "kvtierd.toml"
-        self.now, self.devices, self.views, self.started = 0.0, frozenset(), [], []
+        self.now, self.devices = 0.0, frozenset()
         self.write()
 
     def write(self, dram="64GiB", series="auto"):
@@ -39,16 +38,8 @@ class Host:
 
     async def boot(self, inventory, *, cold=True):
         self.inventory, self.asked_at, self.reserved = inventory, [], []
-        settings = load_settings(self.file)
-        supervisor = SimpleNamespace(
-            views=lambda: self.views,
-            running_digests=dict,
-            wake=lambda: None,
-            request_start=self.started.append,
-        )
-        events = EventLog(Path(settings.paths.state))
-        self.node = Node(self.file, settings, load_plugins(), events, None, supervisor, None, None, None)
-        self.node.plan = last_plan(settings, pytest.fail)
+        self.node = node_from_file(self.file)
+        self.node.plan = last_plan(self.node.settings, pytest.fail)
         self.applier = applier.SettingsApplier(self.node)
         self.replanner = Replanner(
             self.node, self.applier, lambda: None, devices=lambda: self.devices, now=lambda: self.now
@@ -126,9 +117,10 @@ async def test_starts_wait_for_the_cards_of_the_last_plan_but_not_for_ever(host)
     await host.wait(CARD_WAIT_SECONDS)
     assert host.replanner.why_wait() is None
     assert len(host.reserved) == 1, "a retry that finds nothing new changes nothing"
-    host.inventory, host.views = WHOLE, [SimpleNamespace(id="kvtier-pool-0", state="failed", pid=None)]
+    host.inventory = WHOLE
+    host.node.supervisor.show("kvtier-pool-0", "failed", pid=None)
     await host.wait(300)
-    assert host.started == ["kvtier-pool-0"]
+    assert host.node.supervisor.calls == [("start", "kvtier-pool-0")]
 
 
 async def test_a_silent_npu_smi_holds_nothing_back_on_a_running_node(host):

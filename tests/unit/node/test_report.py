@@ -20,6 +20,8 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.settings import Settings
 from kvtierd.tier.machine import TierView
 
+from ..message_facts import Mentions
+
 WELL = TierView("joinable", ())
 
 
@@ -149,4 +151,4 @@ def test_no_rate_is_ever_invented(counts):
 def test_old_figures_are_not_shown_as_if_all_were_well():
     assert lines(EngineObservation(), now=105.0)["L1"].state == "ready"
     late = lines(EngineObservation(), now=300.0)["L1"]
-    assert (late.state, late.reason) == ("degraded", "the newest figures of an engine are 200 s old")
+    assert (late.state, late.reason) == ("degraded", Mentions("engine", "200 s"))

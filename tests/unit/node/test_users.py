@@ -21,6 +21,7 @@ from kvtierd.events import EventLog
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
@@ -31,7 +32,7 @@ from kvtierd.settings import Settings
 from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import TierMachine
 
-from .test_apply import World
+from .test_apply import emulated_node, write_settings
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs units as other users")
 
@@ -140,8 +141,10 @@ async def test_a_plan_of_other_users_units(place: Path, monkeypatch: pytest.Monk
     python = interpreter(place)
     for name in ("ca", "cert", "key", "libssl.so.3", "libcrypto.so.3"):
         (place / name).write_text(name)
-    world = World(place, monkeypatch)
-    world.say(
+    node = emulated_node(place, monkeypatch)
+    applier = SettingsApplier(node)
+    write_settings(
+        node.settings_file,
         high=90,
         more=f'[meta]\nuser = "{USER}"\npython = "{python}"\nversion = "1.3.0"\nendpoint = "direct"\ntls = true\n'
         f'openssl = "{place}"\n[cluster.tls]\nca = "{place}/ca"\ncert = "{place}/cert"\nkey = "{place}/key"\n'
@@ -151,7 +154,7 @@ async def test_a_plan_of_other_users_units(place: Path, monkeypatch: pytest.Monk
     writes.on = True
     try:
         for _ in range(2):
-            await world.applier.reload(False)
+            await applier.reload(False)
     finally:
         writes.on = False
     assert writes.seen > 10
@@ -331,9 +334,10 @@ async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> Non
 
 
 async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(place, monkeypatch)
-    world.say(high=90, more=f'[meta]\nuser = "{USER}"\n')
-    await world.applier.reload(False)
+    node = emulated_node(place, monkeypatch)
+    applier = SettingsApplier(node)
+    write_settings(node.settings_file, high=90, more=f'[meta]\nuser = "{USER}"\n')
+    await applier.reload(False)
     seen = []
 
     async def run(*_: object, user: str | None, **__: object) -> object:
@@ -341,8 +345,8 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
         return SimpleNamespace(timed_out=False, ok=True)
 
     monkeypatch.setattr("kvtierd.tier.keeper.SystemRunner", lambda: SimpleNamespace(run=run))
-    assert world.node.keeper is not None
-    await world.node.keeper.purge()
+    assert node.keeper is not None
+    await node.keeper.purge()
     assert seen == [USER]
 
 

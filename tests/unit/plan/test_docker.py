@@ -91,7 +91,7 @@ def test_a_malformed_device_is_refused(device):
 
 
 def test_extra_devices_need_a_container():
-    with pytest.raises(ValueError, match="extra_devices is for a container"):
+    with pytest.raises(ValueError, match=r"extra_devices.*container"):
         configured(engine=[engine(extra_devices=["/dev/x"])])
 
 

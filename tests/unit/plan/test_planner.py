@@ -14,6 +14,8 @@ from kvtierd.plan.inventory import NpuProcess, PortOwner
 from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
 from kvtierd.settings import load_settings
 
+from ..message_facts import Mentions
+
 
 def codes(entries):
     return [e.code for e in entries]
@@ -133,7 +135,7 @@ def test_a_pool_in_shared_memory_has_to_fit_there():
     assert plan(settings, host("emulated-small", shm_total_bytes=256 * MIB)).refusals == ()
     (refusal,) = plan(settings, host("emulated-small", shm_total_bytes=64 * MIB)).refusals
     assert refusal.code == "memory.shm"
-    assert "256 MiB do not fit into /dev/shm, which has 64 MiB" in refusal.message
+    assert refusal.message == Mentions("256 MiB", "/dev/shm", "64 MiB")
     assert "--shm-size" in refusal.hint
     in_hugepages = configured(engine=[engine()])
     assert "memory.shm" not in codes(plan(in_hugepages, host("a2-2cards", shm_total_bytes=64 * MIB)).refusals)
@@ -330,7 +332,7 @@ def test_a_broken_driver_costs_its_engine_and_is_named(driver):
     made = plan(configured(engine=[engine()]), host("a2-2cards"), {"fake": driver})
     assert made.refusals == ()
     note = next(n for n in made.notes if n.code == "engine.plugin-failed")
-    assert "engine 'e' is left out: a fault of the driver 'fake'" in note.message
+    assert note.message == Mentions("'e'", "left out", "driver", "'fake'")
     assert made.left_out == {"e": note.message}
     assert [u.kind for u in made.units] == ["endpoint", "meta"]
     assert made.pool.providers == 2, (

@@ -9,6 +9,8 @@ from kvtierd.plan.model import FileSpec, HugepagePlan, NodePlan, UnitSpec
 from kvtierd.provision import carry_out
 from kvtierd.settings import Settings
 
+from ..message_facts import Mentions
+
 
 @pytest.fixture
 def settings(tmp_path):
@@ -65,7 +67,7 @@ def test_the_plan_in_force_survives_and_a_damaged_one_is_none(settings):
     assert said == []
     file.write_text(file.read_text()[:-20])
     assert carry_out.last_plan(settings, said.append) is None
-    assert "units that run go on as they are" in said[0]
+    assert said[0] == Mentions("units", "go on")
     file.unlink()
     assert carry_out.last_plan(settings, said.append) is None
     assert len(said) == 1

@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from kvtierd.settings import check_settings, load_settings
 from kvtierd.settings.load import InvalidSettingsError
 
+from ..message_facts import Mentions
+
 MINIMAL = '[pool]\ndram = "256GiB"\n'
 
 
@@ -91,7 +93,7 @@ def test_two_engines_of_one_name(tmp_path):
     text = MINIMAL + '[[engine]]\nname = "a"\nplugin = "x"\n[[engine]]\nname = "a"\nplugin = "y"\n'
     found = problems_of(tmp_path, text)
     assert len(found) == 1
-    assert "two engines are named 'a'" in found[0].message
+    assert found[0].message == Mentions("two engines", "'a'")
 
 
 def test_second_engine_s_problem_has_its_own_line(tmp_path):

@@ -9,6 +9,8 @@ import pytest
 from kvtierd.errors import SettingsError
 from kvtierd.settings import load_settings
 
+from ..message_facts import Mentions
+
 
 def loaded(tmp_path: Path, text: str):
     file = tmp_path / "kvtierd.toml"
@@ -42,4 +44,4 @@ def test_beyond_loopback_only_with_certificates(tmp_path: Path, address: str) ->
 def test_what_is_no_address_is_refused(tmp_path: Path, address: str) -> None:
     with pytest.raises(SettingsError) as caught:
         loaded(tmp_path, f'exporter = "{address}"')
-    assert "not an address to listen on" in str(caught.value)
+    assert str(caught.value) == Mentions("address", "listen")

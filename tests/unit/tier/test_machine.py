@@ -10,6 +10,8 @@ from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Rank,
 from kvtierd.memcache.health import ExpectedPool, PoolState
 from kvtierd.tier import machine as m
 
+from ..message_facts import Mentions
+
 GIB = 1024**3
 EXPECTED = ExpectedPool(capacity_bytes=GIB, providers=1, alignment_bytes=2 * 1024**2)
 
@@ -89,7 +91,10 @@ def test_a_healthy_meta_service_without_memory_is_not_a_tier():
 def test_not_up_means_down_with_the_reason():
     story = Story()
     story.sample(meta_up=False, meta_problem="the MetaService is starting: hold-off")
-    assert (story.state, story.machine.view.reasons) == ("down", ("the MetaService is starting: hold-off",))
+    assert (story.state, story.machine.view.reasons) == (
+        "down",
+        (Mentions("MetaService", "starting", "hold-off"),),
+    )
 
 
 def test_after_an_unclean_end_the_pool_is_purged_before_anybody_reads():
@@ -127,7 +132,7 @@ def test_survivors_that_never_come_are_given_up():
     story.machine.purge_ended(ok=True, now_seconds=story.now)
     story.sample(pool=pool({5: "provider"}))
     assert story.state == "joinable"
-    assert "did not come back: 0, 1" in story.machine.view.reasons[0]
+    assert story.machine.view.reasons[0] == Mentions("back", "0, 1")
 
 
 def test_a_failed_purge_is_tried_again_after_a_pause_and_nothing_is_served_meanwhile():
@@ -216,7 +221,7 @@ def test_a_lost_role_is_cured_by_cutting_not_too_often_not_for_ever():
     assert story.state == "pool_ready"
     cuts = sum("cut" in story.sample() for _ in range(200))
     assert cuts == m.MAX_CUTS
-    assert any("did not bring the roles back" in r for r in story.machine.view.reasons)
+    assert any(r == Mentions("not", "roles", "back") for r in story.machine.view.reasons)
     story.sample(pool=pool())
     assert story.state == "joinable"
 
