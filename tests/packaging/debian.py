@@ -47,8 +47,8 @@ exec chroot . "$@"
 
 
 def commands(mark: str) -> list[str]:
-    """What root types in one example of docs/install.md: the one behind the comment with this mark."""
-    text = (ROOT / "docs/install.md").read_text()
+    """What root types in one example of the manual: the one behind the comment with this mark."""
+    text = (ROOT / "docs/install.md").read_text() + (ROOT / "docs/containers.md").read_text()
     block = re.search(rf"<!-- tested: {mark} -->\n```console\n(.*?)```", text, re.DOTALL)
     assert block is not None, mark
     lines = block[1].replace("\\\n", " ").splitlines()

@@ -1,4 +1,4 @@
-"""kvtierd in a container without systemd, started by the command in docs/install.md."""
+"""kvtierd in a container without systemd, started by the command in docs/containers.md."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def fresh(rootfs: Path) -> Path:
 
 
 def documented(host: Path, pool: str = "", **changes: Any) -> Run:
-    """The command in docs/install.md, with settings for the emulation in its volumes below ``host``."""
+    """The command in docs/containers.md, with settings for the emulation in its volumes below ``host``."""
     command, status_command = commands("container")
     assert status_command == "docker exec kvtierd kvtierctl status"
     for directory in ("etc/kvtierd", "var/lib/kvtierd", "var/log/kvtierd"):

@@ -19,7 +19,7 @@ def blocks(file):
 
 
 def test_the_install_section_is_what_the_test_does():
-    documented = blocks("docs/install.md")
+    documented = blocks("docs/install.md") | blocks("docs/containers.md")
     assert documented.keys() == set(TESTED_IN)
     assert blocks("README.md") == {"install": documented["install"]}
     for mark, file in TESTED_IN.items():
@@ -34,4 +34,4 @@ def test_directories_of_plugins_are_those_of_the_interpreter():
 
 
 def test_the_exposure_told_is_the_one_tested():
-    assert "says 3.4" in (ROOT / "docs/install.md").read_text()
+    assert "says 3.4" in (ROOT / "docs/security.md").read_text()

@@ -1,0 +1,95 @@
+"""The manual's links resolve, its kvtierctl commands exist, and the quick start's settings give a plan."""
+
+import re
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import pytest
+from markdown_it import MarkdownIt
+from typer.main import get_command
+from typer.testing import CliRunner
+
+from kvtierd.cli.app import app
+
+ROOT = Path(__file__).parents[2]
+PATTERNS = ("*.md", "docs/**/*.md", "plugins/*/*.md", "tests/**/*.md")
+PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
+KVTIERCTL = get_command(app)
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+
+
+def tokens(text):
+    return [t for block in MarkdownIt().enable("table").parse(text) for t in (block, *(block.children or ()))]
+
+
+def links(text):
+    return [t.attrs.get("href") or t.attrs["src"] for t in tokens(text) if t.type in {"link_open", "image"}]
+
+
+def anchors(page):
+    text = re.sub(r"(?s)```.*?```", "", page.read_text())
+    slugs = {re.sub(r"[^\w -]", "", h.lower()).replace(" ", "-") for h in re.findall(r"(?m)^#+ (.*)", text)}
+    return slugs | set(re.findall(r'<a (?:id|name)="([^"]+)"', text))
+
+
+def resolves(page, link):
+    url = urlsplit(link)
+    target = page.parent / unquote(url.path) if url.path else page
+    return bool(url.scheme) or (target.exists() and (not url.fragment or url.fragment in anchors(target)))
+
+
+def unknown_word(line):
+    """The first verb or flag that kvtierctl lacks. Values are not checked: pages use placeholders."""
+    command, words = KVTIERCTL, iter(line.split(" -- ")[0].split())
+    for word in words:
+        if word.startswith("-") and word not in {"-", "-h", "--help"}:
+            options = {name: p for p in command.params for name in (*p.opts, *p.secondary_opts)}
+            option = options.get(word.partition("=")[0])
+            if option is None:
+                return word
+            if not option.is_flag and "=" not in word:
+                next(words, None)
+        elif hasattr(command, "commands") and word[0].islower():
+            if word not in command.commands:
+                return word
+            command = command.commands[word]
+        elif hasattr(command, "commands"):
+            break
+    return None
+
+
+@each_page
+def test_links_resolve(page):
+    assert [link for link in links(page.read_text()) if not resolves(page, link)] == []
+
+
+@each_page
+def test_commands_exist(page):
+    code = "\n".join(t.content for t in tokens(page.read_text()) if t.type in {"fence", "code_inline"})
+    lines = re.findall(r"\bkvtierctl ([^\n|;&#>)]*)", code.replace("\\\n", " "))
+    assert [line for line in lines if unknown_word(line)] == []
+
+
+def test_mistakes_are_found():
+    assert unknown_word("-s file statsu") == "statsu"
+    assert unknown_word("conf check FILE --all") == "--all"
+    assert not resolves(ROOT / "README.md", "docs/none.md")
+    assert not resolves(ROOT / "README.md", "docs/install.md#none")
+
+
+def test_the_readme_lists_every_page():
+    listed = links("\n".join(re.findall(r"(?m)^\|.*", (ROOT / "README.md").read_text())))
+    pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/*/README.md")}
+    assert pages - {ROOT / link for link in listed} == set()
+
+
+@pytest.mark.parametrize("host", ["a2-2cards", "a2-8cards"])
+def test_the_quick_start_plans_on_a2(host, tmp_path):
+    (block,) = (t.content for t in tokens((ROOT / "docs/quickstart.md").read_text()) if t.info == "toml")
+    settings = tmp_path / "kvtierd.toml"
+    settings.write_text(block)
+    inventory = ROOT / f"tests/fixtures/inventory/{host}.json"
+    done = CliRunner().invoke(app, ["plan", "--settings", str(settings), "--inventory", str(inventory)])
+    assert done.exit_code == 0, done.output
+    for word in ("/dev/davinci0", "vllm-memcache", "AscendStoreConnector", "VLLM_SERVER_DEV_MODE"):
+        assert word in done.output
