@@ -3,71 +3,48 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from kvtierd.checks import Check
 from kvtierd.doctor.registry import built_in
+from kvtierd.doctor.run import anchor
 
 HEAD = """# What doctor checks
 
 <!-- made by: make docs-checks -->
 
-`kvtierctl doctor` looks at this host, at the settings, and with `--conf FILE` at MemCache files written by hand; with a
-command line after `--` at an engine's arguments. It changes nothing, needs no daemon, and ends within ten seconds: what
-does not answer is `unknown`, with the reason. A check ends as
+`kvtierctl doctor` checks this host and its settings, hand-written MemCache files (`--conf FILE`) and an engine command
+(after `--`). It changes nothing, needs no daemon and finishes within ten seconds.
 
-| | |
+| Result | Meaning |
 |---|---|
-| `ok` | as it should be, or there is nothing here to look at |
-| `note` | worth knowing, nothing to fix |
-| `unknown` | it could not be found out, and why |
-| `warn` | it works now and will hurt |
-| `fail` | it does not work, or gives wrong results; exit status 1 |
+| `ok` | Passed, or does not apply to this host. Shown with `--all`. |
+| `note` | For information. |
+| `unknown` (`?`) | Could not be checked; the reason is given. |
+| `warn` | Works now, but is likely to cause trouble. |
+| `fail` | Does not work, or gives wrong results. The exit code is 1. |
 
-`--only GROUP` or `--only ID` chooses, `--fix-hints` adds what stands here, `--json` is for programs, `--root DIR` looks at
-a host that is only a directory, its commands recorded in `DIR/.commands`. Checks marked below are made by kvtierd before it
-starts a unit: while one fails, units of those kinds are not started, and `kvtierctl status` says why; what runs goes on.
-Plugins add checks of their own ([plugins.md](plugins.md)).
+`--fix-hints` explains why each finding matters and what to do; `--json` has both for every check. `--only` selects a check
+or a group (the part before the dot). `--root DIR` checks a recorded host, with command output from `DIR/.commands`.
+
+kvtierd also runs a check before it starts a unit of a kind listed under "Blocks". While the check fails, the unit is not
+started and `kvtierctl status` shows why. Running units are not affected. [Plugins](plugins.md) can add checks.
+
+| Check | Subject | Expected | Blocks |
+|---|---|---|---|
 """
 
 
 def page(checks: Sequence[Check]) -> str:
     """The whole page, in Markdown."""
-    return "\n".join([HEAD, *_contents(checks), *_groups(checks)])
+    return HEAD + "".join(map(_row, checks))
 
 
-def _contents(checks: Sequence[Check]) -> Iterator[str]:
-    yield "| check | what should be so |"
-    yield "|---|---|"
-    for check in checks:
-        yield f"| [`{check.id}`](#{check.id.replace('.', '')}) | {check.title} |"
-    yield ""
-
-
-def _groups(checks: Sequence[Check]) -> Iterator[str]:
-    group = ""
-    for check in checks:
-        if check.group != group:
-            group = check.group
-            yield f"## {group}"
-            yield ""
-        yield f"### {check.id}"
-        yield ""
-        yield f"**{check.title}.** {check.why}"
-        yield ""
-        yield f"Looks at: {_first_paragraph(check)}"
-        yield ""
-        yield f"To fix it: {check.fix}."
-        if check.blocks:
-            kinds = ", ".join(sorted(check.blocks))
-            yield ""
-            yield f"Before a start of: {kinds}."
-        yield ""
-
-
-def _first_paragraph(check: Check) -> str:
-    words = " ".join((check.examine.__doc__ or "").split("\n\n")[0].replace("``", "`").split())
-    return words[:1].lower() + words[1:] if not words[:2].isupper() else words
+def _row(check: Check) -> str:
+    """A check's row. "Expected" is the first paragraph of its docstring."""
+    expected = " ".join((check.examine.__doc__ or "").split("\n\n")[0].replace("``", "`").split())
+    blocks = ", ".join(sorted(check.blocks))
+    return f'| <a id="{anchor(check.id)}"></a>`{check.id}` | {check.title} | {expected} | {blocks} |\n'
 
 
 if __name__ == "__main__":

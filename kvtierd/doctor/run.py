@@ -53,7 +53,7 @@ class CheckResult:
 
 
 def anchor(check_id: str) -> str:
-    """The heading's name in the page of checks, as renderers of Markdown make it."""
+    """The anchor of the check's row in docs/checks.md."""
     return check_id.replace(".", "")
 
 

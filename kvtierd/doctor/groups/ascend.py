@@ -25,6 +25,11 @@ from kvtierd.plan.series import detect_series
 
 GROUP = Group("ascend")
 TOOLKIT_INFO: Final = "ascend_toolkit_install.info"
+INSTALL_CANN: Final = (
+    f"install Ascend-cann-toolkit for this architecture into {DEFAULT_HOME}, or link an existing one as"
+    f' {DEFAULT_HOME}/cann, then run kvtierctl reload; if CANN is only in your images, set runner = "docker"'
+    " and image under [meta] and each [[engine]], and version under [meta]"
+)
 
 
 def no_npus(context: CheckContext) -> str:
@@ -34,21 +39,21 @@ def no_npus(context: CheckContext) -> str:
         return "the series is emulated"
     marks = (INSTALL_INFO, f"{DEFAULT_HOME}/driver", "/dev/davinci_manager", "/dev/davinci0")
     if (settings is None or settings.node.series == "auto") and not any(view.exists(m) for m in marks):
-        return "there is no sign of an NPU"
+        return "no NPU was detected"
     return ""
 
 
 @GROUP.check(
     "driver",
-    title="The Ascend driver is where MemCache looks for it",
-    why="MemCache reads /etc/ascend_install.info, then driver/version.info in the directory named there, then Innerversion in"
-    ' that. Without any of them a rank ends with "the current version of ascend driver does not support mf!".',
+    title="Ascend driver location",
+    why="MemCache follows /etc/ascend_install.info to driver/version.info and reads Innerversion there. If any of"
+    ' these is missing, a rank exits with "the current version of ascend driver does not support mf!".',
     fix="install the driver again; in a container mount /etc/ascend_install.info and /usr/local/Ascend/driver",
     blocks=("pool", "engine"),
     unless=no_npus,
 )
 def driver(context: CheckContext) -> Outcome:
-    """As MemCache looks for it."""
+    """The driver is where MemCache looks for it."""
     view, found = context.view, find_ascend(context.view)
     about = [p for p in found.problems if "CANN" not in p]
     if about:
@@ -62,14 +67,14 @@ def driver(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "install",
-    title="The driver's installation is complete",
-    why="The installer writes down how far it came. An unfinished one, and one of another kind than the host (a virtual NPU's),"
-    " has a driver that loads and parts that are missing.",
+    title="Driver installation",
+    why="After an unfinished installation, or one in the wrong mode (virtual NPU), the driver loads but parts of it"
+    " are missing.",
     fix="install the driver again: Ascend-hdk-*-npu-driver_*.run --full --install-for-all, then reboot",
     unless=no_npus,
 )
 def install(context: CheckContext) -> Outcome:
-    """Driver_Install_Status, Driver_Install_Mode and the path in /etc/ascend_install.info."""
+    """/etc/ascend_install.info records a complete installation at an existing path."""
     values = _install_info(context)
     home, mode = values.get("Driver_Install_Path_Param", ""), values.get("Driver_Install_Mode", "")
     found = []
@@ -91,7 +96,7 @@ def install(context: CheckContext) -> Outcome:
         found.append(
             note(
                 f"the driver is in {home}: software that has {DEFAULT_HOME} built in does not find it",
-                f"ln -s {home}/driver {DEFAULT_HOME}/driver, where nothing is there yet",
+                f"ln -s {home}/driver {DEFAULT_HOME}/driver, unless that path exists",
             )
         )
     return worst(found, f"{mode or 'normal'}, {status or 'complete'}, in {home}")
@@ -99,14 +104,14 @@ def install(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "firmware",
-    title="The firmware is one that the driver works with",
-    why="Driver and firmware are upgraded one after the other. With a firmware outside the driver's range cards come up with"
-    " health Alarm, or are reset under load.",
+    title="Firmware version",
+    why="Driver and firmware are upgraded separately. With firmware outside the driver's range, cards report health"
+    " Alarm or reset under load.",
     fix="install the firmware of the driver's own release (Ascend-hdk-*-npu-firmware_*.run --upgrade), then reboot",
     unless=no_npus,
 )
 def firmware(context: CheckContext) -> Outcome:
-    """compatible_version_fw in driver/version.info against firmware/version.info."""
+    """The firmware is within the driver's ``compatible_version_fw``."""
     home = find_ascend(context.view).install.driver_home
     if home is None:
         raise CannotTellError("there is no driver")
@@ -127,14 +132,14 @@ def firmware(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "cann",
-    title="CANN for this machine is where MemCache looks for it",
-    why="MemCache loads libascendcl from ASCEND_HOME_PATH; without it a rank ends with -1. Up to 8.3 CANN is in"
-    " ascend-toolkit/latest, from 8.5 on in cann or cann-VERSION, each with a directory per machine type.",
-    fix="install Ascend-cann-toolkit for this machine type into /usr/local/Ascend",
+    title="CANN toolkit",
+    why="MemCache loads libascendcl from ASCEND_HOME_PATH; without it a rank fails with -1. CANN up to 8.3 is in"
+    " ascend-toolkit/latest, 8.5 and later in cann or cann-VERSION, with a subdirectory per architecture.",
+    fix=INSTALL_CANN,
     unless=no_npus,
 )
 def cann(context: CheckContext) -> Outcome:
-    """As kvtierd looks for it when it plans."""
+    """CANN for this architecture is installed, unless all units run in containers."""
     found = find_ascend(context.view)
     about = [p for p in found.problems if "CANN" in p]
     home, version = found.install.cann_home, found.install.cann_version
@@ -150,14 +155,14 @@ def cann(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "cann-driver",
-    title="CANN and the driver are of releases that go together",
+    title="CANN and driver compatibility",
     why="CANN lists the driver releases it was tested with. With an older one operators are missing at run time, in the"
     " middle of a request.",
     fix="install the driver that CANN's release notes name, or the CANN of the driver's release",
     unless=no_npus,
 )
 def cann_driver(context: CheckContext) -> Outcome:
-    """compatible_version of the toolkit against the driver's Innerversion."""
+    """The toolkit's ``compatible_version`` lists the installed driver."""
     found = find_ascend(context.view).install
     if found.cann_home is None or not found.driver_inner_version:
         raise CannotTellError("CANN or the driver's version is missing")
@@ -174,27 +179,31 @@ def cann_driver(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "home-path",
-    title="ASCEND_HOME_PATH of every process leads to a CANN",
-    why='A unit\'s environment is complete: nothing comes from a login shell. "Environment ASCEND_HOME_PATH is not set" is how a'
-    " rank without it ends; with the path of a CANN that was upgraded away it fails to load a library.",
-    fix="remove ASCEND_HOME_PATH from [engine.env]: kvtierd sets it to the CANN it finds",
+    title="ASCEND_HOME_PATH of units",
+    why='Units inherit nothing from a login shell. Without the variable a rank exits with "Environment'
+    ' ASCEND_HOME_PATH is not set"; with the path of a removed CANN it fails to load a library.',
+    fix=INSTALL_CANN,
     blocks=("pool",),
     unless=no_npus,
 )
 async def home_path(context: CheckContext) -> Outcome:
-    """The environment of planned pool holders and engines that run on the host."""
+    """It is set and exists for each pool holder and engine on the host."""
     plan = await context.plan()
     if plan is None:
         return absent("no valid settings")
+    installed = (await context.inventory()).ascend.cann_home
     found, homes = [], set()
     for unit in plan.units:
         if unit.kind not in {"pool", "engine"} or container_of(unit.argv):
             continue
         home = unit.env.get("ASCEND_HOME_PATH")
         if home is None:
-            found.append(fail(f"{unit.id} has no ASCEND_HOME_PATH"))
+            fix = f'set ASCEND_HOME_PATH = "{installed}" in [engine.env]' if installed else INSTALL_CANN
+            found.append(fail(f"{unit.id} has no ASCEND_HOME_PATH", fix))
         elif not context.view.exists(home):
-            found.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist"))
+            then = f"kvtierd then uses {installed}" if installed else INSTALL_CANN
+            fix = f"remove ASCEND_HOME_PATH from [engine.env]; {then}"
+            found.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist", fix))
         else:
             homes.add(home)
     if not found and not homes:
@@ -204,14 +213,14 @@ async def home_path(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "series",
-    title="The hardware is what the settings say",
-    why="The series decides protocol, alignment and hugepages. A plan for another one starts and then fails in the driver, or"
-    " moves KV over the slow way.",
-    fix='write [node] series as it is, or "auto"',
+    title="Hardware series",
+    why="The series determines protocol, alignment and hugepages. Units planned for another series fail in the driver"
+    " or use a slower transport.",
+    fix='set [node] series to the detected series, or to "auto"',
     unless=no_npus,
 )
 async def series(context: CheckContext) -> Outcome:
-    """[node] series against the chips' names. 300I A2 and 800I A2 carry the same chips."""
+    """``[node] series`` matches the chips (300I A2 and 800I A2 have the same)."""
     inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
@@ -232,15 +241,15 @@ async def series(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "protocol",
-    title="The pool's protocol is the one of this hardware",
-    why="A2 moves KV by device_rdma, A3 by device_sdma over its own fabric, 950 by device_urma or device_uboe. Others are refused"
-    " by the driver, or go through host memory and are slower than computing.",
-    fix='write [pool] protocol = "auto"',
+    title="Pool protocol",
+    why="A2 transfers KV with device_rdma, A3 with device_sdma, 950 with device_urma or device_uboe. Other protocols"
+    " are refused by the driver, or go through host memory and are slower than recomputing.",
+    fix='set [pool] protocol = "auto"',
     blocks=("pool", "engine"),
     unless=no_npus,
 )
 async def protocol(context: CheckContext) -> Outcome:
-    """[pool] protocol against what the chips can."""
+    """The hardware supports ``[pool] protocol``."""
     settings = context.settings
     if settings is None:
         return absent("no valid settings")
@@ -253,7 +262,7 @@ async def protocol(context: CheckContext) -> Outcome:
         return ok(f"{facts.protocol} on {real}")
     if wanted not in facts.protocols:
         return fail(f"{wanted} does not work on {real} (it has {', '.join(facts.protocols)})")
-    return note(f"{wanted} on {real}, where {facts.protocol} is what it is made for")
+    return note(f"{wanted} on {real}, where {facts.protocol} is the native protocol")
 
 
 def _install_info(context: CheckContext) -> dict[str, str]:

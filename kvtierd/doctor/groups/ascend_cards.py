@@ -38,14 +38,14 @@ _OF_NPUS: Final = re.compile(r"npu-smi|NPU")
 
 @GROUP.check(
     "npu-smi",
-    title="npu-smi answers, and its table can be read",
-    why="It is the only source for which dies there are, how much memory they have and who holds them. A hung one means a hung"
-    " driver: engines hang in the same call.",
-    fix="npu-smi info by hand; dmesg | grep -i -e davinci -e devmm; a driver that hangs needs a reboot",
+    title="npu-smi output",
+    why="npu-smi is the only source for the dies, their memory and the processes on them. If it hangs, the driver"
+    " hangs, and so will the engines.",
+    fix="run npu-smi info and dmesg | grep -i -e davinci -e devmm; a hung driver needs a reboot",
     unless=no_npus,
 )
 async def npu_smi(context: CheckContext) -> Outcome:
-    """Whether it answered in time, and with dies. What it says is checked elsewhere."""
+    """npu-smi answers in time and lists at least one die."""
     inventory = await context.inventory()
     problems = [p for p in inventory.problems if _OF_NPUS.search(p)]
     if inventory.npus:
@@ -61,14 +61,14 @@ async def npu_smi(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "health",
-    title="All dies are healthy",
-    why="A die with an alarm has lost memory pages, its link or its cooling: engines on it fail late, and those of other"
+    title="NPU health",
+    why="An alarm means a memory, link or cooling fault. An engine on that die fails later, and workers on other"
     " cards wait for it.",
     fix="npu-smi info -t health -i CARD names the error; reset the card or have it replaced",
     unless=no_npus,
 )
 async def health(context: CheckContext) -> Outcome:
-    """The health column."""
+    """npu-smi reports every die as OK."""
     inventory = await _with_npus(context)
     found = []
     for npu in inventory.npus:
@@ -78,33 +78,31 @@ async def health(context: CheckContext) -> Outcome:
         found.append(fail(detail) if npu.health.lower() == "critical" else warn(detail))
     silent = sum(npu.health is None for npu in inventory.npus)
     if silent == len(inventory.npus):
-        return unknown("npu-smi says nothing of their health")
+        return unknown("npu-smi reports no health status")
     return worst(found, f"{len(inventory.npus) - silent} dies OK")
 
 
 @GROUP.check(
     "hbm",
-    title="The cards' memory is held by processes that exist",
-    why='An engine takes its share of the whole card, and ends with "Available memory: 0" after minutes of loading when'
-    " somebody else has it. Memory without an owner is held by a worker whose engine was killed, or by a container's process.",
-    fix="kvtierctl doctor --only engine names left-over workers; fuser -v /dev/davinci* names the others; npu-smi set -t reset"
-    " -i CARD when nobody is left",
+    title="NPU memory in use",
+    why='If another process holds the memory, an engine exits with "Available memory: 0" after minutes of loading.'
+    " Memory without a listed owner belongs to an orphaned worker or to a process in a container.",
+    fix="kvtierctl doctor --only engine lists orphaned workers, fuser -v /dev/davinci* other processes; if there are"
+    " none, run npu-smi set -t reset -i CARD",
     unless=no_npus,
 )
 async def hbm(context: CheckContext) -> Outcome:
-    """Used memory per die against npu-smi's processes, and these against /proc."""
+    """All HBM in use belongs to running processes."""
     inventory = await _with_npus(context)
     planned = {device for unit in await _engines(context) for device in unit.devices}
-    boxed = container_mark(context.view) is not None
+    in_container = container_mark(context.view) is not None
     found, busy = [], 0
     for npu in inventory.npus:
         held = [p for p in inventory.npu_processes if (p.card, p.chip) == (npu.card, npu.chip)]
         gone = [p for p in held if not context.view.exists(f"/proc/{p.pid}")]
         for process in gone:
-            detail = (
-                f"device {npu.device} is held by pid {process.pid} ({process.name or '?'}), which is not here"
-            )
-            found.append(note(f"{detail}: perhaps outside this container") if boxed else warn(detail))
+            detail = f"device {npu.device} is held by pid {process.pid} ({process.name or '?'}), which is not running here"
+            found.append(note(f"{detail}: perhaps outside this container") if in_container else warn(detail))
         busy += bool(held)
         if npu.hbm_used_bytes is None or not npu.hbm_total_bytes or held:
             continue
@@ -122,13 +120,14 @@ async def hbm(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "held",
-    title="No planned card is held by somebody else",
-    why="kvtierd does not start an engine on a card that another process holds: it would fail minutes later for want of memory.",
-    fix="end the process named, then kvtierctl reload",
+    title="Availability of planned cards",
+    why="kvtierd does not start an engine on a card that another process holds: it would run out of memory minutes"
+    " later.",
+    fix="stop the listed process, then run kvtierctl reload",
     unless=no_npus,
 )
 async def held(context: CheckContext) -> Outcome:
-    """What the planner found: processes of kvtierd's own units do not count."""
+    """No process outside kvtierd's units holds a planned card."""
     engines = [unit for unit in await _engines(context) if unit.devices]
     if not engines:
         return absent("no engine is planned")
@@ -140,14 +139,14 @@ async def held(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "cards",
-    title="Every card that is in the host is listed",
-    why="A card that dropped off the bus, or that the driver did not take, is missing from npu-smi, and the others change their"
-    " numbers: an engine then runs on another card than is meant.",
-    fix="lspci -d 19e5: against npu-smi info -m; dmesg | grep -i davinci; reboot",
+    title="Card inventory",
+    why="A card that dropped off the bus or failed to initialise is missing from npu-smi. The others are renumbered,"
+    " so an engine may run on the wrong card.",
+    fix="compare lspci -d 19e5: with npu-smi info -m; read dmesg | grep -i davinci; reboot",
     unless=no_npus,
 )
 async def cards(context: CheckContext) -> Outcome:
-    """The PCI bus and /dev/davinci* against npu-smi."""
+    """The PCI bus, ``/dev/davinci*`` and the plan agree with npu-smi."""
     inventory = await _with_npus(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
     on_bus = _accelerators(context)
@@ -159,27 +158,27 @@ async def cards(context: CheckContext) -> Outcome:
         found.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
     wanted = {device for unit in await _engines(context) for device in unit.devices}
     if missing := sorted(wanted - {npu.device for npu in inventory.npus}):
-        found.append(fail(f"planned devices that are not there: {', '.join(map(str, missing))}"))
+        found.append(fail(f"missing planned devices: {', '.join(map(str, missing))}"))
     return worst(found, f"{len(inventory.npus)} dies")
 
 
 @GROUP.check(
     "devices",
-    title="The driver's device files are there",
-    why="A process opens /dev/davinciN for its die, and davinci_manager, devmm_svm and hisi_hdc for all; a 950 has ummu and"
-    " uburma in place of devmm_svm. In a container, and under systemd's PrivateDevices, each of them has to be given.",
+    title="Device files",
+    why="A process opens /dev/davinciN for its die, plus davinci_manager, devmm_svm and hisi_hdc (on a 950, ummu and"
+    " uburma replace devmm_svm). In a container or under PrivateDevices, each must be passed through.",
     fix="docker run --device FILE for each file that is missing;"
     " on a host: modprobe drv_davinci, or install the driver again",
     unless=no_npus,
 )
 async def devices(context: CheckContext) -> Outcome:
-    """Presence, by name, of those that this series has."""
+    """The device files that this series needs exist."""
     shared, wanted = await _device_files(context)
     names = set(context.view.names("/dev"))
     dies = sorted(int(n[7:]) for n in names if re.fullmatch(r"davinci\d+", n))
     missing = [f"/dev/{name}" for name in shared if name not in names]
     if not dies:
-        missing.insert(0, "/dev/davinci0 and its like")
+        missing.insert(0, "/dev/davinciN")
     if missing:
         return fail(f"missing: {', '.join(missing)}")
     if absent_ones := [f"/dev/{name}" for name in wanted if name not in names]:
@@ -189,14 +188,14 @@ async def devices(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "device-access",
-    title="Whoever runs the engines may open the device files",
-    why="The files belong to HwHiAiUser's group. A user outside it gets error 507033 or 507899 from the driver, which says"
-    " nothing of permissions.",
+    title="Device file permissions",
+    why="The files belong to the group HwHiAiUser. Other users get driver error 507033 or 507899, which does not"
+    " mention permissions.",
     fix="usermod -aG HwHiAiUser USER, or install the driver with --install-for-all",
     unless=no_npus,
 )
 async def device_access(context: CheckContext) -> Outcome:
-    """Owner, group and mode by ``ls -ln /dev``, against the users of planned engines."""
+    """Each engine's user can read and write the device files."""
     engines = await _engines(context)
     if not engines:
         return absent("no engine is planned")
@@ -220,7 +219,7 @@ async def device_access(context: CheckContext) -> Outcome:
             found.append(fail(f"{user} may not open {', '.join(closed)}"))
     plain = sorted(f"/dev/{row[-1]}" for row in seen if not row[0].startswith("c"))
     if plain:
-        found.append(fail(f"not a device: {', '.join(plain)} (a bind mount that found nothing makes a file)"))
+        found.append(fail(f"not a device: {', '.join(plain)} (check the source of the bind mount)"))
     return worst(found, f"{len(seen)} files for {', '.join(sorted({u.user or 'root' for u in engines}))}")
 
 

@@ -18,19 +18,19 @@ from kvtierd.settings.cluster import ClusterSettings
 GROUP = Group("cluster")
 SHORT_LEASE_SECONDS = 3.0
 LONG_LEASE_SECONDS = 20.0
-WRONG_RESULTS = ("hash_seed", "world_size", "protocol")
+MUST_MATCH = ("hash_seed", "world_size", "protocol")
 """What peers must agree on; a mismatch means no cache hits, or no pool."""
-FINE_FOR_A_WHILE = ("version",)
+MAY_DIFFER_DURING_UPGRADE = ("version",)
 
 
 @GROUP.check(
     "self",
-    title="This node is one of the peers",
-    why="A node that does not find itself among the peers belongs to no cluster: it plans as if it were alone, or not at all.",
-    fix='[node] name = "..." as in [cluster] peers; the host name counts when it is not written',
+    title="Cluster membership",
+    why="A node that is not listed in the peers cannot join the cluster.",
+    fix="set [node] name to this node's name in [cluster] peers; the default is the host name",
 )
 async def self_(context: CheckContext) -> Outcome:
-    """By name, or by an address of this host."""
+    """``[cluster] peers`` lists this host, by name or address."""
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -41,12 +41,12 @@ async def self_(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "addresses",
-    title="Peers have addresses that others can reach, each its own",
-    why="127.0.0.1 means another host on each node: it finds itself there, and the cluster never forms.",
-    fix="write the address of the cluster's own network for each peer",
+    title="Peer addresses",
+    why="With a loopback address each node connects to itself, and the cluster never forms.",
+    fix="give each peer its address on the cluster network",
 )
 def addresses(context: CheckContext) -> Outcome:
-    """Loopback, unspecified and doubled addresses. Names are not resolved."""
+    """No address is loopback, unspecified or duplicated. Names are not resolved."""
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -63,20 +63,20 @@ def addresses(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "voters",
-    title="The loss of one host leaves somebody who takes over",
-    why="Two hosts that lose sight of each other cannot know whether the other still serves. In mode static nobody takes over by"
-    " itself: until somebody promotes a node, every lookup is a miss.",
-    fix='a third machine without NPUs as { name = "...", address = "...", witness = true } and mode = "lease"; until then, when'
-    " the master is lost: kvtierctl promote --force",
+    title="Automatic failover",
+    why="Two hosts that lose contact cannot tell whether the other still serves. Static mode has no automatic"
+    " failover: every lookup misses until an operator promotes a node.",
+    fix='add a third machine (no NPUs needed) as { name = "...", address = "...", witness = true } and set mode ='
+    ' "lease"; until then, run kvtierctl promote --force when the master is lost',
 )
 def voters(context: CheckContext) -> Outcome:
-    """Mode, number of voters, and voters that fall together."""
+    """The mode and the number of voters tolerate the loss of one host."""
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     if cluster.mode == "static":
         return note(
-            f"{len(cluster.nodes)} hosts with the fixed master {cluster.master}: nobody takes over by itself"
+            f"{len(cluster.nodes)} hosts with the fixed master {cluster.master}: no automatic failover"
         )
     if cluster.mode == "etcd":
         count = len(cluster.etcd.endpoints)
@@ -87,19 +87,19 @@ def voters(context: CheckContext) -> Outcome:
         )
     quorum = len(cluster.voters) // 2 + 1
     return ok(
-        f"{len(cluster.voters)} voters, {quorum} of them elect: {len(cluster.voters) - quorum} may be lost"
+        f"{len(cluster.voters)} voters, {quorum} needed for a quorum: {len(cluster.voters) - quorum} may be lost"
     )
 
 
 @GROUP.check(
     "lease",
-    title="The lease leaves time for a slow answer",
-    why="A master that cannot renew in time must stop its MetaService. Two renewals have to fit into a lease, or one slow disk or"
-    " lost packet costs the master; and as long as it lasts nobody else may serve.",
+    title="Lease duration",
+    why="A master that cannot renew its lease in time must stop its MetaService. With a short lease one slow disk"
+    " write or lost packet causes a failover; a long one delays every failover.",
     fix='[cluster] lease = "6s"; lower it only in a quiet network with disks that sync in milliseconds',
 )
 def lease(context: CheckContext) -> Outcome:
-    """The times that follow from [cluster] lease."""
+    """``[cluster] lease`` is between 3 and 20 seconds."""
     cluster = _cluster(context)
     if cluster is None or cluster.mode not in {"lease", "etcd"}:
         return absent("no lease: mode is " + (cluster.mode if cluster else "standalone"))
@@ -122,18 +122,22 @@ def lease(context: CheckContext) -> Outcome:
         return warn(
             f"{detail}; a stop of {seconds / 3 * 2:.2g} s (disk, network, a frozen machine) costs the master its role"
         )
-    return note(f"{detail}; so long every lookup is a miss") if seconds > LONG_LEASE_SECONDS else ok(detail)
+    return (
+        note(f"{detail}; every lookup misses during a failover")
+        if seconds > LONG_LEASE_SECONDS
+        else ok(detail)
+    )
 
 
 @GROUP.check(
     "insecure",
-    title="Nodes prove to each other who they are",
-    why="With insecure = true anybody in the network can be a node: read and write all cached KV, which are users' prompts, and"
-    " take mastership.",
+    title="Authentication between nodes",
+    why="With insecure = true anyone on the network can act as a node, become master, and read and write the cached"
+    " KV of users' prompts.",
     fix="kvtierctl certs init; kvtierctl certs issue for each node; then remove insecure",
 )
 def insecure(context: CheckContext) -> Outcome:
-    """[cluster] insecure, and etcd without TLS beyond loopback."""
+    """``[cluster] insecure`` is off, and a remote etcd is reached over TLS."""
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -141,20 +145,20 @@ def insecure(context: CheckContext) -> Outcome:
     far = [e for e in cluster.etcd.endpoints if _reach(e.rpartition(":")[0].strip("[]")) != "loopback"]
     if cluster.mode == "etcd" and cluster.etcd.tls is None and far:
         found.append(
-            warn(f"etcd is asked without TLS: {', '.join(far)}", "[cluster.etcd] tls = { ca, cert, key }")
+            warn(f"etcd is used without TLS: {', '.join(far)}", "[cluster.etcd] tls = { ca, cert, key }")
         )
     return worst(found, "certificates on both sides")
 
 
 @GROUP.check(
     "certificate",
-    title="This node's certificate is one that the others accept",
-    why="Nodes refuse a certificate that is expired, another node's, or of another authority. Links that are up stay up, so it"
-    " shows at the next restart or switchover, when it is needed.",
+    title="Node certificate",
+    why="Nodes reject a certificate that has expired, names another node or comes from another CA. Open connections"
+    " survive, so the failure appears only at the next restart or switchover.",
     fix="kvtierctl certs show FILE; kvtierctl certs issue NODE makes a new one; no restart is needed",
 )
 async def certificate(context: CheckContext) -> Outcome:
-    """The node shakes hands with itself; who can read the key is another check's."""
+    """The certificate is valid for this node and passes a TLS handshake."""
     settings, cluster = context.settings, _cluster(context)
     if settings is None or cluster is None or cluster.insecure:
         return absent("no certificates are used")
@@ -187,13 +191,14 @@ def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
 
 @GROUP.check(
     "agree",
-    title="All nodes have the same settings and versions",
-    why="With another PYTHONHASHSEED the same prompt has other keys: no hit across hosts, and no error. Ranks with another"
-    " world_size or protocol do not find each other; another version of MemCache may not speak with this one.",
-    fix="the same settings file and packages on every node, then kvtierctl reload; kvtierctl peers shows what differs",
+    title="Consistency between nodes",
+    why="A different PYTHONHASHSEED gives the same prompt different keys: no hits across hosts, and no error. Ranks"
+    " with a different world_size or protocol cannot connect, and MemCache versions may be incompatible.",
+    fix="install the same settings and packages on every node, then run kvtierctl reload; kvtierctl peers shows the"
+    " differences",
 )
 def agree(context: CheckContext) -> Outcome:
-    """What a running kvtierd knows of the others' seed, world size, protocol, settings and versions."""
+    """Hash seed, world size, protocol, settings and versions match. Needs the daemon."""
     peers = _peers(context)
     if not peers:
         return absent("no kvtierd of a cluster answers here")
@@ -201,19 +206,20 @@ def agree(context: CheckContext) -> Outcome:
     for peer in peers:
         for text in peer.get("differences") or ():
             what = str(text).partition(" ")[0]
-            make = fail if what in WRONG_RESULTS else note if what in FINE_FOR_A_WHILE else warn
+            make = fail if what in MUST_MATCH else note if what in MAY_DIFFER_DURING_UPGRADE else warn
             found.append(make(f"{peer.get('name')}: {text}"))
     return worst(found, f"{len(peers)} nodes agree")
 
 
 @GROUP.check(
     "reached",
-    title="Every node is reached, and there is a master",
-    why="A node that is not reached takes no part: its memory is missing from the pool, and with too few of them there is no master.",
-    fix="kvtierctl peers on that node; systemctl status kvtierd; the ports of [cluster] port and endpoint_port in the firewall",
+    title="Peer connectivity",
+    why="An unreachable node adds no memory to the pool, and without a quorum there is no master.",
+    fix="run kvtierctl peers and systemctl status kvtierd on that node; open [cluster] port and endpoint_port in the"
+    " firewall",
 )
 def reached(context: CheckContext) -> Outcome:
-    """By a running kvtierd's word."""
+    """Every node is reachable and a master is known. Needs the daemon."""
     peers = _peers(context)
     if not peers or context.daemon is None:
         return absent("no kvtierd of a cluster answers here")
@@ -226,12 +232,12 @@ def reached(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "clock",
-    title="The nodes' clocks agree",
-    why="Leases do not mind. Certificates do, and whoever reads the logs of two nodes side by side.",
+    title="Clock offsets between nodes",
+    why="Clock offsets affect certificate validity and make logs hard to compare. Leases are not affected.",
     fix="systemctl enable --now chronyd on every node, with the same servers",
 )
 def clock(context: CheckContext) -> Outcome:
-    """Offsets that a running kvtierd has measured."""
+    """The nodes' clocks agree. Needs the daemon."""
     offsets = {
         str(p.get("name")): float(p["clock_offset_seconds"])
         for p in _peers(context)
@@ -271,4 +277,4 @@ def _reach(address: str) -> str:
         number = ipaddress.ip_address(address.strip("[]"))
     except ValueError:
         return ""
-    return "loopback" if number.is_loopback else "no address to reach" if number.is_unspecified else ""
+    return "loopback" if number.is_loopback else "an unspecified address" if number.is_unspecified else ""

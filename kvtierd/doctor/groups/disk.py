@@ -13,9 +13,9 @@ from kvtierd.settings.model import PathsSettings
 GROUP = Group("disk")
 KIB: Final = 1024
 GIB: Final = 1024**3
-NONE_LEFT_BYTES: Final = 64 * 1024**2
-LITTLE_BYTES: Final = 2 * GIB
-LITTLE_SHARE: Final = 0.03
+MIN_FREE_BYTES: Final = 64 * 1024**2
+LOW_FREE_BYTES: Final = 2 * GIB
+LOW_FREE_SHARE: Final = 0.03
 LARGE_LOG_BYTES: Final = GIB
 FEW_INODES: Final = 100
 CORE_ROOM_BYTES: Final = 100 * GIB
@@ -25,56 +25,56 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
 
 @GROUP.check(
     "space",
-    title="There is free space for state and logs",
-    why="On a full disk kvtierd cannot keep its state, MemCache cannot write its log and ends with exit status 0, and engines lose"
-    " their output.",
+    title="Free disk space",
+    why="On a full disk kvtierd cannot save its state, MemCache cannot write its log and exits with code 0, and"
+    " engine output is lost.",
     fix="du -xh --max-depth 2 /var | sort -h; journalctl --vacuum-size=2G; delete old logs of MemCache",
 )
 async def space(context: CheckContext) -> Outcome:
-    """``df -kP`` of each directory, or of the nearest one above it that is there."""
-    found, well = [], []
+    """State, log and runtime directories and /tmp have 2 GiB and 3% free."""
+    found, passed = [], []
     for usage in await _disk_usages(context, "-kP"):
         if isinstance(usage, Outcome):
             found.append(usage)
             continue
         total, free = usage.total * KIB, usage.free * KIB
         detail = (
-            f"{format_size(free)} of {format_size(total)} free on {usage.mount} ({', '.join(usage.whose)})"
+            f"{format_size(free)} of {format_size(total)} free on {usage.mount} ({', '.join(usage.uses)})"
         )
-        if free < NONE_LEFT_BYTES:
+        if free < MIN_FREE_BYTES:
             found.append(fail(detail))
-        elif free < LITTLE_BYTES or free < total * LITTLE_SHARE:
+        elif free < LOW_FREE_BYTES or free < total * LOW_FREE_SHARE:
             found.append(warn(detail))
         else:
-            well.append(detail)
-    return worst(found, "; ".join(well))
+            passed.append(detail)
+    return worst(found, "; ".join(passed))
 
 
 @GROUP.check(
     "inodes",
-    title="There are inodes for state and logs",
-    why="Without inodes no file can be made although df shows free space: the same failures, with 'No space left on device'.",
+    title="Free inodes",
+    why="Without free inodes, creating a file fails with 'No space left on device' although df shows free space.",
     fix="df -i; find the directory with millions of files (often a cache or spool) and empty it",
 )
 async def inodes(context: CheckContext) -> Outcome:
-    """``df -iP``; file systems without a fixed number of inodes have no limit."""
-    found, well = [], []
+    """State, log and runtime directories and /tmp have 3% of their inodes free."""
+    found, passed = [], []
     for usage in await _disk_usages(context, "-iP"):
         if isinstance(usage, Outcome):
             found.append(usage)
             continue
-        whose = ", ".join(usage.whose)
+        uses = ", ".join(usage.uses)
         if not usage.total:
-            well.append(f"no limit on {usage.mount} ({whose})")
+            passed.append(f"no limit on {usage.mount} ({uses})")
             continue
-        detail = f"{usage.free} of {usage.total} inodes free on {usage.mount} ({whose})"
+        detail = f"{usage.free} of {usage.total} inodes free on {usage.mount} ({uses})"
         if usage.free < FEW_INODES:
             found.append(fail(detail))
-        elif usage.free < usage.total * LITTLE_SHARE:
+        elif usage.free < usage.total * LOW_FREE_SHARE:
             found.append(warn(detail))
         else:
-            well.append(detail)
-    return worst(found, "; ".join(well))
+            passed.append(detail)
+    return worst(found, "; ".join(passed))
 
 
 class _DiskUsage(NamedTuple):
@@ -83,21 +83,21 @@ class _DiskUsage(NamedTuple):
     total: int
     free: int
     mount: str
-    whose: tuple[str, ...] = ()
+    uses: tuple[str, ...] = ()
 
 
 async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | Outcome]:
     """The usage of each file system, plus an outcome for each directory for which ``df`` fails."""
-    rooms: dict[str, _DiskUsage] = {}
-    unsaid: list[Outcome] = []
-    for path, whose in _directories(context).items():
+    usages: dict[str, _DiskUsage] = {}
+    failures: list[Outcome] = []
+    for path, uses in _directories(context).items():
         answer = await _df(context, option, path)
         if isinstance(answer, Outcome):
-            unsaid.append(answer)
+            failures.append(answer)
             continue
-        known = rooms.get(answer.mount)
-        rooms[answer.mount] = answer._replace(whose=(*(known.whose if known else ()), *whose))
-    return [*rooms.values(), *unsaid]
+        known = usages.get(answer.mount)
+        usages[answer.mount] = answer._replace(uses=(*(known.uses if known else ()), *uses))
+    return [*usages.values(), *failures]
 
 
 async def _df(context: CheckContext, option: str, path: str) -> _DiskUsage | Outcome:
@@ -106,19 +106,20 @@ async def _df(context: CheckContext, option: str, path: str) -> _DiskUsage | Out
     line = result.stdout.strip().splitlines()[-1:] if result.ok else []
     match = re.fullmatch(r".*?\s(\d+|-)\s+(\d+|-)\s+(\d+|-)\s+(\d+%|-)\s+(/.*)", line[0]) if line else None
     if not match:
-        return unknown(result.describe() or f"df said nothing of {path}")
+        return unknown(result.describe() or f"df reported nothing for {path}")
     total, free = (int(n) if n != "-" else 0 for n in (match[1], match[3]))
     return _DiskUsage(total, free, match[5])
 
 
 @GROUP.check(
     "read-only",
-    title="State, logs and sockets are on file systems that can be written",
-    why="A kernel that found an error on a disk makes it read-only: everything looks as before, and nothing is kept.",
+    title="File system write access",
+    why="After a disk error the kernel may remount a file system read-only. Processes keep running but nothing is"
+    " saved.",
     fix="dmesg | grep -i 'remount'; check the disk, then fsck; in a container: mount the directory writable",
 )
 def read_only(context: CheckContext) -> Outcome:
-    """/proc/mounts."""
+    """State, logs, sockets and /tmp are on writable mounts."""
     table = mounts(context.view)
     if not any(mount.directory == "/" for mount in table):
         return unknown("/proc/mounts has no /")
@@ -127,17 +128,17 @@ def read_only(context: CheckContext) -> Outcome:
         mount = mount_of(table, resolved(context.view, path))
         if mount is not None and mount.read_only:
             found.append(fail(f"{path} ({what}) is on {mount.directory} ({mount.kind}), which is read-only"))
-    return worst(found, "all of them")
+    return worst(found, "all are writable")
 
 
 @GROUP.check(
     "logs",
-    title="No log has grown out of bounds",
+    title="Log sizes",
     why="MemCache renames its log at every start and deletes none; at level debug it writes gigabytes a day.",
-    fix='[meta] log_level = "info"; remove old files; logrotate with copytruncate for what is written to all the time',
+    fix='set [meta] log_level = "info"; remove old files; use logrotate with copytruncate for open logs',
 )
 async def logs(context: CheckContext) -> Outcome:
-    """Sizes by ``du``; no log is read."""
+    """No log reaches 1 GiB, and no log directory 10 GiB."""
     view = context.view
     own = context.settings.paths.logs if context.settings is not None else "/var/log/kvtierd"
     directories = [d for d in dict.fromkeys((own, *MEMCACHE_LOGS)) if present(view, d)]
@@ -165,13 +166,14 @@ async def logs(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "ssd",
-    title="The disks of the SSD tier are there and nobody else's",
-    why="UBS IO takes whole block devices. One that is mounted or has a file system is refused, or overwritten with force_new_disk; with"
-    " none that can be used the tier is memory only, and says so in its log alone.",
-    fix="lsblk -f shows what is on a disk; wipefs -a DISK once you are sure; then the path in [meta] local_conf",
+    title="SSD tier disks",
+    why="UBS IO uses whole block devices. One that is mounted or has a file system is refused, or overwritten with"
+    " force_new_disk. With no usable disk the pool uses memory only, and only MemCache's log reports it.",
+    fix="inspect the disk with lsblk -f; correct the path in [meta] local_conf, or erase an unused disk with wipefs"
+    " -a DISK",
 )
 async def ssd(context: CheckContext) -> Outcome:
-    """ubsio.disk.path of [meta] local_conf: block devices, not mounted, on disks without mounted partitions."""
+    """Each ``ubsio.disk.path`` is a block device with nothing mounted."""
     settings = context.settings
     written = settings.meta.local_conf.get(DISK_KEY, "") if settings is not None else ""
     disks = [disk for disk in re.split(r"[\s,;:]+", written) if disk]
@@ -192,13 +194,14 @@ async def ssd(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "core-dumps",
-    title="A core dump of an engine does not fill a disk",
-    why="An engine's core has all of its memory, hundreds of GiB with its pool: it fills the disk and keeps the card held while it is"
-    " written.",
-    fix="systemd-coredump with ExternalSizeMax=, or sysctl kernel.core_pattern='|/bin/false'; or a large disk of its own",
+    title="Core dump destination",
+    why="An engine's core dump can be hundreds of GiB with its pool memory. It fills the disk, and the card stays"
+    " held while it is written.",
+    fix="use systemd-coredump with ExternalSizeMax=, a large dedicated disk, or sysctl"
+    " kernel.core_pattern='|/bin/false'",
 )
 async def core_dumps(context: CheckContext) -> Outcome:
-    """kernel.core_pattern, and the free space in its directory."""
+    """Core dumps go to a handler, or to a directory with 100 GiB free."""
     pattern = context.view.text("/proc/sys/kernel/core_pattern")
     if pattern is None:
         return unknown("/proc/sys/kernel/core_pattern cannot be read")
@@ -207,7 +210,7 @@ async def core_dumps(context: CheckContext) -> Outcome:
             f"cores go to {pattern[1:].split()[0].rpartition('/')[2] if pattern[1:].split() else 'nobody'}"
         )
     if not pattern.startswith("/"):
-        return note(f"cores go to the working directory ({pattern or 'core'}), for units /")
+        return note(f"cores go to the working directory ({pattern or 'core'}), which is / for units")
     directory = nearest(context.view, pattern.rpartition("/")[0] or "/")
     answer = await _df(context, "-kP", directory)
     if isinstance(answer, Outcome):

@@ -37,13 +37,13 @@ def version_of(text: str | None) -> Version | None:
 
 @GROUP.check(
     "command",
-    title="The engine's command line says what was meant",
-    why="vLLM ends with status 2 on a --kv-transfer-config that is no JSON (samples with # comments are not), 15 s after its"
-    " start. A connector of another name, or none, gives an engine that works and reuses nothing.",
-    fix="write the engine under [[engine]]: kvtierd renders the JSON from checked values",
+    title="Engine command line",
+    why="vLLM exits with code 2 if --kv-transfer-config is not valid JSON (samples with # comments are not). With a"
+    " wrong or missing connector the engine runs but does not use the pool.",
+    fix="configure the engine under [[engine]]: kvtierd renders the JSON from checked values",
 )
 async def command(context: CheckContext) -> Outcome:
-    """Whether it is an engine's, whether its JSON can be read, which L3 it has."""
+    """``--kv-transfer-config`` is valid JSON and selects MemCache."""
     found: list[Outcome] = []
     lines = await engine_lines(context)
     if context.engine_argv and not any(line.source == "given" for line in lines):
@@ -61,12 +61,13 @@ async def command(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "options",
-    title="The engine has every option of the command line given",
-    why="An engine stops at an option, value or key that its version does not have, after the one before it was ended.",
-    fix="write what the message names; the engine's --help lists its options",
+    title="Engine options",
+    why="An engine exits on an option, value or key that its version does not know. In a restart, the previous engine"
+    " has already been stopped by then.",
+    fix="correct the listed options; the engine's --help shows the valid ones",
 )
 async def options(context: CheckContext) -> Outcome:
-    """What this version of the engine would say to the command line after ``--``. The plan's own are checked with the plan."""
+    """The engine's version accepts every option given after ``--``."""
     line = next((line for line in await engine_lines(context) if line.source == "given"), None)
     if line is None:
         return absent("no command line of an engine was given")
@@ -79,19 +80,19 @@ async def options(context: CheckContext) -> Outcome:
             (d.profile(version).recorded for d in drivers if d.package == package), EngineProfile()
         )
     if not profile.options:
-        return unknown(f"nothing is known of the options of {package} {version or ''}".strip())
+        return unknown(f"no option list is available for {package} {version or ''}".strip())
     found = [
-        (fail if misfit.fatal and profile.applies_to(version) else warn)(
-            f"{misfit.text}{f'; {misfit.hint}' if misfit.hint else ''}"
+        (fail if problem.fatal and profile.applies_to(version) else warn)(
+            f"{problem.text}{f'; {problem.hint}' if problem.hint else ''}"
         )
-        for misfit in argument_problems(line.words, profile)
+        for problem in argument_problems(line.words, profile)
     ]
-    return worst(found, f"{package} {profile.version} takes them all")
+    return worst(found, f"{package} {profile.version} accepts all options")
 
 
 def _command(line: EngineLine) -> Iterable[Outcome]:
     if "config" in line.flags:
-        yield note(f"{line.who}: options in {line.flags['config']} are not looked at")
+        yield note(f"{line.who}: options in {line.flags['config']} are not checked")
     if line.kind != "vllm":
         return
     try:
@@ -120,7 +121,7 @@ def _command(line: EngineLine) -> Iterable[Outcome]:
     graphs = line.flags.get("compilation-config.cudagraph_mode") or (mode[1] if mode else "")
     if store.get("use_layerwise") is True and "enforce-eager" not in line.flags and graphs != "PIECEWISE":
         yield fail(
-            f"{line.who}: use_layerwise needs graphs cut at the layers",
+            f"{line.who}: use_layerwise needs piecewise graphs",
             '--compilation-config \'{"cudagraph_mode": "PIECEWISE"}\', or --enforce-eager',
         )
 
@@ -134,13 +135,13 @@ def _describe(line: EngineLine) -> str:
 
 @GROUP.check(
     "versions",
-    title="The engine, its plugin and MemCache go together",
-    why="Options changed their names between releases, and what a release does not know it ignores: two engines then share a"
-    " socket, or a policy has no effect. vllm-ascend works with the vLLM of its own number only.",
-    fix='leave these options to kvtierd and say the version: version = "0.23.0" in [[engine]]',
+    title="Engine and MemCache versions",
+    why="Connector options were renamed between releases and unknown ones are ignored: two engines then share a"
+    " socket, or a policy has no effect. vllm-ascend needs the vLLM of the same version.",
+    fix='let kvtierd set these options, and state the version in [[engine]], such as version = "0.23.0"',
 )
 async def versions(context: CheckContext) -> Outcome:
-    """vllm against vllm-ascend, option names against the release, MemCache's oldest that reconnects."""
+    """vLLM, vllm-ascend, MemCache and the connector's option names are compatible."""
     lines = await engine_lines(context)
     if not lines:
         return absent(NONE)
@@ -154,7 +155,7 @@ def _versions(line: EngineLine) -> Iterable[Outcome]:
     memcache = version_of(line.memcache)
     if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS:
         yield warn(
-            f"{line.who}: MemCache {line.memcache} does not come back by itself when the MetaService is restarted",
+            f"{line.who}: MemCache {line.memcache} does not reconnect when the MetaService is restarted",
             "pip install 'memcache-hybrid>=1.1', or restart the engines after each change of master",
         )
     if line.kind != "vllm":
@@ -179,11 +180,11 @@ def _versions(line: EngineLine) -> Iterable[Outcome]:
         yield warn(f"{line.who}: vllm-ascend {shown} does not know {wrong}", f"call it {right}")
     if ascend < LOOKUP_SINCE:
         yield note(
-            f"{line.who}: vllm-ascend {shown} wants Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
-            "add the directory of libmooncake to LD_LIBRARY_PATH if the engine ends with a missing library",
+            f"{line.who}: vllm-ascend {shown} needs Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
+            "add the directory of libmooncake to LD_LIBRARY_PATH if the engine exits on a missing library",
         )
         if any("kv_load_failure_policy" in c for c in line.connectors):
-            yield warn(f"{line.who}: vllm-ascend {shown} does nothing with kv_load_failure_policy")
+            yield warn(f"{line.who}: vllm-ascend {shown} ignores kv_load_failure_policy")
 
 
 def _describe_versions(line: EngineLine) -> str:
@@ -194,17 +195,17 @@ def _describe_versions(line: EngineLine) -> str:
 
 @GROUP.check(
     "pipeline",
-    title="No pipeline parallelism over MemCache",
+    title="Pipeline parallelism",
     why="vllm-ascend's memcache back end counts ranks without pipeline stages: stages overwrite each other's blocks or the engine"
-    " ends in its initialisation (vllm-ascend issue 13418).",
+    " exits during initialisation (vllm-ascend issue 13418).",
     fix="use tensor or data parallelism: --pipeline-parallel-size 1",
     blocks=("engine",),
 )
 async def pipeline(context: CheckContext) -> Outcome:
-    """--pipeline-parallel-size of engines whose L3 is MemCache."""
+    """A vLLM that uses MemCache has one pipeline stage."""
     lines = [line for line in await engine_lines(context) if line.kind == "vllm" and line.uses_memcache]
     if not lines:
-        return absent("no vLLM over MemCache")
+        return absent("no vLLM uses MemCache")
     sizes = [(line, line.number("pipeline-parallel-size", 1)) for line in lines]
     return worst(
         (fail(f"{line.who}: {size} pipeline stages") for line, size in sizes if size > 1),
@@ -214,14 +215,14 @@ async def pipeline(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "failure-policy",
-    title="A failed load leads to a failed request, not to a wrong text",
+    title="KV load failure policy",
     why="With kv_load_failure_policy = recompute over memcache, one block evicted between lookup and load was followed by garbled"
     " text (vllm-ascend issue 12522, 0.22.1rc1, no release with a fix known). Models with hybrid attention do not support it"
     " at all, and a MultiConnector reads it from the outermost connector only.",
     fix='"kv_load_failure_policy": "fail", on the outermost connector',
 )
 async def failure_policy(context: CheckContext) -> Outcome:
-    """Where the policy stands, and whether it can work with this model."""
+    """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
     lines = [line for line in await engine_lines(context) if line.connectors]
     if not lines:
         return absent("no KV connector")
@@ -248,13 +249,13 @@ async def failure_policy(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "port",
-    title="The engine's port is its own",
-    why="vLLM's API and the MetaService's HTTP service both like 8000. Who comes second ends: vLLM after 15 s with status 1, the"
-    " MetaService with status 0; SGLang stays up and never answers.",
-    fix="--port 8113 for the engine, or [meta] metrics_port",
+    title="Engine port",
+    why="vLLM's API and the MetaService's HTTP service both default to port 8000. If the port is taken, vLLM exits"
+    " with code 1, the MetaService with code 0, and SGLang keeps running without answering.",
+    fix="give the engine another port (--port 8113), or change [meta] metrics_port",
 )
 async def port(context: CheckContext) -> Outcome:
-    """Ports of the engines against each other, against MemCache's (of the plan or of --conf files), and against listeners."""
+    """No other unit, MemCache file or listener uses the engine's port."""
     lines = await engine_lines(context)
     if not lines:
         return absent(NONE)
@@ -266,7 +267,7 @@ async def port(context: CheckContext) -> Outcome:
     for line in lines:
         detail = f"{line.who}: port {line.port}"
         if line.source == "given" and line.port in ours:
-            found.append(fail(f"{detail} is wanted by {ours[line.port]}"))
+            found.append(fail(f"{detail} is planned for {ours[line.port]}"))
         if line.port in metrics:
             found.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[line.port]}"))
         if line.source == "given" and line.port in listening:
@@ -300,17 +301,17 @@ def _metrics_ports(context: CheckContext) -> dict[int, str]:
 
 @GROUP.check(
     "lookup-port",
-    title="Each engine has a lookup channel of its own",
-    why="vllm-ascend's scheduler asks its workers over a socket named after lookup_rpc_port (default 0). Two engines of one host"
-    " with the same number answer each other's lookups: blocks are loaded that are not there.",
+    title="Engine lookup port",
+    why="vllm-ascend's scheduler queries its workers over a socket named after lookup_rpc_port (default 0). Two"
+    " engines on a host with the same number answer each other's lookups and try to load blocks that do not exist.",
     fix='"lookup_rpc_port": "1" for the second engine, and so on; kvtierd numbers its engines',
 )
 async def lookup_port(context: CheckContext) -> Outcome:
-    """The port of every engine over the store: planned, given, running."""
+    """Each planned, given or running engine has its own ``lookup_rpc_port``."""
     lines = [line for line in await engine_lines(context) if line.store is not None]
     running = [line for line in await running_lines(context) if line.store is not None]
     if not lines and not running:
-        return absent("no engine over vllm-ascend's store")
+        return absent("no engine uses vllm-ascend's store")
     # Planned engines may be the very ones that run: those two are not compared with each other.
     users: dict[tuple[str, str, str], list[str]] = {}
     for line in (*lines, *running):
@@ -327,13 +328,13 @@ async def lookup_port(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "reuse",
-    title="Prompts can be reused at all",
-    why="KV is kept in whole blocks, and at least one token of a prompt is always computed: a prompt of one block hits nothing,"
-    " one of k blocks and a token hits k. Hybrid models have blocks of about 2,000 tokens. A hit rate of 0 % is then true.",
-    fix="measure with prompts of several blocks and one token more; kvtierctl verify does",
+    title="Prefix reuse",
+    why="KV is cached in whole blocks and a prompt's last token is always computed, so hitting k blocks takes k"
+    " blocks plus one token. Hybrid models have blocks of about 2,000 tokens: shorter prompts never hit.",
+    fix="keep prefix caching on, and measure with prompts of several blocks plus one token, as kvtierctl verify does",
 )
 async def reuse(context: CheckContext) -> Outcome:
-    """Block size, prefix caching, and the model's kind."""
+    """Prefix caching is on, and the block size and model allow hits."""
     lines = await engine_lines(context)
     if not lines:
         return absent(NONE)
@@ -352,7 +353,7 @@ async def reuse(context: CheckContext) -> Outcome:
                 note(f"{line.who}: prefix caching is off, so L1 keeps nothing from one request to the next")
             )
         if "disable-radix-cache" in line.flags:
-            found.append(fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 hang on it"))
+            found.append(fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it"))
         if line.hybrid:
             found.append(
                 note(
@@ -369,13 +370,13 @@ def _block(line: EngineLine) -> str:
 
 @GROUP.check(
     "advisories",
-    title="KV transfer does not load code from the network",
+    title="vLLM security advisories",
     why="vLLM before 0.8.5 takes pickled objects from a ZeroMQ socket on every interface when a Mooncake connector is used"
     " (CVE-2025-32444, CVE-2025-29783): whoever reaches the port runs code.",
     fix="pip install 'vllm>=0.8.5'",
 )
 async def advisories(context: CheckContext) -> Outcome:
-    """Version floors of vLLM, where its version is known."""
+    """vLLM is 0.8.5 or later (CVE-2025-32444, CVE-2025-29783)."""
     lines = [line for line in await engine_lines(context) if line.kind == "vllm"]
     if not lines:
         return absent("no vLLM")

@@ -15,14 +15,14 @@ _FIX = "PYTHONHASHSEED=0 in the environment in which each engine is started, on 
 
 @GROUP.check(
     "hash-seed",
-    title="All engines are to run with one PYTHONHASHSEED",
-    why="Keys of blocks are made with Python's hash(), whose seed is random for each process unless this variable fixes it (vLLM"
-    " before August 2026). Engines with different seeds never find each other's blocks; nothing says so.",
+    title="PYTHONHASHSEED of planned engines",
+    why="vLLM before August 2026 derives block keys from a seed that is random per process unless this variable is"
+    " set. Engines with different seeds never find each other's blocks, and report no error.",
     fix=_FIX,
     blocks=("engine",),
 )
 async def hash_seed(context: CheckContext) -> Outcome:
-    """The environment of planned engines, and what stands before the given command."""
+    """Planned and given engines have the same fixed seed."""
     units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
     lines = [
         line
@@ -30,7 +30,7 @@ async def hash_seed(context: CheckContext) -> Outcome:
         if line.who in units or (line.source == "given" and (line.connectors or line.uses_memcache))
     ]
     if not lines:
-        return absent("no engine over the pool")
+        return absent("no engine uses the pool")
     found = [outcome for line in lines if (outcome := _seed_of(line)) is not None]
     seeds = {line.env[SEED] for line in lines if SEED in line.env}
     if len(seeds) > 1:
@@ -54,13 +54,13 @@ def _seed_of(line: EngineLine) -> Outcome | None:
 
 @GROUP.check(
     "running-seed",
-    title="All engines that run have one PYTHONHASHSEED, their workers too",
+    title="PYTHONHASHSEED of running engines",
     why="Setting it inside a running Python is too late, a shell's variable does not reach a container, and a worker started in"
     " another way can miss it. The hit rate between engines is then 0 % without an error.",
     fix=_FIX + "; then restart the engines",
 )
 async def running_seed(context: CheckContext) -> Outcome:
-    """/proc/PID/environ of API servers and workers."""
+    """Running vLLM servers and workers have the same fixed seed."""
     found = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
     if not found:
         return absent("no vLLM runs here")
@@ -83,13 +83,14 @@ async def running_seed(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "stale-workers",
-    title="No worker has outlived its engine",
-    why="When an API server is killed its EngineCore and workers live on and keep the card's memory; the port is free, so the next"
-    ' start gets far, and ends with "Available memory: 0" or "No available memory for the cache blocks".',
-    fix="kill the processes named (kill PID; kill -9 PID), then kvtierctl reload; engines under kvtierd are ended as one group",
+    title="Engine worker processes",
+    why="When an API server is killed, its EngineCore and workers survive and keep the card's memory. The next start"
+    ' fails late, with "Available memory: 0" or "No available memory for the cache blocks".',
+    fix="kill the listed processes (kill PID, then kill -9 PID) and run kvtierctl reload; kvtierd stops its own"
+    " engines as a group",
 )
 async def stale_workers(context: CheckContext) -> Outcome:
-    """Workers whose parents lead to process 1 with no API server between, and npu-smi's cards that they hold."""
+    """No worker has outlived its API server."""
     table = await host_processes(context)
     inventory = await context.inventory()
     devices = {(npu.card, npu.chip): npu.device for npu in inventory.npus}
@@ -103,7 +104,7 @@ async def stale_workers(context: CheckContext) -> Outcome:
                 if process.pid in {p.pid, p.pid_in_container}
             }
         )
-        detail = f"{process.shown} has no API server above it"
+        detail = f"{process.shown} has outlived its API server"
         if held:
             found.append(
                 fail(f"{detail} and holds device {', '.join(map(str, held))}", f"kill {process.pid}")
@@ -117,7 +118,7 @@ async def stale_workers(context: CheckContext) -> Outcome:
     if not running and not found:
         return ok("no engine runs here")
     workers = sum(len(family) - 1 for family in running.values())
-    return worst(found, f"{len(running)} API servers with {workers} processes below them")
+    return worst(found, f"{len(running)} API servers with {workers} child processes")
 
 
 def _some(users: list[Process]) -> str:

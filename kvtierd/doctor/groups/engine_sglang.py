@@ -30,13 +30,13 @@ async def _lines(context: CheckContext) -> list[EngineLine]:
 
 @GROUP.check(
     "sglang-report",
-    title="SGLang says what its cache does",
+    title="SGLang cache reporting",
     why="Without --enable-metrics there is no hit rate, without --enable-cache-report no cached_tokens in an answer: a cache that"
     " works looks like one that does not.",
     fix="--enable-metrics --enable-cache-report; requests add return_cached_tokens_details: true to see the tiers",
 )
 async def sglang_report(context: CheckContext) -> Outcome:
-    """The two flags."""
+    """``--enable-metrics`` and ``--enable-cache-report`` are set."""
     lines = await _lines(context)
     if not lines:
         return absent("no SGLang")
@@ -52,13 +52,13 @@ async def sglang_report(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "sglang-storage",
-    title="SGLang's L3 can be reached",
-    why="L3 hangs on L2 (--enable-hierarchical-cache). Its options are strict JSON with typed values: a number in quotes, or a"
-    " comment as in the upstream sample, ends the start.",
-    fix='write the engine under [[engine]] plugin = "sglang": kvtierd renders the JSON from checked values',
+    title="SGLang L3 configuration",
+    why="L3 requires L2 (--enable-hierarchical-cache). Its options are strict, typed JSON: a quoted number, or a"
+    " comment as in the upstream sample, aborts the start.",
+    fix='configure the engine under [[engine]] plugin = "sglang": kvtierd renders the JSON from checked values',
 )
 async def sglang_storage(context: CheckContext) -> Outcome:
-    """--hicache-storage-backend with what it needs, and its JSON."""
+    """The storage backend has L2 enabled and valid JSON options."""
     lines = [line for line in await _lines(context) if "hicache-storage-backend" in line.flags]
     if not lines:
         return absent("no SGLang with an L3")
@@ -76,7 +76,7 @@ async def sglang_storage(context: CheckContext) -> Outcome:
             continue
         text = line.flags.get(_EXTRA)
         if text is None:
-            found.append(warn(f"{line.who}: no --{_EXTRA}: MemCache then looks at 127.0.0.1:5000 with 1 GB"))
+            found.append(warn(f"{line.who}: no --{_EXTRA}: MemCache defaults to 127.0.0.1:5000 with 1 GB"))
             continue
         if not text.startswith("@"):  # the name of a file
             found += _json(line, text, a3=a3)
@@ -96,14 +96,14 @@ def _json(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
 
 @GROUP.check(
     "sglang-policy",
-    title="SGLang writes to L3 at once, and waits for what it reads",
-    why="write_back puts into L3 only what falls out of L2, and a flush loses the rest; write_through_selective wants a second hit"
-    " first. Prefetch policy best_effort starts computing when L3 is not quick enough: hits come and go. SGLang's own policy,"
-    " timeout, waits for a second or more, by the prompt's length.",
+    title="SGLang write and prefetch policies",
+    why="write_back stores in L3 only what L2 evicts, and a flush loses the rest; write_through_selective waits for a"
+    " second hit. Prefetch policy best_effort recomputes when L3 is slow, so hits are erratic. The default,"
+    " timeout, waits a second or more, depending on prompt length.",
     fix="--hicache-write-policy write_through --hicache-storage-prefetch-policy wait_complete",
 )
 async def sglang_policy(context: CheckContext) -> Outcome:
-    """--hicache-write-policy, --hicache-storage-prefetch-policy."""
+    """SGLang writes through to L3 and waits for prefetches."""
     lines = [line for line in await _lines(context) if "hicache-storage-backend" in line.flags]
     if not lines:
         return absent("no SGLang with an L3")
@@ -119,18 +119,18 @@ async def sglang_policy(context: CheckContext) -> Outcome:
             found.append(note(f"{line.who}: write_through_selective: a prefix is written at its second hit"))
         if prefetch == "best_effort":
             found.append(note(f"{line.who}: prefetch policy best_effort: a slow lookup counts as a miss"))
-    return worst(found, "written at once, waited for")
+    return worst(found, "writes through and waits for prefetches")
 
 
 @GROUP.check(
     "hicache-size",
-    title="SGLang's L2 fits into the host",
-    why="--hicache-size is for each rank, in GB of 10^9 bytes: 8 ranks with 150 pin 1.2 TB. Each rank compares only its own share"
-    ' with the free memory, and SGLang keeps 10 GiB back: "Requesting 40.00 GB but only have 44.87 GB free" means that.',
+    title="SGLang L2 size",
+    why="--hicache-size is per rank, in GB of 10^9 bytes: 150 on 8 ranks pins 1.2 TB. Each rank checks only its own"
+    ' share against free memory less a 10 GiB reserve, hence "Requesting 40.00 GB but only have 44.87 GB free".',
     fix='l2 = "320GiB" in [[engine]] is for the whole engine: kvtierd divides it',
 )
 async def hicache_size(context: CheckContext) -> Outcome:
-    """size x ranks (x 2 for hybrid models before 0.5.23) + the plan's pool + 10 GiB against the host's memory."""
+    """L2 of all ranks, the pool and SGLang's 10 GiB reserve fit in host memory."""
     lines = [line for line in await _lines(context) if "enable-hierarchical-cache" in line.flags]
     if not lines:
         return absent("no SGLang with an L2")

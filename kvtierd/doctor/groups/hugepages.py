@@ -32,13 +32,13 @@ class _Setting(NamedTuple):
 
 @GROUP.check(
     "enough",
-    title="The planned hugepages are there or can be had",
-    why="The kernel grants fewer pages than asked and says nothing. MemCache then fails while it maps the pool, after the"
-    " engine has spent minutes on loading its weights.",
+    title="Hugepages for the plan",
+    why="The kernel may silently allocate fewer pages than requested. MemCache then fails to map the pool, after the"
+    " engine has spent minutes loading weights.",
     fix="kvtierctl hugepages reserve, early after boot; lower [pool] dram or headroom",
 )
 async def enough(context: CheckContext) -> Outcome:
-    """Planned pages against a cgroup's hugetlb limit, free pages, and the memory from which more could be made."""
+    """The planned pages are free or can be allocated, within the cgroup's limit."""
     plan = await context.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs none")
@@ -54,7 +54,7 @@ async def enough(context: CheckContext) -> Outcome:
         )
     # Pages reserved by a mapping but not yet touched are reported as free, although they are not available.
     usable = max(0, pool.free_pages - pool.reserved_pages)
-    found = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are there, {usable} of them free"
+    found = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are allocated, {usable} of them free"
     if usable >= wanted:
         return ok(found)
     if (wanted - usable) * size > inventory.memory_available_bytes:
@@ -66,32 +66,31 @@ async def enough(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "reserved",
-    title="Free hugepages are not promised to somebody else",
-    why="A process that has mapped hugepages and not touched them has reserved them: HugePages_Free counts them, and the next"
-    " mapping fails (or is killed by SIGBUS later).",
-    fix="find who has mapped them: grep -l hugepages /proc/*/maps; end it, or reserve as many more",
+    title="Hugepage reservations",
+    why="Pages that are mapped but not yet touched count in HugePages_Free although they are unavailable. The next"
+    " mapping fails, or its process later gets SIGBUS.",
+    fix="find the process with grep -l hugepages /proc/*/maps and stop it, or allocate that many more pages",
 )
 async def reserved(context: CheckContext) -> Outcome:
-    """HugePages_Rsvd against HugePages_Free."""
+    """No free page is reserved by an existing mapping (``HugePages_Rsvd``)."""
     found = []
     for pool in (await context.inventory()).hugepages:
         if pool.reserved_pages and pool.free_pages:
-            text = f"{pool.reserved_pages} of {pool.free_pages} free pages of {format_size(pool.page_size_bytes)} are promised"
+            text = f"{pool.reserved_pages} of {pool.free_pages} free pages of {format_size(pool.page_size_bytes)} are reserved"
             found.append(warn(text) if pool.reserved_pages * 2 > pool.free_pages else note(text))
-    return worst(found, "none is promised")
+    return worst(found, "no free page is reserved")
 
 
 @GROUP.check(
     "owner",
-    title="One place says how many hugepages there are",
-    why="systemd-sysctl applies files by name, the last one wins, whatever directory it is in; /etc/sysctl.conf counts only"
-    " where a link in sysctl.d leads to it, and Debian 13 has none."
-    " kvtierd reserves what the plan needs on top, so a number left there is memory that nobody uses; and"
-    " each sysctl --system takes kvtierd's pages away again.",
-    fix="take vm.nr_hugepages out of the files named: kvtierd-hugepages.service reserves the planned number at boot",
+    title="vm.nr_hugepages configuration",
+    why="systemd-sysctl applies files in name order across directories, and the last one wins; /etc/sysctl.conf"
+    " applies only if sysctl.d links to it (not on Debian 13). kvtierd reserves its pages in addition, so a"
+    " leftover setting wastes memory, and each sysctl --system releases kvtierd's pages.",
+    fix="remove vm.nr_hugepages from the listed files: kvtierd-hugepages.service reserves the planned number at boot",
 )
 def owner(context: CheckContext) -> Outcome:
-    """All files that systemd-sysctl reads, in its order, and the kernel's command line."""
+    """The sysctl files and the kernel command line agree."""
     settings = _settings(context)
     ignored = KEY.findall(context.view.text(SYSCTL_CONF) or "")
     if ignored and all(s.place != SYSCTL_CONF for s in settings):
@@ -111,32 +110,32 @@ def owner(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "granted",
-    title="The kernel granted what it was asked for",
-    why="vm.nr_hugepages asks; the kernel gives what it can find in one piece and reports no error. 4,096 asked and 3,738 got"
-    " is what such a host shows.",
-    fix="echo 1 > /proc/sys/vm/compact_memory and ask again, or reserve at boot; kvtierctl hugepages reserve does both",
+    title="Hugepage allocation",
+    why="vm.nr_hugepages is a request: the kernel allocates only the pages for which it finds contiguous memory, and"
+    " reports no error.",
+    fix="echo 1 > /proc/sys/vm/compact_memory and retry, as kvtierctl hugepages reserve does; or reserve at boot",
 )
 async def granted(context: CheckContext) -> Outcome:
-    """The winning setting against the pages that are there."""
+    """The kernel allocated as many pages as configured."""
     settings = _settings(context)
     asked = settings[-1].pages if settings else None
     inventory = await context.inventory()
     pool = _pool(inventory, inventory.default_hugepage_size_bytes)
     if not asked or pool is None:
-        return absent("nothing was asked for")
+        return absent("no hugepage count is configured")
     if pool.total_pages < asked:
-        return warn(f"{settings[-1].place} asks for {asked}, {pool.total_pages} are there")
+        return warn(f"{settings[-1].place} asks for {asked}, {pool.total_pages} are allocated")
     return ok(f"{pool.total_pages} of {asked}")
 
 
 @GROUP.check(
     "numa",
-    title="Hugepages are on every NUMA node",
+    title="Hugepages per NUMA node",
     why="A pool whose pages all lie on one node is slow for the cards of the others, and a rank bound to an empty node fails.",
     fix='[pool] numa = "spread", or kvtierctl hugepages reserve after compacting; see /sys/devices/system/node/node*/hugepages',
 )
 async def numa(context: CheckContext) -> Outcome:
-    """Pages by node."""
+    """Every NUMA node with memory has hugepages."""
     inventory = await context.inventory()
     size = inventory.default_hugepage_size_bytes
     nodes = [n for n in inventory.numa_nodes if n.memory_total_bytes]
@@ -153,13 +152,13 @@ async def numa(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "size",
-    title="The default hugepage is the size that is planned",
+    title="Default hugepage size",
     why="vm.nr_hugepages counts pages of the default size: with default_hugepagesz=1G a number meant for 2 MiB pages asks for"
     " 512 times as much memory, and the kernel gives a few pages.",
     fix='take default_hugepagesz=1G off the kernel command line, or set [pool] hugepage_size = "2MiB"',
 )
 async def size(context: CheckContext) -> Outcome:
-    """The kernel's default, and pages of other sizes that are reserved."""
+    """The default size is below 1 GiB, and no other size is allocated."""
     inventory = await context.inventory()
     default = inventory.default_hugepage_size_bytes
     if default is None:
@@ -177,13 +176,13 @@ async def size(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "fragmentation",
-    title="Memory is in pieces large enough for more hugepages",
-    why="A hugepage needs one whole piece of memory. On a host that has run for long the pieces are small, and the kernel"
-    " grants few pages although memory is free.",
+    title="Memory fragmentation",
+    why="A hugepage needs contiguous memory. After a long uptime memory is fragmented, and the kernel allocates few"
+    " pages although memory is free.",
     fix="echo 1 > /proc/sys/vm/compact_memory; if that does not help, reserve at boot (kvtierd-hugepages.service)",
 )
 async def fragmentation(context: CheckContext) -> Outcome:
-    """Free pieces of the page's size or larger in /proc/buddyinfo, against what is still missing."""
+    """/proc/buddyinfo shows enough contiguous memory for the missing pages."""
     plan = await context.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs no hugepages")
@@ -197,8 +196,8 @@ async def fragmentation(context: CheckContext) -> Outcome:
     if text is None:
         return unknown("/proc/buddyinfo cannot be read")
     pieces = _pieces(text, inventory.kernel_page_size_bytes, size)
-    found = f"{missing} pages are missing, {pieces} pieces of {format_size(size)} are free at once"
-    return ok(found) if pieces >= missing else note(f"{found}; the kernel has to move the rest together")
+    found = f"{missing} pages are missing, {pieces} contiguous blocks of {format_size(size)} are free"
+    return ok(found) if pieces >= missing else note(f"{found}; the kernel has to compact memory for the rest")
 
 
 def _pool(inventory: Inventory, size: int | None) -> HugepagePool | None:

@@ -13,12 +13,13 @@ ENGINES = ("vllm", "vllm-ascend", "sglang")
 
 @GROUP.check(
     "issues",
-    title="No known issue of the installed versions concerns this host",
-    why="These are faults of other people's software that somebody has met already; each costs days to find again.",
+    title="Known upstream issues",
+    why="These bugs have been reported in MemCache, the engines, the driver or CANN, and are hard to diagnose from"
+    " their symptoms.",
     fix="kvtierctl doctor --known-issues shows the whole table, with advice and where each was reported",
 )
 async def issues(context: CheckContext) -> Outcome:
-    """Issues that kvtierd does not work around, by version and by what the settings ask for."""
+    """No issue that kvtierd cannot work around affects these versions and settings."""
     versions = installed(await context.inventory(), context.settings)
     if not versions:
         return absent("no version of MemCache, an engine, driver or CANN is known")
@@ -32,7 +33,7 @@ async def issues(context: CheckContext) -> Outcome:
             handled += 1
             continue
         found.append(_outcome(issue, version, [word for word in issue.when if word not in holds]))
-    good = f"{handled} that kvtierd works around; looked at: " + ", ".join(
+    good = f"{handled} that kvtierd works around; checked: " + ", ".join(
         f"{name} {' and '.join(known)}" for name, known in versions.items()
     )
     return worst(found, good)

@@ -43,7 +43,7 @@ GROUP = Group("memcache")
 LOCK = "/tmp/mmc_meta_service.lock"
 OWN_LOG, FABRIC_LOG = "/var/log/memcache_hybrid", "/var/log/memfabric_hybrid"
 TLS = "ock.mmc.tls"
-LEAST_KEY_BITS = 3072
+MIN_KEY_BITS = 3072
 _META_WORDS = re.compile(
     r"\bMetaService\.main\b|mmc_meta_service$|start_meta_service(?:\.py)?$|[/.]run_meta(?:\.py)?$"
 )
@@ -51,16 +51,16 @@ _META_WORDS = re.compile(
 
 @GROUP.check(
     "wheels",
-    title="memcache-hybrid and memfabric-hybrid are there, in one version",
+    title="MemCache packages",
     why="The two are built together. With different versions the MetaService may start and the first engine that joins fails,"
     " or crashes in native code.",
     fix="PYTHON -m pip install memcache-hybrid==VERSION memfabric-hybrid==VERSION, the same version for both, on every node",
 )
 async def wheels(context: CheckContext) -> Outcome:
-    """What the inventory found in each interpreter and run package."""
+    """memcache-hybrid and memfabric-hybrid are installed in the same version."""
     installs = (await context.inventory()).memcache
     if not installs:
-        return absent("no interpreter on this host is known to hold it")
+        return absent("no interpreter on this host is known to have MemCache")
     found = []
     for install in installs:
         place = install.python or install.home
@@ -80,14 +80,14 @@ async def wheels(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "import",
-    title="The interpreter can import MemCache",
-    why="A wheel whose native libraries do not load is installed and useless: engines fail while they set up their connector,"
-    " after minutes of loading weights.",
-    fix="run PYTHON -I -c 'import memcache_hybrid' and read its last line; a library that is missing is named there (C library"
-    " 2.28 or later, CANN's set_env.sh for some versions)",
+    title="MemCache import",
+    why="If the package's native libraries do not load, engines fail when they set up their connector, after minutes"
+    " of loading weights.",
+    fix="run PYTHON -I -c 'import memcache_hybrid'; its last line names any missing library (MemCache needs glibc"
+    " 2.28 or later, and some versions need CANN's set_env.sh)",
 )
 async def imports(context: CheckContext) -> Outcome:
-    """A real import, in a child of each interpreter, with a time limit."""
+    """Each interpreter that has the package can import it."""
     pythons = [i.python for i in (await context.inventory()).memcache if i.python and not i.problem]
     if not pythons:
         return absent("no interpreter with the wheel")
@@ -104,13 +104,14 @@ async def imports(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "confs",
-    title="Hand-written MemCache files are what MemCache reads",
-    why="MemCache refuses a file with a comment behind a value, a double or unknown key or a symbolic link, and ends with exit"
-    " status 0; a byte order mark or a misspelt prefix it drops without a word and listens elsewhere.",
-    fix="kvtierctl conf check FILE says it by line; better, let kvtierd write the files from its settings",
+    title="Hand-written MemCache files",
+    why="MemCache exits with code 0 on a comment after a value, a duplicate or unknown key, or a symbolic link. It"
+    " silently ignores a line with a byte order mark or a misspelt prefix, and may then listen on the wrong"
+    " address.",
+    fix="kvtierctl conf check FILE lists the problems by line; or let kvtierd generate the files from its settings",
 )
 async def confs(context: CheckContext) -> Outcome:
-    """What ``kvtierctl conf check`` finds in the files of ``--conf``."""
+    """The ``--conf`` files pass ``kvtierctl conf check``."""
     files = named_confs(context)
     if not files:
         return absent("no --conf FILE is given")
@@ -124,13 +125,13 @@ async def confs(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "per-rank",
-    title="dram.size, times the host's ranks, fits into the host",
-    why="dram.size is what each rank takes, not the host: 640GB written for a host of 16 dies asks for ten terabytes. Hugepages"
-    " run out, or the kernel kills the engine.",
+    title="Pool memory per rank",
+    why="dram.size is per rank, not per host: 640GB on a host with 16 dies requests ten terabytes. Hugepages run out,"
+    " or the kernel kills the engine.",
     fix="divide the host's budget by its dies: 640 GB on 16 dies is dram.size = 40GB; kvtierd does so from [pool] dram",
 )
 async def per_rank(context: CheckContext) -> Outcome:
-    """dram.size of each hand-written local file times the dies, against memory and free hugepages."""
+    """``dram.size`` of a ``--conf`` file, times the number of dies, fits in host memory."""
     files = [conf for conf in named_confs(context) if conf.kind == "local"]
     if not files:
         return absent("no hand-written mmc-local.conf is given")
@@ -147,7 +148,7 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
     try:
         size = parse_mmc_size(text) if text else 0
     except ValueError:
-        return unknown(f"{place}: dram.size {text!r} is no size")
+        return unknown(f"{place}: dram.size {text!r} is not a valid size")
     total, memory = size * ranks, inventory.memory_total_bytes
     detail = f"{place}: {format_size(size)} x {ranks} rank(s) = {format_size(total)}"
     if total > memory:
@@ -161,13 +162,13 @@ def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Ou
 
 @GROUP.check(
     "env-confs",
-    title="The files that running engines name are there and valid",
-    why="MMC_LOCAL_CONFIG_PATH and MMC_META_CONFIG_PATH are read once, at import. A file that has gone or was edited into"
-    " something invalid works on until the next restart, which then fails.",
-    fix="put the file right before the engine is restarted; kvtierctl conf check FILE",
+    title="MemCache files of running processes",
+    why="MMC_LOCAL_CONFIG_PATH and MMC_META_CONFIG_PATH are read once, at import. A deleted or invalid file goes"
+    " unnoticed until the next restart fails.",
+    fix="correct the file before the engine restarts; kvtierctl conf check FILE lists its problems",
 )
 async def env_confs(context: CheckContext) -> Outcome:
-    """/proc/PID/environ of every process we may read, and the files it names."""
+    """The files in their ``MMC_*_CONFIG_PATH`` exist and are valid."""
     version, a3 = await memcache_target(context)
     view = context.view
     listed = user_processes(await host_processes(context, required=False))
@@ -179,7 +180,7 @@ async def env_confs(context: CheckContext) -> Outcome:
         for file in dict.fromkeys(conf for _, _, conf in named):
             pids = ", ".join(str(p.pid) for p, _, conf in named if conf == file)
             if file.path.is_file() and not is_memcache_file(file):
-                found.append(fail(f"{file.place} has no line of MemCache's (pid {pids})"))
+                found.append(fail(f"{file.place} contains no MemCache setting (pid {pids})"))
                 continue
             found += [
                 Outcome(o.severity, f"{o.found} (pid {pids})", o.fix)
@@ -196,14 +197,14 @@ async def env_confs(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "one-meta",
-    title="No other MetaService is in the way",
-    why="A host takes one MetaService: the second one ends with exit status 0, and 'already running' on stderr, also when the"
-    " lock file merely belongs to another user. Two pools in one network take each other's ranks.",
+    title="MetaService instances",
+    why="A host can run only one MetaService. A second one prints 'already running' and exits with code 0, even if"
+    " the lock file merely belongs to another user. With two pools on a network, ranks can join the wrong one.",
     fix="stop the other one (systemctl, docker, or kill PID), then rm /tmp/mmc_meta_service.lock when it is left over",
     blocks=("meta",),
 )
 async def one_meta(context: CheckContext) -> Outcome:
-    """Processes that run a MetaService which is not kvtierd's, and the owner of the lock file."""
+    """No other MetaService runs, and no other user owns the lock file."""
     found = user_processes(await host_processes(context, required=False))
     foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
     if foreign:
@@ -211,14 +212,14 @@ async def one_meta(context: CheckContext) -> Outcome:
         make = fail if any(_shares_lock(context, p) for p in foreign) else note
         return make(f"a MetaService that is not kvtierd's runs: {detail}")
     if any(_is_meta(p) for p in found):
-        return ok("kvtierd's own runs")
+        return ok("only kvtierd's MetaService is running")
     facts = await file_facts(context, LOCK)
     user = (context.settings.meta.user if context.settings else None) or "root"
     if facts is None:
         return ok("none runs")
     if facts.is_link or user not in {facts.user, "root"}:
         return warn(
-            f"none runs, but {LOCK} is {facts.user}'s ({facts.kind}), and the MetaService will run as {user}",
+            f"none runs, but {LOCK} is owned by {facts.user} ({facts.kind}), and the MetaService will run as {user}",
             f"rm {LOCK}",
         )
     return ok(f"none runs; {LOCK} is left over and does no harm")
@@ -256,14 +257,15 @@ def _is_ours(context: CheckContext, process: Process) -> bool:
 
 @GROUP.check(
     "log-dir",
-    title="MemCache's log directories can be written and are no links",
-    why="MemCache appends /logs to log_path, refuses a symbolic link, and ends with exit status 0 when it cannot write; with the"
+    title="MemCache log directories",
+    why="MemCache appends /logs to log_path, refuses a symbolic link, and exits with code 0 when it cannot write; with the"
     " default, MemFabric writes to /var/log/memfabric_hybrid as well.",
-    fix="write an absolute path of a real, writable directory to ock.mmc.log_path; kvtierd.service has LogsDirectory= for both",
+    fix="set ock.mmc.log_path to the absolute path of a writable directory that is not a link; kvtierd.service"
+    " creates the defaults with LogsDirectory=",
     blocks=("meta",),
 )
 async def log_dir(context: CheckContext) -> Outcome:
-    """The directories by settings and files: links, read-only mounts, /logs twice."""
+    """They are absolute paths on writable mounts, and not symbolic links."""
     view = context.view
     wanted = {FABRIC_LOG: "MemFabric's own"}
     if context.settings is not None:
@@ -293,13 +295,13 @@ async def log_dir(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "tls",
-    title="MemCache's TLS files can be used",
-    why="MemCache refuses keys of less than 3072 bits, files that are links and keys that others can read, and ends with exit"
-    " status 0; an expired certificate shows only when a client connects.",
-    fix="kvtierctl certs issue makes what MemCache takes; chmod 0400 for the key and the certificate",
+    title="MemCache TLS files",
+    why="MemCache exits with code 0 on a key shorter than 3072 bits, a key that others can read, or a symbolic link."
+    " An expired certificate fails only when a client connects.",
+    fix="create suitable files with kvtierctl certs issue; chmod 0400 the key and the certificate",
 )
 async def tls(context: CheckContext) -> Outcome:
-    """[meta] tls, and hand-written files with tls.enable: pair, authority, dates, bits, modes."""
+    """Key, certificate and CA match, with valid dates, key size and file modes."""
     sets: dict[str, tuple[str, str, str]] = {}
     settings = context.settings
     if settings is not None and settings.meta.tls:
@@ -346,21 +348,21 @@ async def _tls_problems(
         found.append(warn(f"{where}: {cert} expires in {int((ends - context.now_unix) / 86400)} days"))
     result = await context.run("openssl", "x509", "-noout", "-text", "-in", cert)
     bits = re.search(r"Public-Key: \((\d+) bit\)", result.stdout)
-    if bits and int(bits[1]) < LEAST_KEY_BITS:
+    if bits and int(bits[1]) < MIN_KEY_BITS:
         found.append(
-            fail(f"{where}: the key of {cert} has {bits[1]} bits, and MemCache wants {LEAST_KEY_BITS}")
+            fail(f"{where}: the key of {cert} has {bits[1]} bits, and MemCache requires {MIN_KEY_BITS}")
         )
     return found
 
 
 @GROUP.check(
     "exposed",
-    title="MemCache's HTTP service listens on loopback",
-    why="It has no authentication: whoever reaches it lists all keys, and PUT and DELETE change the pool's metadata.",
+    title="MetaService HTTP address",
+    why="The service has no authentication: anyone who reaches it can list all keys and change the pool's metadata.",
     fix="metrics_url = http://127.0.0.1:8000; kvtierd's exporter shows the metrics to others, read-only",
 )
 async def exposed(context: CheckContext) -> Outcome:
-    """metrics_url in the files of --conf and in those that running processes name."""
+    """``metrics_url`` is on loopback, in ``--conf`` files and those of running processes."""
     listed = user_processes(await host_processes(context, required=False))
 
     def look() -> list[ConfFile]:
@@ -368,19 +370,19 @@ async def exposed(context: CheckContext) -> Outcome:
         return list(dict.fromkeys((*named_confs(context), *named)))
 
     files = [c for c in await context.look("memcache.exposed", look) if c.kind in {"meta", "sglang-meta"}]
-    found, well = [], []
+    found, passed = [], []
     for conf in files:
         read = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
         url = _url(read)
         if read and url is None:
-            found.append(unknown(f"{conf.place}: metrics_url {read!r} is no address"))
+            found.append(unknown(f"{conf.place}: metrics_url {read!r} is not a valid address"))
         elif url is not None and url.reach in {"any", "public"}:
             found.append(fail(f"{conf.place}: {url} is open to everybody in the network"))
         elif url is not None and url.reach != "loopback":
             found.append(warn(f"{conf.place}: {url} can be reached from other hosts"))
         else:
-            well.append(f"{conf.place}: {url or 'on loopback by default'}")
-    return worst(found, "; ".join(well)) if files else absent("no MetaService's file is known")
+            passed.append(f"{conf.place}: {url or 'on loopback by default'}")
+    return worst(found, "; ".join(passed)) if files else absent("no MetaService file is known")
 
 
 def _url(text: str | None) -> MmcUrl | None:
@@ -392,13 +394,13 @@ def _url(text: str | None) -> MmcUrl | None:
 
 @GROUP.check(
     "capacity",
-    title="A running MetaService has somebody who holds memory",
-    why="/health says ok without a single rank. Nothing can be stored then: every engine works, every hit rate is 0 %, and no"
-    " log says why.",
-    fix="kvtierctl status says who should hold the pool; start it, or the engines when they hold it themselves",
+    title="Pool capacity",
+    why="The MetaService's /health reports ok even with no ranks. Nothing can be stored then: engines run, the pool"
+    " has no hits, and no error is logged.",
+    fix="kvtierctl status shows which units should hold the pool (pool holders or engines); start them",
 )
 async def capacity(context: CheckContext) -> Outcome:
-    """By the daemon's word, else by asking the MetaService on loopback; only reading."""
+    """A running MetaService has at least one rank that contributes memory."""
     if context.daemon is not None:
         state = str(context.daemon.status.get("tier_state", ""))
         reasons = "; ".join(map(str, context.daemon.status.get("tier_reasons") or ()))
@@ -414,7 +416,7 @@ async def capacity(context: CheckContext) -> Outcome:
     plan = await context.plan()
     url = plan.meta.metrics_url if plan is not None and plan.meta is not None else "http://127.0.0.1:8000"
     if urlsplit(url).scheme != "http":
-        return absent("its HTTP service wants a certificate")
+        return absent("its HTTP service requires a certificate")
     client = MetaClient(url, timeout_seconds=1.0)
     try:
         health = await client.health()
@@ -423,5 +425,5 @@ async def capacity(context: CheckContext) -> Outcome:
         return absent(f"no MetaService answers at {url} ({error.stable_code})")
     total = held.dram.total_bytes + held.hbm.total_bytes
     if not total:
-        return fail(f"{url} says {health.status}, and nobody holds memory")
+        return fail(f"{url} says {health.status}, and no rank contributes memory")
     return ok(f"{format_size(total)} are held")

@@ -35,13 +35,13 @@ USUAL: Final = {
 
 @GROUP.check(
     "ports",
-    title="The ports of the plan are free",
+    title="Port availability",
     why="A MetaService whose port is taken opens its other ports, gives up a second later and exits with 0. Its defaults are"
     " those of a Docker registry (5000), X11 (6000) and vLLM (8000).",
-    fix="ss -ltnp names the owner; end it, or write another port under [meta] or [[engine]]",
+    fix="find the process with ss -ltnp and stop it, or set another port under [meta] or [[engine]]",
 )
 async def ports(context: CheckContext) -> Outcome:
-    """What the planner refused or moved; without a plan the usual ports."""
+    """The planned ports, or without settings the default ones, are free."""
     inventory = await context.inventory()
     plan = await context.plan()
     taken = {owner.port for owner in inventory.ports_in_use}
@@ -60,13 +60,13 @@ async def ports(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "ephemeral",
-    title="Ports we listen on are not handed out to clients",
-    why="The kernel gives outgoing connections ports of its ephemeral range. One of ours can be taken by any client at the moment"
-    " in which the unit restarts, and the unit then fails now and then.",
+    title="Ephemeral port range",
+    why="The kernel assigns ports in this range to outgoing connections. Any client can take a unit's port while the"
+    " unit restarts, which causes intermittent start failures.",
     fix="sysctl net.ipv4.ip_local_reserved_ports=PORTS, and the same in /etc/sysctl.d; or listen below the range",
 )
 async def ephemeral(context: CheckContext) -> Outcome:
-    """Planned ports, those of the peers' links included, against the range and its exceptions."""
+    """Planned ports are outside the range, or reserved."""
     limits = re.findall(r"\d+", context.view.text(RANGE) or "")
     if len(limits) != 2:
         return unknown(f"{RANGE} cannot be read")
@@ -88,13 +88,13 @@ async def ephemeral(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "nic",
-    title="The interface for traffic between hosts is there and up",
-    why="Gloo, TP and HCCL bind to the interface that they are told. With a name that does not exist the engine ends in its"
-    " initialisation; with one that is down it waits.",
-    fix="ip -br link lists them; write [node] nic as it is called there",
+    title="Host network interface",
+    why="Gloo, TP and HCCL bind to the configured interface. If it does not exist, the engine exits during"
+    " initialisation; if it is down, the engine hangs.",
+    fix="set [node] nic to an interface that ip -br link shows as UP",
 )
 async def nic(context: CheckContext) -> Outcome:
-    """[node] nic, else whether any interface but lo is up."""
+    """``[node] nic``, or else any interface except lo, is up."""
     nics = (await context.inventory()).nics
     if not nics:
         raise CannotTellError("no interface is listed")
@@ -111,13 +111,13 @@ async def nic(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "peers",
-    title="Every peer has an address that leads to it",
-    why="The same settings go to every host. An address of this host, or of loopback, under another's name makes a node talk to"
-    " itself: it elects itself, and engines put KV into the wrong pool.",
-    fix="write each node's own address under [cluster] peers; ip route get ADDRESS shows the way",
+    title="Routes to peers",
+    why="If a peer's address is local or loopback, the node connects to itself instead: it elects itself, and engines"
+    " store KV in the wrong pool.",
+    fix="set each node's own address under [cluster] peers; ip route get ADDRESS shows the route",
 )
 async def peers(context: CheckContext) -> Outcome:
-    """``ip route get`` for each address: the own one is local, the others are not, and there is a way to them."""
+    """This node's address is local; the other peers' are remote and routable."""
     settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
@@ -126,7 +126,7 @@ async def peers(context: CheckContext) -> Outcome:
     found = [await _peer(context, peer, ours=peer.name == here) for peer in settings.cluster.peers]
     addresses = [peer.address for peer in settings.cluster.peers]
     if doubled := sorted({a for a in addresses if addresses.count(a) > 1}):
-        found.append(fail(f"the address of two peers: {', '.join(doubled)}"))
+        found.append(fail(f"duplicate peer address: {', '.join(doubled)}"))
     return worst(found, "; ".join(o.found for o in found))
 
 
@@ -135,9 +135,9 @@ async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Out
     if address is None:
         return warn(f"{peer.name}: {peer.address} is a name that does not resolve here")
     if ipaddress.ip_address(address).is_loopback:
-        return fail(f"{peer.name}: {address} is a loopback address, which is every host's own")
+        return fail(f"{peer.name}: {address} is a loopback address, which other hosts cannot reach")
     if ipaddress.ip_address(address).is_unspecified:
-        return fail(f"{peer.name}: {address} is no host's address")
+        return fail(f"{peer.name}: {address} is an unspecified address")
     own = {a for n in (await context.inventory()).nics for a in n.addresses}
     route = await context.run("ip", "route", "get", address)
     if not route.ok and route.code is None:

@@ -115,22 +115,22 @@ async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResu
 
 @GROUP.check(
     "hccn-conf",
-    title="Every card has a network address of its own",
+    title="Card addresses in hccn.conf",
     why="MemCache's device_rdma and HCCL read the cards' addresses from /etc/hccn.conf. Without it, as in a container where it is"
     " not mounted, an engine starts without an error, its first token is wrong and the rest is repetition.",
     fix="hccn_tool -i N -ip -s address A netmask M for each card; in a container mount /etc/hccn.conf and hccn_tool",
 )
 async def hccn_conf(context: CheckContext) -> Outcome:
-    """The file alone: there, complete, no address twice."""
+    """/etc/hccn.conf gives every card a unique address."""
     if reason := await _unused(context):
         return absent(reason)
     try:
         cards = await _conf(context)
     except OSError as error:
         detail = f"{hccn.CONF} cannot be read: {error.strerror or error}"
-        boxed = container_mark(context.view) is not None
+        in_container = container_mark(context.view) is not None
         mount = "docker run -v /etc/hccn.conf:/etc/hccn.conf:ro -v /usr/local/Ascend/driver:/usr/local/Ascend/driver:ro"
-        return fail(detail, mount if boxed else "")
+        return fail(detail, mount if in_container else "")
     found = []
     if missing := [str(d) for d in await _devices(context) if d not in cards]:
         found.append(fail(f"no address for device {', '.join(missing)}"))
@@ -143,12 +143,12 @@ async def hccn_conf(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "hccn-subnet",
-    title="The cards' addresses are in one subnet",
-    why="Cards of different subnets reach each other through a gateway only, if one is set; else transfers between them time out.",
+    title="Card subnets",
+    why="Cards in different subnets need a gateway. Without one, transfers between them time out.",
     fix="hccn_tool -i N -ip -s address A netmask M, or set each card's gateway: hccn_tool -i N -gateway -s gateway G",
 )
 async def hccn_subnet(context: CheckContext) -> Outcome:
-    """Networks by address and netmask in hccn.conf."""
+    """The addresses in hccn.conf are in one subnet."""
     if reason := await _unused(context):
         return absent(reason)
     cards = await _conf_or_none(context)
@@ -164,13 +164,13 @@ async def hccn_subnet(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "hccn-device",
-    title="hccn.conf says what the cards say",
-    why="Software takes the addresses from the file, packets go where the card is. One stale line of 32 made transfers take 93 ms"
-    " instead of 5, with no error anywhere.",
-    fix="the card is right: write its address into /etc/hccn.conf, or set the card: hccn_tool -i N -ip -s address A netmask M",
+    title="Addresses on the cards",
+    why="Software reads the cards' addresses from hccn.conf. A single stale line can make transfers many times slower"
+    " without any error.",
+    fix="copy the card's address into /etc/hccn.conf, or change the card's: hccn_tool -i N -ip -s address A netmask M",
 )
 async def hccn_device(context: CheckContext) -> Outcome:
-    """``hccn_tool -i N -ip -g`` against the file."""
+    """The addresses that hccn_tool reports match hccn.conf."""
     if reason := await _unused(context):
         return absent(reason)
     cards = await _conf_or_none(context)
@@ -200,14 +200,14 @@ async def hccn_device(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "hccn-link",
-    title="The cards' links are up",
-    why="A transfer to a card without a link waits for its time limit. With one card down the whole pool is slow: blocks are"
-    " spread over all ranks.",
+    title="Card link state",
+    why="Transfers to a card without a link time out. Blocks are spread over all ranks, so one such card slows the"
+    " whole pool.",
     fix="check cable, module and switch port; hccn_tool -i N -optical -g; for 950: hccn_tool -g -dev_info -i N",
     unless=no_npus,
 )
 async def hccn_link(context: CheckContext) -> Outcome:
-    """``-link -g`` per card; on 950, whose tool has other verbs, the ports of ``-g -dev_info``."""
+    """hccn_tool reports every link (on a 950, every port) as up."""
     npus = (await context.inventory()).npus
     if npus and detect_series(npus).series == "A5":
         return await _ports_of_950(context)
@@ -241,12 +241,12 @@ async def _ports_of_950(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "hccn-health",
-    title="The cards reach their network's other end",
-    why="A link can be up and lead nowhere: a wrong VLAN, or a gateway that does not answer.",
+    title="Card network health",
+    why="A link can be up without connectivity, because of a wrong VLAN or an unreachable gateway.",
     fix="hccn_tool -i N -netdetect -g names what is pinged; set it to an address that answers: hccn_tool -i N -netdetect -s address A",
 )
 async def hccn_health(context: CheckContext) -> Outcome:
-    """``-net_health -g`` per card. It pings the netdetect address, which may be an unlucky choice: never more than a warning."""
+    """Each card can ping its netdetect address. At most a warning: that address may be wrong."""
     if reason := await _unused(context):
         return absent(reason)
     answers = await _ask(context, "-net_health", "-g")
@@ -264,12 +264,12 @@ async def hccn_health(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "mtu",
-    title="All cards, and the host's interface, have one MTU",
-    why="Large packets towards the smaller side are dropped: small requests work, and the first large transfer hangs.",
+    title="Card and host MTU",
+    why="Packets above the smaller MTU are dropped: small requests work, and the first large transfer hangs.",
     fix="hccn_tool -i N -mtu -s size 4096 on every card of every host, and switch ports of at least that",
 )
 async def mtu(context: CheckContext) -> Outcome:
-    """``-mtu -g`` per card, and the MTU of [node] nic (else of the fastest interface that is up)."""
+    """All cards have the same MTU, and the host interface has at least that."""
     if reason := await _unused(context):
         return absent(reason)
     sizes: dict[int, list[int]] = {}

@@ -28,25 +28,25 @@ LOW_SHARE = 0.05
 
 @GROUP.check(
     "machine",
-    title="The processor is one that MemCache has wheels for",
+    title="Processor architecture",
     why="memcache-hybrid and memfabric-hybrid exist for aarch64 and x86_64 with glibc 2.28 or later, and for nothing else.",
     fix="run kvtierd on an aarch64 or x86_64 host",
 )
 def machine(context: CheckContext) -> Outcome:
-    """By the kernel's own word: ``uname -i`` is ``unknown`` on many systems."""
+    """The host is aarch64 or x86_64."""
     name = context.view.machine
     return ok(name) if name in {"aarch64", "x86_64"} else fail(f"the machine is {name}")
 
 
 @GROUP.check(
     "page-size",
-    title="The kernel's pages are 4 KiB",
+    title="Kernel page size",
     why="Kernels with 64 KiB pages (some aarch64 builds of openEuler and RHEL) have hugepages of 512 MiB by default: a plan"
     " in pages of 2 MiB does not fit them, and small pools round up to whole pages.",
     fix='boot a kernel with 4 KiB pages, or set [pool] hugepage_size = "2MiB" where the kernel has that size',
 )
 async def page_size(context: CheckContext) -> Outcome:
-    """From the kernel's page size and its default hugepage."""
+    """The kernel uses 4 KiB pages."""
     inventory = await context.inventory()
     page, huge = inventory.kernel_page_size_bytes, inventory.default_hugepage_size_bytes
     found = f"pages of {format_size(page)}, hugepages of {format_size(huge) if huge else 'unknown size'} by default"
@@ -55,13 +55,13 @@ async def page_size(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "cgroup",
-    title="Control groups are version 2",
-    why="A unit's processes are ended as one group (cgroup.kill) and its memory is bounded there. Under version 1 systemd does"
-    " it process by process, and a worker that forks meanwhile can survive and keep its card.",
+    title="cgroup version",
+    why="With cgroup v2 a unit's processes are killed at once (cgroup.kill) and share a memory limit. With v1 systemd"
+    " kills them one by one, so a worker that forks meanwhile can survive and keep its card.",
     fix="boot with systemd.unified_cgroup_hierarchy=1",
 )
 def cgroup(context: CheckContext) -> Outcome:
-    """By the files of the mounted hierarchy."""
+    """The host uses cgroup v2."""
     view = context.view
     if view.exists("/sys/fs/cgroup/cgroup.controllers"):
         return ok("version 2")
@@ -72,12 +72,12 @@ def cgroup(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "memory",
-    title="There is memory left on the host",
-    why="A host that is short of memory kills the largest process, which is an engine.",
+    title="Available host memory",
+    why="When memory runs out, the kernel kills the largest process, usually an engine.",
     fix="find what holds it (ps aux --sort -rss); lower [pool] dram or the engines' l2",
 )
 def memory(context: CheckContext) -> Outcome:
-    """MemAvailable against MemTotal. Hugepages that are reserved already are not in it."""
+    """``MemAvailable``, which excludes hugepages, is at least 5% of ``MemTotal``."""
     values = parse_meminfo(context.read("/proc/meminfo"))
     total, free = values.get("MemTotal"), values.get("MemAvailable")
     if not total or free is None:
@@ -88,13 +88,13 @@ def memory(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "numa",
-    title="Every NUMA node has memory, and each card's node is known",
+    title="NUMA topology",
     why="A node without memory makes hugepages uneven; a card whose node is unknown cannot be given CPUs near it.",
-    fix="look at the firmware's memory settings (numactl -H); a card without a node is a matter of the driver or of a"
+    fix="check numactl -H and the firmware's memory settings; for a card without a node, check the driver or the"
     " virtual machine's topology",
 )
 async def numa(context: CheckContext) -> Outcome:
-    """From sysfs, by node and by card."""
+    """Every NUMA node has memory, and each card's node is known."""
     inventory = await context.inventory()
     nodes = inventory.numa_nodes
     bad = [warn(f"node {n.node} has no memory") for n in nodes if n.memory_total_bytes == 0 and n.cpus]
@@ -106,13 +106,13 @@ async def numa(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "overcommit",
-    title="The kernel lends memory as it does by default",
+    title="Memory overcommit and mapping limit",
     why="With vm.overcommit_memory = 2 the large mappings of engines and of MemCache's pool are refused (ENOMEM) although"
     " memory is free; with too few mappings allowed, loading a model fails half way.",
     fix="sysctl vm.overcommit_memory=0 vm.max_map_count=262144, and the same in /etc/sysctl.d",
 )
 def overcommit(context: CheckContext) -> Outcome:
-    """vm.overcommit_memory and vm.max_map_count."""
+    """``vm.overcommit_memory`` is not 2, and ``vm.max_map_count`` is at least 65530."""
     mode = context.view.integer("/proc/sys/vm/overcommit_memory")
     maps = context.view.integer("/proc/sys/vm/max_map_count")
     if mode is None or maps is None:
@@ -123,13 +123,13 @@ def overcommit(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "shm",
-    title="/dev/shm is large enough",
+    title="Size of /dev/shm",
     why="Engines pass tensors between their processes there, and protocol host_shm keeps the pool there. Docker gives a"
     " container 64 MiB unless told otherwise: long prompts then crash the engine.",
     fix="docker run --shm-size 32g (or --ipc=host); on a host: mount -o remount,size=50% /dev/shm",
 )
 async def shm(context: CheckContext) -> Outcome:
-    """Its size; 4 GiB are few for engines with several workers."""
+    """/dev/shm has at least 4 GiB."""
     size = (await context.inventory()).shm_total_bytes
     if size is None:
         return unknown("the size of /dev/shm cannot be read")
@@ -140,26 +140,27 @@ async def shm(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "selinux",
-    title="SELinux does not forbid what kvtierd does",
-    why="Enforcing, it can refuse hugepages, device files and the engines' sockets, and says so in the audit log only.",
-    fix="ausearch -m avc -ts recent shows refusals; audit2allow makes a module of them",
+    title="SELinux mode",
+    why="In enforcing mode SELinux can deny access to hugepages, device files and engine sockets, and reports it only"
+    " in the audit log.",
+    fix="ausearch -m avc -ts recent lists denials; audit2allow turns them into a policy module",
 )
 def selinux(context: CheckContext) -> Outcome:
-    """Whether it enforces. Its policy is not read."""
+    """SELinux is not enforcing. Its policy is not read."""
     mode = context.view.integer("/sys/fs/selinux/enforce")
     if mode is None:
-        return ok("not there")
+        return ok("disabled")
     return note("enforcing") if mode == 1 else ok("permissive")
 
 
 @GROUP.check(
     "time",
-    title="The clock is kept by a time service",
+    title="Time synchronisation",
     why="Elections do not depend on the clock, but certificates do, and events of several nodes are put in order by it.",
     fix="systemctl enable --now chronyd (or systemd-timesyncd)",
 )
 async def time(context: CheckContext) -> Outcome:
-    """What timedatectl says, else the mark of systemd-timesyncd."""
+    """timedatectl or systemd-timesyncd reports a synchronised clock."""
     result = await context.run("timedatectl", "show", "--property=NTPSynchronized", "--value")
     said = result.stdout.strip() if result.ok else ""
     if said in {"yes", "no"}:
@@ -171,13 +172,13 @@ async def time(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "firewall",
-    title="The peers' ports are not filtered",
-    why="A port that is dropped, not refused, makes every call last its whole time limit: elections are late and switchovers"
-    " fail, with nothing in any log.",
+    title="Firewall rules",
+    why="Dropped packets make every call time out: elections are late and switchovers fail, and no log shows the"
+    " cause.",
     fix="firewall-cmd --permanent --add-port=5500-5501/tcp && firewall-cmd --reload, or the like in nftables, between the peers",
 )
 async def firewall(context: CheckContext) -> Outcome:
-    """Rules of nftables that drop or reject by default, and whether they name our ports."""
+    """If nftables drops input by default, its rules mention the cluster's ports."""
     settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
@@ -200,13 +201,13 @@ async def firewall(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "container",
-    title="kvtierd runs on the host itself",
-    why="In a container the driver, hccn.conf, hugepages and the host's processes are only there as far as they are mounted:"
-    " what is missing shows as an unknown card, a wrong first token or a held card that nobody owns.",
+    title="Host or container",
+    why="A container sees the driver, hccn.conf, hugepages and host processes only if they are mounted. Missing"
+    " mounts cause unknown cards, a wrong first token, or cards held by no visible process.",
     fix="run kvtierd on the host and the engines by runner = docker; or mount /etc/ascend_install.info, /usr/local/Ascend/driver,"
     " /etc/hccn.conf, /usr/local/bin/npu-smi, /dev/davinci* and /dev/hugepages",
 )
 def container(context: CheckContext) -> Outcome:
-    """By the marks of docker and podman."""
+    """kvtierd runs outside Docker and Podman containers."""
     mark = container_mark(context.view)
-    return ok("no mark of a container") if mark is None else note(f"this is a container ({mark})")
+    return ok("no container was detected") if mark is None else note(f"this is a container ({mark})")

@@ -34,14 +34,14 @@ KEY_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$
 
 @GROUP.check(
     "keys",
-    title="Only their owner can read private keys",
-    why="Who can read a node's key can be that node: read and write all cached KV and take mastership.",
-    fix="chown root:root KEY; chmod 600 KEY; and when others could read it for long: a new key (kvtierctl certs issue)",
+    title="Private key permissions",
+    why="Anyone who can read a node's key can impersonate it, become master, and read and write all cached KV.",
+    fix="chown root:root KEY; chmod 600 KEY; replace a key that may have leaked (kvtierctl certs issue)",
 )
 async def keys(context: CheckContext) -> Outcome:
-    """Mode of each key that the settings name, and of engines' key files."""
+    """Only the owner can read the keys that the settings name."""
     wanted = _key_files(context.settings) if context.settings is not None else {}
-    found, well = [], []
+    found, passed = [], []
     for path, what in wanted.items():
         facts = await file_facts(context, path, follow=True)
         if facts is None:
@@ -61,10 +61,10 @@ async def keys(context: CheckContext) -> Outcome:
                 )
             )
         else:
-            well.append(f"{path} {facts.mode:04o}")
-    if not found and not well:
+            passed.append(f"{path} {facts.mode:04o}")
+    if not found and not passed:
         return absent("no key is used, or none is there")
-    return worst(found, ", ".join(well))
+    return worst(found, ", ".join(passed))
 
 
 def _key_files(settings: Settings) -> dict[str, str]:
@@ -84,12 +84,12 @@ def _key_files(settings: Settings) -> dict[str, str]:
 
 @GROUP.check(
     "socket",
-    title="Only root and the group kvtierd can use the control socket",
-    why="Whoever can write to it can stop engines, empty the pool and move mastership.",
+    title="Control socket permissions",
+    why="Anyone who can write to the socket can stop engines, empty the pool and change the master.",
     fix="systemctl restart kvtierd recreates it with mode 0660; the group is root's when there is no group kvtierd",
 )
 async def socket(context: CheckContext) -> Outcome:
-    """Mode and owner of kvtierd.sock."""
+    """kvtierd.sock has mode 0660 and group kvtierd or root."""
     runtime = context.settings.paths.runtime if context.settings is not None else "/run/kvtierd"
     path = f"{runtime}/kvtierd.sock"
     facts = await file_facts(context, path)
@@ -97,7 +97,7 @@ async def socket(context: CheckContext) -> Outcome:
         return absent("kvtierd does not run")
     detail = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
     if facts.mode & 0o002:
-        return fail(f"{detail}: every user of this host can command kvtierd")
+        return fail(f"{detail}: every user of this host can control kvtierd")
     if facts.mode != SOCKET_MODE or facts.group not in {"kvtierd", "root"}:
         return warn(f"{detail}, not :kvtierd 0660")
     return ok(detail)
@@ -105,19 +105,20 @@ async def socket(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "directories",
-    title="Only their owner can write kvtierd's directories",
-    why="kvtierd, which is root, runs programs and reads files from there. Who can write there can be root.",
+    title="Directory permissions",
+    why="kvtierd runs programs and reads files from these directories as root, so write access to them gives root"
+    " access.",
     fix="chown root:root DIR; chmod 755 DIR",
 )
 async def directories(context: CheckContext) -> Outcome:
-    """[paths], as far as they are there."""
+    """Only root can write to the directories in ``[paths]``."""
     settings = context.settings
     paths = (
         settings.paths.model_dump().values()
         if settings is not None
         else ("/var/lib/kvtierd", "/run/kvtierd", "/var/log/kvtierd")
     )
-    found, well = [], []
+    found, passed = [], []
     for path in paths:
         facts = await file_facts(context, path)
         if facts is None:
@@ -129,22 +130,22 @@ async def directories(context: CheckContext) -> Outcome:
         elif facts.mode & 0o020 and facts.group != "root":
             found.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can write there"))
         elif facts.user != "root":
-            found.append(note(f"{path} is {facts.user}'s"))
+            found.append(note(f"{path} is owned by {facts.user}"))
         else:
-            well.append(f"{path} {facts.mode:04o}")
-    if not found and not well:
+            passed.append(f"{path} {facts.mode:04o}")
+    if not found and not passed:
         return absent("kvtierd has not run here yet")
-    return worst(found, ", ".join(well))
+    return worst(found, ", ".join(passed))
 
 
 @GROUP.check(
     "settings-file",
-    title="Only root can change the settings",
-    why="They name programs that kvtierd starts, as root where no user is written.",
+    title="Settings file permissions",
+    why="The settings name programs that kvtierd starts, as root unless a user is set.",
     fix="chown root:root /etc/kvtierd/kvtierd.toml; chmod 644 /etc/kvtierd/kvtierd.toml; the same for its directories (755)",
 )
 async def settings_file(context: CheckContext) -> Outcome:
-    """The file that is used (on a recorded host: the usual one), its directory and drop-ins."""
+    """Only root can change the settings file, its directory and its drop-ins."""
     named = (
         str(context.settings_file.absolute())
         if context.settings_file and context.view.live
@@ -152,7 +153,7 @@ async def settings_file(context: CheckContext) -> Outcome:
     )
     paths = [named, named.rpartition("/")[0] or "/", *SETTINGS_DIRECTORIES]
     paths += [f"{d}/{n}" for d in SETTINGS_DIRECTORIES[1:] for n in context.view.names(d)]
-    found, well = [], []
+    found, passed = [], []
     for path in dict.fromkeys(paths):
         facts = await file_facts(context, path, follow=True)
         if facts is None:
@@ -162,23 +163,23 @@ async def settings_file(context: CheckContext) -> Outcome:
         elif facts.mode & 0o020 and facts.group != "root":
             found.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can change it"))
         elif facts.user != "root":
-            found.append(note(f"{path} is {facts.user}'s"))
+            found.append(note(f"{path} is owned by {facts.user}"))
         else:
-            well.append(f"{path} {facts.mode:04o}")
-    if not found and not well:
+            passed.append(f"{path} {facts.mode:04o}")
+    if not found and not passed:
         return absent("there is no settings file")
-    return worst(found, ", ".join(well))
+    return worst(found, ", ".join(passed))
 
 
 @GROUP.check(
     "listeners",
-    title="What has no password listens on loopback only",
-    why="The MetaService, its config store and its HTTP service know no authentication: in the network everybody can read and write"
-    " cached KV, which are users' prompts, and join the pool.",
-    fix="kvtierd's own plan binds them to 127.0.0.1; find who listens: ss -ltnp; for hand-written files: 127.0.0.1 in the URLs",
+    title="Listening addresses",
+    why="The MetaService, its config store and its HTTP service have no authentication. Anyone who reaches them can"
+    " join the pool, and read and write the cached KV of users' prompts.",
+    fix="find the process with ss -ltnp; use 127.0.0.1 in the URLs of hand-written files, as kvtierd does in its own",
 )
 async def listeners(context: CheckContext) -> Outcome:
-    """Listening sockets on the planned ports that are beyond loopback."""
+    """Services without authentication listen on loopback only."""
     inventory, ports = await context.inventory(), await _ports(context)
     found, seen = [], 0
     for owner in inventory.ports_in_use:
@@ -223,12 +224,13 @@ async def _ports(context: CheckContext) -> dict[int, str]:
 
 @GROUP.check(
     "engine-api",
-    title="Engines that the network can reach ask for a key",
-    why="An engine on 0.0.0.0 answers whoever reaches it. vLLM and SGLang have no password unless they are given one.",
-    fix='host = "127.0.0.1" behind a proxy that asks; or the engine\'s API key, by its environment or a file',
+    title="Engine API authentication",
+    why="vLLM and SGLang have no authentication by default, so an engine on 0.0.0.0 serves anyone who reaches it.",
+    fix='set host = "127.0.0.1" behind an authenticating proxy, or give the engine an API key in its environment or a'
+    " file",
 )
 def engine_api(context: CheckContext) -> Outcome:
-    """``host`` of each [[engine]], and whether it is given a key."""
+    """Each engine listens on loopback or has an API key."""
     settings = context.settings
     if settings is None or not settings.engine:
         return absent("the settings name no engine")
@@ -238,21 +240,19 @@ def engine_api(context: CheckContext) -> Outcome:
             re.search(r"api[-_]?key", name, flags=re.IGNORECASE) for name in (*engine.args, *engine.env)
         )
         if not _loopback(engine.host) and not keyed:
-            found.append(note(f"{engine.name} listens on {engine.host} and asks for no key"))
+            found.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
     return worst(found, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
 
 
 @GROUP.check(
     "secrets",
-    title="No secret is in a command line or in the settings",
-    why="Every user of the host can read a command line (ps), and plans, logs and support bundles have it too.",
-    fix="give it by a file with mode 0600 (SGLang: --config; vLLM: --config), or by a variable that only the engine's user sees",
+    title="Handling of secrets",
+    why="Every user of the host can read command lines with ps, and settings files are often copied or shared.",
+    fix="pass the secret in a file with mode 0600 (--config of vLLM and SGLang), or in a variable that only the"
+    " engine's user can read",
 )
 def secrets(context: CheckContext) -> Outcome:
-    """Options with a secret in [[engine]] args and env, in the command given to doctor, and in /proc/PID/cmdline.
-
-    Only the option is named, never its value.
-    """
+    """No secret is in ``[[engine]]`` or on a command line. Values are never printed."""
     found = []
     settings = context.settings
     for engine in settings.engine if settings is not None else ():

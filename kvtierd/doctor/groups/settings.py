@@ -9,15 +9,15 @@ GROUP = Group("settings")
 
 @GROUP.check(
     "valid",
-    title="The settings can be read",
-    why="kvtierd does not start with settings it does not understand; a running one keeps the old ones.",
-    fix="kvtierctl conf check FILE names each line, key and what would be right",
+    title="Settings file",
+    why="kvtierd does not start with invalid settings, and a running daemon keeps its previous ones.",
+    fix="kvtierctl conf check FILE lists each problem with its line and a correction",
 )
 def valid(context: CheckContext) -> Outcome:
-    """Problems are those of ``kvtierctl conf check``."""
+    """The settings pass ``kvtierctl conf check``."""
     if context.settings_file is None:
         return note(
-            "there is no settings file: only what needs none was checked",
+            "there is no settings file: checks that need one were skipped",
             "cp /usr/share/doc/kvtierd/examples/single-host-a2.toml /etc/kvtierd/kvtierd.toml, then edit it",
         )
     if context.settings_problems:
@@ -27,12 +27,12 @@ def valid(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "plan",
-    title="The host can carry what the settings ask for",
-    why="A plan that is refused is not applied: nothing starts, or what runs stays as it was.",
+    title="Plan for this host",
+    why="A refused plan is not applied: nothing new starts, and running units stay unchanged.",
     fix="kvtierctl plan shows the whole plan; change the settings as each refusal says",
 )
 async def plan(context: CheckContext) -> Outcome:
-    """What ``kvtierctl plan`` would refuse."""
+    """``kvtierctl plan`` refuses nothing."""
     made = await context.plan()
     if made is None:
         return absent("no valid settings")

@@ -24,8 +24,8 @@ SWITCHES: Final = {
     "ProtectKernelTunables": "makes /proc/sys and /sys read-only: hugepages cannot be reserved (EROFS)",
     "PrivateDevices": "hides /dev/davinci* and /dev/hisi_hdc: npu-smi finds no card",
     "PrivateNetwork": "cuts it off from engines, the MetaService and other nodes",
-    "PrivateUsers": "hides whom processes and files belong to",
-    "MemoryDenyWriteExecute": "ends programs that make code at run time, such as interpreters of engines",
+    "PrivateUsers": "hides the owners of processes and files",
+    "MemoryDenyWriteExecute": "breaks programs that generate code at run time, such as interpreters of engines",
     "DynamicUser": "takes away root, without which no unit is started",
 }
 VALUES: Final = {
@@ -39,18 +39,16 @@ UNIT_SWITCHES: Final = ("PrivateDevices", "PrivateNetwork", "MemoryDenyWriteExec
 
 @GROUP.check(
     "running",
-    title=f"systemd is process 1, version {MIN_SYSTEMD_VERSION} or later",
-    why="Units are then services with a control group of their own, which outlive the daemon and end as a whole. Elsewhere a small"
-    " process keeps each unit.",
-    fix="nothing, in a container; else upgrade systemd, or write [daemon] backend = shim to have it said",
+    title="Init system",
+    why="Under systemd each unit is a service with its own cgroup, which outlives the daemon and is stopped as a"
+    " whole. Otherwise a shim process supervises each unit.",
+    fix='upgrade systemd, or set [daemon] backend = "shim"; shims are normal in a container',
 )
 async def running(context: CheckContext) -> Outcome:
-    """/run/systemd/system, and ``systemctl --version``."""
+    """Process 1 is a systemd recent enough to run units as services."""
     if not context.view.exists("/run/systemd/system"):
         wanted = context.settings is not None and context.settings.daemon.backend == "systemd"
-        return (fail if wanted else note)(
-            "process 1 is not systemd: each unit gets a small process of its own"
-        )
+        return (fail if wanted else note)("process 1 is not systemd: each unit runs under a shim process")
     result = await context.run("systemctl", "--version")
     match = re.match(r"systemd (\d+)", result.stdout)
     if not match:
@@ -65,12 +63,12 @@ async def running(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "unit-file",
-    title="kvtierd.service is the packaged one",
-    why="A whole copy in /etc hides the packaged unit: what an upgrade changes there never takes effect.",
+    title="kvtierd.service unit file",
+    why="A full copy in /etc overrides the packaged unit, so changes from upgrades never take effect.",
     fix="systemctl edit kvtierd (a drop-in with the few lines that differ) in place of the copy; then systemctl daemon-reload",
 )
 def unit_file(context: CheckContext) -> Outcome:
-    """A unit of the same name before the packaged one, and drop-ins."""
+    """No copy or drop-in overrides the packaged unit."""
     unit = read_unit(context.view, SERVICE)
     if unit.file is None:
         return absent("kvtierd.service is not installed")
@@ -81,20 +79,22 @@ def unit_file(context: CheckContext) -> Outcome:
 
 @GROUP.check(
     "sandbox",
-    title="The daemon's sandbox leaves it what it needs",
-    why="kvtierd writes hugepages, asks npu-smi, looks at other users' processes and talks to engines. A switch that is good for most"
-    " services takes one of these away, and what fails then names another cause.",
+    title="Daemon sandbox",
+    why="kvtierd reserves hugepages, runs npu-smi, inspects other users' processes and connects to engines. Common"
+    " hardening options block these, with misleading errors.",
     fix="remove the line from the drop-in it is in (systemctl cat kvtierd), then systemctl daemon-reload and restart kvtierd",
 )
 def sandbox(context: CheckContext) -> Outcome:
-    """Switches in kvtierd.service, kvtierd-hugepages.service and their drop-ins."""
+    """No sandboxing option of kvtierd's services blocks access that they need."""
     found, looked = [], 0
     for name in (SERVICE, HUGEPAGES_SERVICE):
         unit = read_unit(context.view, name)
         if unit.file is not None or unit.drop_ins:
             looked += 1
             found += _sandbox_problems(unit)
-    return worst(found, "nothing in its way") if looked else absent("kvtierd.service is not installed")
+    return (
+        worst(found, "no option blocks the daemon") if looked else absent("kvtierd.service is not installed")
+    )
 
 
 def _sandbox_problems(unit: Unit) -> list[Outcome]:
@@ -108,9 +108,9 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
             found.append(fail(_describe(assignment, harm)))
     user = unit.last("User")
     if user is not None and user.value not in {"root", "0"}:
-        found.append(fail(_describe(user, "only root writes hugepages and starts units")))
+        found.append(fail(_describe(user, "cannot reserve hugepages or start units: that needs root")))
     found += [
-        fail(_describe(root, "hides what the settings name"))
+        fail(_describe(root, "hides the paths in the settings"))
         for key in ("RootDirectory", "RootImage")
         if (root := unit.last(key)) is not None
     ]
@@ -139,13 +139,13 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
 
 @GROUP.check(
     "kill-mode",
-    title="A stop of the daemon ends the daemon alone, a stop of an engine the whole engine",
-    why="Units that run as the daemon's own processes end with it in any KillMode but process. An engine's unit with KillMode=process"
-    " is the reverse: its workers live on and hold the card, and the next start finds no memory.",
+    title="KillMode of daemon and engines",
+    why="Without KillMode=process on the daemon, units under shims stop with it. With KillMode=process on an engine,"
+    " its workers survive and hold the card, and the next start runs out of memory.",
     fix="remove KillMode= from the drop-in; kvtierd sets what each unit needs",
 )
 def kill_mode(context: CheckContext) -> Outcome:
-    """KillMode and SendSIGKILL of the daemon's unit, and in drop-ins for engines' units."""
+    """Stopping the daemon spares its units; stopping an engine kills its workers."""
     own = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if own.file is None and not engines.assignments:
@@ -154,7 +154,7 @@ def kill_mode(context: CheckContext) -> Outcome:
     mode = own.last("KillMode")
     if own.file is not None and (mode is None or mode.value != "process"):
         said = (
-            _describe(mode, "ends units that run as its processes")
+            _describe(mode, "stops units under shims together with the daemon")
             if mode
             else f"{own.file} sets no KillMode=process"
         )
@@ -164,19 +164,19 @@ def kill_mode(context: CheckContext) -> Outcome:
         found.append(fail(_describe(mode, "leaves an engine's workers alive, and they hold the card")))
     kill = engines.last("SendSIGKILL")
     if kill is not None and not is_on(kill):
-        found.append(fail(_describe(kill, "leaves what ignores SIGTERM alive")))
+        found.append(fail(_describe(kill, "leaves processes that ignore SIGTERM running")))
     return worst(found, "process for the daemon, nothing changed for engines")
 
 
 @GROUP.check(
     "life",
-    title="systemd hears of the daemon's state, and engines do not depend on it",
+    title="Daemon supervision",
     why="Without Type=notify systemd counts it as ready at once, and a hung daemon stays hung without WatchdogSec. With PartOf= or"
     " BindsTo= every restart of the daemon, an upgrade too, stops all engines.",
     fix="remove the line from the drop-in (systemctl cat kvtierd)",
 )
 def supervision(context: CheckContext) -> Outcome:
-    """Type, WatchdogSec, Restart, Delegate and bindings to other units."""
+    """``Type=notify``, ``WatchdogSec`` and ``Restart`` are set; no engine is bound to the daemon."""
     own = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if own.file is None and not engines.assignments:
@@ -187,7 +187,7 @@ def supervision(context: CheckContext) -> Outcome:
         if kind is None or kind.value != "notify":
             found.append(
                 warn(
-                    _describe(kind, "only notify says when it is ready")
+                    _describe(kind, "does not report readiness; use Type=notify")
                     if kind
                     else f"{own.file} has no Type=notify"
                 )
@@ -195,7 +195,7 @@ def supervision(context: CheckContext) -> Outcome:
         if watchdog is None or re.fullmatch(r"0\w*|infinity", watchdog.value):
             found.append(
                 warn(
-                    _describe(watchdog, "a hung daemon stays hung")
+                    _describe(watchdog, "disables the restart of a hung daemon")
                     if watchdog
                     else f"{own.file} has no WatchdogSec"
                 )
@@ -203,7 +203,7 @@ def supervision(context: CheckContext) -> Outcome:
         if restart is None or restart.value == "no":
             found.append(
                 warn(
-                    _describe(restart, "a daemon that died stays dead")
+                    _describe(restart, "disables the restart of a crashed daemon")
                     if restart
                     else f"{own.file} has no Restart="
                 )
@@ -211,45 +211,49 @@ def supervision(context: CheckContext) -> Outcome:
     for unit, other in ((engines, "kvtierd"), (own, "kvtier-")):
         for key in ("PartOf", "BindsTo", "Requires", "Requisite"):
             found += [
-                fail(_describe(a, "its restart stops engines")) for a in unit.all(key) if other in a.value
+                fail(_describe(a, "makes a daemon restart stop engines"))
+                for a in unit.all(key)
+                if other in a.value
             ]
-    return worst(found, "ready by notify, watched, and bound to nothing")
+    return worst(found, "Type=notify, watchdog and restart are set; engines are independent")
 
 
 @GROUP.check(
     "engine-sandbox",
-    title="Engines' units have no sandbox of somebody else's",
-    why="Drop-ins for all services (service.d) and for kvtier-*.service change kvtierd's transient units too: an engine without its"
-    " devices, or with a private /tmp, finds no card or not its peers.",
+    title="Engine sandbox",
+    why="Drop-ins in service.d and for kvtier-*.service also apply to kvtierd's transient units. An engine with"
+    " private devices finds no card, and one with a private /tmp cannot reach its peers.",
     fix="remove the line, or narrow the drop-in to the services that it is meant for",
 )
 def engine_sandbox(context: CheckContext) -> Outcome:
-    """Drop-ins that systemd adds to a transient engine unit."""
+    """No drop-in hides devices, the network or /tmp from engines."""
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     found = [fail(_describe(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a]
     if is_on(private := unit.last("PrivateTmp")) and private:
-        found.append(warn(_describe(private, "MetaService and engines share sockets and a lock in /tmp")))
+        found.append(
+            warn(_describe(private, "hides the sockets and lock in /tmp that MetaService and engines share"))
+        )
     return worst(found, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
 
 
 @GROUP.check(
     "memlock",
-    title="Engines may lock their memory",
-    why="The pool's memory and device buffers are locked. With a limit (64 KiB or 8 MiB are usual) registering them fails, and the log"
-    " speaks of a failed mapping.",
+    title="Locked memory limit",
+    why="Pool memory and device buffers are locked. Under a limit (often 64 KiB or 8 MiB) registering them fails, and"
+    " the log reports a failed mapping.",
     fix="LimitMEMLOCK=infinity; in a container: --ulimit memlock=-1; for users of shims: memlock unlimited in /etc/security/limits.d",
 )
 def memlock(context: CheckContext) -> Outcome:
-    """LimitMEMLOCK in unit files, and the limit of each running engine."""
+    """The limit is infinite in unit files and running engines."""
     view, found = context.view, []
     own = read_unit(view, SERVICE)
     engines = read_unit(view, ENGINE_UNITS, ENGINE_DROP_INS)
     for unit in (own, engines):
         limit = unit.last("LimitMEMLOCK")
         if limit is not None and limit.value != "infinity":
-            found.append(warn(_describe(limit, "too little for the pool")))
+            found.append(warn(_describe(limit, "is too low for the pool")))
     if own.file is not None and own.last("LimitMEMLOCK") is None:
         found.append(note(f"{own.file} sets no LimitMEMLOCK=infinity"))
     seen, limited = 0, dict[str, list[str]]()
@@ -277,12 +281,13 @@ def _memlock_of(view: HostView, pid: int) -> str | None:
 
 @GROUP.check(
     "hugepages-service",
-    title="kvtierd-hugepages.service has reserved what the plan needs",
-    why="It runs before memory is in pieces. Later the kernel grants fewer pages than asked, and the pool is held back.",
+    title="Hugepage reservation at boot",
+    why="The service runs before memory becomes fragmented. Later the kernel may allocate too few pages for the pool"
+    " to start.",
     fix="systemctl enable --now kvtierd-hugepages; journalctl -u kvtierd-hugepages says how many pages are missing",
 )
 async def hugepages_service(context: CheckContext) -> Outcome:
-    """Its state by ``systemctl show``."""
+    """kvtierd-hugepages.service is neither failed nor masked."""
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     result = await context.run(
@@ -290,7 +295,7 @@ async def hugepages_service(context: CheckContext) -> Outcome:
     )
     state = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
     if not result.ok or "LoadState" not in state:
-        return unknown(result.describe() or f"systemctl says nothing of {HUGEPAGES_SERVICE}")
+        return unknown(result.describe() or f"systemctl reports no state for {HUGEPAGES_SERVICE}")
     if state["LoadState"] == "not-found":
         return absent("it is not installed")
     if state["LoadState"] == "masked":

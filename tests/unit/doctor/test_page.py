@@ -1,3 +1,4 @@
+import re
 from pathlib import Path
 
 from kvtierd.doctor.page import page
@@ -11,10 +12,17 @@ def test_the_page_of_checks_is_what_the_checks_say():
     assert PAGE.read_text() == page(built_in()), "make docs-checks writes it anew"
 
 
-def test_every_reference_that_doctor_prints_is_a_heading():
-    headings = {
-        line.removeprefix("### ").replace(".", "")
-        for line in PAGE.read_text().splitlines()
-        if line.startswith("### ")
-    }
-    assert {anchor(check.id) for check in built_in()} <= headings
+def test_each_check_has_one_row_with_the_anchor_that_doctor_prints():
+    anchors = re.findall(r'^\| <a id="(.+?)">(?:[^|\n]*\|){4}$', PAGE.read_text(), re.MULTILINE)
+    assert anchors == [anchor(check.id) for check in built_in()]
+
+
+def test_titles_are_neutral_subjects():
+    """A title follows both "ok" and "FAIL", so it must not claim a result."""
+    claim = re.compile(
+        r"^(the|an?)\b|\b(is|are|has|have|can|may|does|no|not|all|every|each|only|enough|valid|missing)\b",
+        re.IGNORECASE,
+    )
+    titles = [check.title for check in built_in()]
+    assert [title for title in titles if claim.search(title) or len(title.split()) > 5] == []
+    assert len(set(titles)) == len(titles)
