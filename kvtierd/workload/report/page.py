@@ -10,39 +10,42 @@ from typing import Any
 from kvtierd.readable import readable
 from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.rows import Row
-from kvtierd.workload.report.table import row_cells, run_text
+from kvtierd.workload.report.table import comparison_tables, run_text
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; background: #fff;
-  margin: 2rem auto; max-width: 1400px; padding: 0 1rem }
+  margin: 2rem auto; max-width: 1000px; padding: 0 1rem; overflow-wrap: anywhere }
 h1 { font-size: 1.5rem } h2 { font-size: 1.15rem; margin-top: 2.2rem }
 .wide { overflow-x: auto }
-table { border-collapse: collapse; font-size: 13px; font-variant-numeric: tabular-nums; white-space: nowrap }
+table { border-collapse: collapse; width: 100%; margin-bottom: 1.2rem;
+  font-variant-numeric: tabular-nums; white-space: nowrap }
 th, td { padding: .35rem .55rem; text-align: right; border-bottom: 1px solid #ddd }
-th:first-child, td:first-child { text-align: left } th { font-weight: 600; border-bottom: 2px solid #888 }
-.better { font-weight: 600; color: #1b7837 } .partial { color: #b30000; font-weight: 600 }
-img { max-width: min(100%, 1100px); height: auto }
-pre { background: #f6f6f6; padding: .8rem; overflow-x: auto; font-size: 13px }
+th:first-child, td:first-child { text-align: left; white-space: normal; width: 28%; min-width: 8rem }
+th { font-weight: 600; border-bottom: 2px solid #888 }
+.main .better td:last-child { font-weight: 600; color: #1b7837 } .partial { color: #b30000; font-weight: 600 }
+img { max-width: 100%; height: auto }
+pre { background: #f6f6f6; padding: .8rem; white-space: pre-wrap; font-size: 13px }
 .note { color: #555 }
 """
+_LEGEND = (
+    "TTFT: time to first token; saving and speed-up compare its mean with the first run. L1, L2, L3: share of prompt"
+    " tokens found in that tier. TPOT: mean time per output token. E2E: mean time per request."
+)
 
 
 def page(
     rows: Sequence[Row], results: Sequence[Mapping[str, Any]], plots: Sequence[RenderedPlot], *, made_by: str
 ) -> str:
     """The whole page. Whatever came from outside (labels, error texts) is escaped."""
-    head = (
-        "Run", "Requests", "Failed", "Hit rate", "L1", "L2", "L3", "TTFT mean", "p50", "p99", "TPOT mean", "End to end",
-        "Tokens/s", "TTFT less", "Speed-up",
-    )  # fmt: skip
+    main, details = comparison_tables(rows)
     title = " · ".join(row["label"] for row in rows)
     parts = [
         "<!doctype html>\n<html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>",
         f"<title>{_text(title)}</title><style>{_STYLE}</style>",
-        f"<h1>{_text(title)}</h1><div class=wide><table><tr>",
-        *(f"<th>{_text(name)}" for name in head),
-        *(_table_row(row) for row in rows),
-        "</table></div>",
+        f"<h1>{_text(title)}</h1>",
+        _table(main, rows, "main"),
+        _table(details, rows, "details"),
+        f"<p class=note>{_LEGEND}</p>",
         *(
             f"<p class=note>No speed-up is reported for {_text(r['label'])}: {_text(r['no_speed_up_because'])}.</p>"
             for r in rows
@@ -62,11 +65,14 @@ def page(
     return "".join(parts)
 
 
-def _table_row(row: Row) -> str:
-    label = _text(row["label"]) + ("" if row["complete"] else " <span class=partial>partial</span>")
-    *cells, speed = label, *row_cells(row)
-    better = " class=better" if (row["speed_up"] or 0) > 1 else ""
-    return "<tr>" + "".join(f"<td>{c}" for c in cells) + f"<td{better}>{speed}"
+def _table(table: Sequence[Sequence[str]], rows: Sequence[Row], css_class: str) -> str:
+    head, *body = table
+    parts = [f"<div class=wide><table class={css_class}><tr><th>Run", *(f"<th>{name}" for name in head)]
+    for row, cells in zip(rows, body, strict=True):
+        label = _text(row["label"]) + ("" if row["complete"] else " <span class=partial>partial</span>")
+        parts.append("<tr class=better>" if (row["speed_up"] or 0) > 1 else "<tr>")
+        parts += [f"<td>{cell}" for cell in (label, *cells)]
+    return "".join(parts) + "</table></div>"
 
 
 def _text(value: str) -> str:

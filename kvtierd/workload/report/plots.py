@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -57,7 +58,7 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """The cumulative distribution of TTFT, one line per run."""
     pyplot, lines = _pyplot(), []
     with pyplot.rc_context(_STYLE):
-        figure, axes = pyplot.subplots(figsize=(8, 4.2), layout="constrained")
+        figure, axes = pyplot.subplots(figsize=(10, 4.2), layout="constrained")
         for number, run in enumerate(runs):
             values = sorted(r.ttft_seconds for r in run.records if r.ok and r.ttft_seconds is not None)
             if not values:
@@ -80,28 +81,28 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
 
 def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """TTFT of each request at its start, and under it the share of prompt tokens found, by tier; a column a run."""
-    pyplot, figure = _pyplot(), None
+    pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
-        width = min(4.6 * len(runs) + 3, 18)
-        figure, grid = pyplot.subplots(
-            2,
-            len(runs),
-            figsize=(width, 5.4),
-            sharex="col",
-            sharey="row",
-            squeeze=False,
-            height_ratios=[3, 2],
-            layout="constrained",
-        )
-        for column, run in enumerate(runs):
-            above, below = grid[0][column], grid[1][column]
+        # At most three runs side by side, so that the text stays readable at the page's width.
+        bands = math.ceil(len(runs) / 3)
+        columns = math.ceil(len(runs) / bands)
+        figure = pyplot.figure(figsize=(10, 4.8 * bands), layout="constrained")
+        grid = figure.add_gridspec(2 * bands, columns, height_ratios=[3, 2] * bands)
+        for number, run in enumerate(runs):
+            band, column = divmod(number, columns)
+            above = figure.add_subplot(grid[2 * band, column], sharey=figure.axes[0] if number else None)
+            below = figure.add_subplot(grid[2 * band + 1, column], sharex=above)
+            above.tick_params(labelbottom=False)
+            if not column:
+                above.set_ylabel("time to first token, s")
+                below.set_ylabel("hit rate")
             good = [r for r in run.records if r.ok and r.ttft_seconds is not None]
             step = max(1, len(good) // MAX_POINTS)
             above.plot(
                 [r.started_seconds for r in good[::step]],
                 [r.ttft_seconds for r in good[::step]],
                 ".",
-                color=_color(column),
+                color=_color(number),
                 markersize=4 if len(good) > 200 else 8,
                 alpha=0.7,
             )
@@ -111,11 +112,9 @@ def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
                 _legend(above)
             above.set_title(run.label)
             above.margins(y=0.1)
-            above.set_ylim(bottom=0)
             _hit_rates(below, run.timeline)
             below.set_xlabel("seconds since the run's start")
-        grid[0][0].set_ylabel("time to first token, s")
-        grid[1][0].set_ylabel("share found")
+        figure.axes[0].set_ylim(bottom=0)  # last: a limit ends the autoscaling of all shared axes
     return _plotted(figure, "ttft-over-time", "Time to first token and hit rate over time")
 
 
@@ -124,7 +123,7 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
     pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
         figure, (left, right) = pyplot.subplots(
-            1, 2, figsize=(max(8.5, 2.2 * len(runs) + 5), 4.2), layout="constrained"
+            1, 2, figsize=(max(10, 2.8 * len(runs)), 4.2), layout="constrained"
         )
         names = ("mean", "p50", "p99")
         for offset, (name, shade) in enumerate(zip(names, (1.0, 0.65, 0.35), strict=True)):
@@ -211,7 +210,7 @@ def _color(number: int) -> str:
 
 
 def _short(seconds: float) -> str:
-    return f"{seconds:.2f}" if seconds >= 1 else f"{seconds * 1000:.0f} ms"
+    return f"{seconds:.2f}" if seconds >= 1 else f"{seconds:.3f}"
 
 
 def _wrapped(label: str) -> str:

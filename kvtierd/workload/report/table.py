@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from kvtierd.readable import readable
 from kvtierd.workload.report.rows import Row
 
+MAX_TABLE_COLUMNS = 100
 _METRICS = (
     ("TTFT", "ttft_seconds"),
     ("TPOT", "tpot_seconds"),
@@ -44,13 +45,13 @@ def run_text(result: Mapping[str, Any]) -> str:
 
 
 def comparison_text(rows: Sequence[Row]) -> str:
-    """The comparison table, followed by the reasons for omitted speed-ups."""
-    head = (
-        "RUN", "REQUESTS", "FAILED", "HIT RATE", "L1", "L2", "L3", "TTFT", "TTFT P50", "TTFT P99", "TPOT", "E2E",
-        "TOKENS/S", "TTFT LESS", "SPEED-UP",
-    )  # fmt: skip
-    body = [(row["label"] + ("" if row["complete"] else " (PARTIAL)"), *row_cells(row)) for row in rows]
-    lines = grid([head, *body])
+    """The comparison as two tables, followed by the reasons for omitted speed-ups."""
+    labels = [row["label"] + ("" if row["complete"] else " (PARTIAL)") for row in rows]
+    lines: list[str] = []
+    for head, *body in comparison_tables(rows):
+        if lines:
+            lines.append("")
+        lines += _labelled(["RUN", *labels], grid([[name.upper() for name in head], *body], left=0))
     lines += [
         f"no speed-up is reported for {row['label']}: {row['no_speed_up_because']}"
         for row in rows
@@ -59,20 +60,47 @@ def comparison_text(rows: Sequence[Row]) -> str:
     return _joined(lines)
 
 
-def row_cells(row: Row) -> list[str]:
-    """The formatted cells that follow a run's label, in the text table and the HTML page."""
-    return [
-        str(row["requests"]),
-        str(row["failed"]),
-        *(percent(row[key]) for key in ("hit_rate", "l1_share", "l2_share", "l3_share")),
-        *(
-            duration(row[f"{key}_seconds"])
-            for key in ("ttft_mean", "ttft_p50", "ttft_p99", "tpot_mean", "e2e_mean")
-        ),
-        f"{row['output_tokens_per_second']:.1f}",
-        percent(row["ttft_reduction"]),
-        "-" if row["speed_up"] is None else f"{row['speed_up']:.2f} x",
-    ]
+def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
+    """The main figures and the details. Each table has a header, then one line of cells per run, without its label."""
+    main = (
+        ("Hit rate", "hit_rate", percent),
+        ("TTFT mean", "ttft_mean_seconds", duration),
+        ("TTFT p50", "ttft_p50_seconds", duration),
+        ("TTFT p99", "ttft_p99_seconds", duration),
+        ("TTFT saved", "ttft_reduction", percent),
+        ("Speed-up", "speed_up", _factor),
+    )
+    details = (
+        ("Requests", "requests", str),
+        ("Failed", "failed", str),
+        ("L1", "l1_share", percent),
+        ("L2", "l2_share", percent),
+        ("L3", "l3_share", percent),
+        ("TPOT", "tpot_mean_seconds", duration),
+        ("E2E", "e2e_mean_seconds", duration),
+        ("Tokens/s", "output_tokens_per_second", "{:.1f}".format),
+    )
+    return [_table(main, rows), _table(details, rows)]
+
+
+def _table(columns: Sequence[tuple[str, str, Callable[[Any], str]]], rows: Sequence[Row]) -> list[list[str]]:
+    body = [[formatted(row[key]) for _, key, formatted in columns] for row in rows]
+    return [[name for name, _, _ in columns], *body]
+
+
+def _labelled(labels: Sequence[str], figures: Sequence[str]) -> list[str]:
+    """Puts each label before its line of figures, or above it if the table would become too wide."""
+    room = MAX_TABLE_COLUMNS - len(figures[0]) - 2
+    fits = [_width(readable(label).expandtabs()) <= room for label in labels]
+    cells = [(label if fit else "", line) for label, fit, line in zip(labels, fits, figures, strict=True)]
+    lines = []
+    for label, fit, line in zip(labels, fits, grid(cells), strict=True):
+        lines += [line] if fit else [label, line]
+    return lines
+
+
+def _factor(value: float | None) -> str:
+    return "-" if value is None else f"{value:.2f} x"
 
 
 def grid(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
@@ -136,10 +164,10 @@ def _throughput(summary: Mapping[str, Any]) -> list[str]:
     return [
         f"throughput       {summary['requests_per_second']:.2f} requests/s, "
         f"{summary['output_tokens_per_second']:.1f} output tokens/s"
-        + ("" if total is None else f", {total:.1f} tokens/s in all")
-        + f"; {summary['mean_concurrency']:.1f} under way on average",
+        + ("" if total is None else f", {total:.1f} tokens/s in total"),
+        f"concurrency      {summary['mean_concurrency']:.1f} requests on average",
         f"tokens           {'unknown' if prompt is None else f'{prompt:,}'} in prompts"
-        + ("" if cached is None else f" ({cached:,} of them cached, as the answers say)")
+        + ("" if cached is None else f" ({cached:,} reported as cached)")
         + f", {summary['output_tokens']:,} in answers",
     ]
 

@@ -49,7 +49,7 @@ def write_report(runs: Sequence[Path], output: Path) -> Report:
     plots: list[RenderedPlot] = [distribution_plot(data), timeline_plot(data)]
     text = run_text(results[0])
     if len(data) > 1:
-        plots.append(comparison_plot(data))
+        plots.insert(0, comparison_plot(data))
         text = comparison_text(rows)
     made_by = f"made by kvtierctl bench report, kvtierd {kvtierd.__version__}"
     contents = {

@@ -15,6 +15,7 @@ from kvtierd.readable import readable
 from kvtierd.workload.load.counters import TierCounts, tier_hit_rates
 from kvtierd.workload.load.measure import RequestRecord, summarize
 from kvtierd.workload.report.page import page
+from kvtierd.workload.report.plots import RunData, timeline_plot
 from kvtierd.workload.report.rows import incomparable_reason, rows_of
 from kvtierd.workload.report.table import comparison_text, duration, percent, run_text
 from kvtierd.workload.report.write import write_report
@@ -236,3 +237,17 @@ def test_plots_take_any_label(tmp_path):
         if file.suffix == ".svg":
             shown = "".join(ET.parse(file).getroot().itertext())
             assert all(readable(label) in shown for label in labels), file
+
+
+@pytest.mark.parametrize("label", ["pool", "x" * 28, "x" * 36, "x" * 100, "前缀缓存" * 6])
+def test_tables_fit_100_columns_with_every_figure(label):
+    text = comparison_text(rows_of([COLD, WARM | {"label": label}]))
+    assert max(map(cell_len, (text + run_text(WARM)).splitlines())) <= 100
+    main, details = (" ".join(table.partition(label)[2].split()) for table in text.split("\n\n"))
+    assert main == "50.0% 109.5 ms 109.5 ms 118.8 ms 73.3% 3.74 x"
+    assert details == "20 0 20.0% - 30.0% 20.0 ms 1.10 s 100.0"
+
+
+def test_the_timeline_has_room_for_a_run_that_is_slower_than_the_first():
+    plot = timeline_plot([RunData("fast", records(0.1), [], {}), RunData("slow", records(800), [], {})])
+    assert "800" in {text.strip() for text in ET.fromstring(plot.svg).itertext()}
