@@ -19,8 +19,10 @@ from kvtierd.observe.export.exporter import Exporter, ListenAddress
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports
+from kvtierd.workload.report.write import write_report
 
-from ..unit.observe.full import NOW, UNIX, full, picture, pool, unit
+from ..unit.observe.full import NOW, UNIX, full, pool, snapshot, unit
+from ..unit.workload.report.test_report import COLD, WARM, result, run_directory
 
 needs_chromium = pytest.mark.skipif(
     shutil.which("chromedriver") is None or shutil.which("chromium") is None,
@@ -128,7 +130,7 @@ def an_hour(exporter):
             else {"L1": TierWindow(100, 25), "L3": TierWindow(1000, round(1000 * rate))}
         }
         window = PoolWindow(evicted_keys_per_second=max(0.0, 50 - abs(step - 120)))
-        exporter.history.add(picture(now_seconds=at, tiers=tiers, pool=pool(windows={60: window})))
+        exporter.history.add(snapshot(now_seconds=at, tiers=tiers, pool=pool(windows={60: window})))
 
 
 async def test_it_shows_tiers_units_history_and_events(tmp_path):
@@ -143,20 +145,27 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
         ):  # fmt: skip
             assert words in text, words
         lines = await page.run(
-            "return [...document.querySelectorAll('#tiers polyline')].map(p => p.getAttribute('points').split(' ').length)"
+            "return [...document.querySelectorAll('polyline:not(.evicted)')].map(p => p.points.length)"
         )
         assert len(lines) == 4, "two tiers with figures, each in two runs around the hole"
         assert all(points > 50 for points in lines)
         heights = await page.run(
-            "return document.querySelectorAll('#tiers polyline.L3')[1].getAttribute('points')"
+            "return document.querySelectorAll('polyline.L3')[1].getAttribute('points')"
             ".split(' ').map(p => +p.split(',')[1])"
         )
         assert heights[0] > heights[-1], "a rising rate goes up"
-        assert await page.run("return document.querySelectorAll('#evictions polyline').length") == 1
+        assert await page.run("return document.querySelectorAll('polyline.evicted').length") == 1
         assert await page.complaints() == []
-        picture_file = Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / "status.png"
-        picture_file.write_bytes(await page.screenshot())
-        assert picture_file.stat().st_size > 20_000
+        assert "50.0 GiB of 64.0 GiB" in await page.run("return document.querySelector('section').innerText")
+        sizes = await page.run(
+            "return [...document.querySelectorAll('svg')].map(s => [s.clientWidth, s.clientHeight])"
+        )
+        assert all(width >= 400 and height >= 100 for width, height in sizes)
+        scale = await page.run("return document.querySelector('figure:last-child .y').innerText")
+        assert scale.split() == ["50", "25", "0"]
+        screenshot = Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / "status.png"
+        screenshot.write_bytes(await page.screenshot())
+        assert screenshot.stat().st_size > 20_000
         assert await page.run("return document.documentElement.scrollWidth <= innerWidth")
 
 
@@ -208,11 +217,28 @@ async def test_it_follows_and_says_when_kvtierd_is_gone(tmp_path):
         await page.until("return document.getElementById('fresh').textContent.includes('does not answer')")
 
 
-async def test_before_the_first_picture_and_on_a_small_screen(tmp_path):
-    state = full(picture=None, units=(), events=(), problems=())
+async def test_before_the_first_snapshot_and_on_a_small_screen(tmp_path):
+    state = full(snapshot=None, units=(), events=(), problems=())
     async with serving(lambda: state) as (_, url), browser(tmp_path, width=500, height=900) as page:
         await page.open(url)
         await page.until("return document.getElementById('node').textContent === 'no plan yet'")
         assert await page.run("return document.getElementById('problem-box').hidden")
         assert await page.complaints() == []
         assert await page.run("return document.documentElement.scrollWidth <= innerWidth + 1")
+
+
+async def test_the_report_of_bench_begins_with_the_comparison_and_fits_1100_pixels(tmp_path):
+    partial = result("prefix cache + host memory + pool", complete=False) | {"notes": ["long " * 60]}
+    results = (COLD, result("prefix cache", ttft=0.3, l1=4_000), WARM, partial)
+    write_report([run_directory(tmp_path / str(n), r) for n, r in enumerate(results)], tmp_path / "out")
+    async with browser(tmp_path, width=1100, height=2800) as page:
+        await page.open((tmp_path / "out" / "report.html").as_uri())
+        (Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / "report.png").write_bytes(
+            await page.screenshot()
+        )
+        assert "3.74 x" in await page.run("return document.querySelector('h1 + div').innerText")
+        comparison = base64.b64encode((tmp_path / "out" / "comparison.png").read_bytes()).decode()
+        assert (await page.run("return document.images[0].src")).endswith(comparison)
+        assert not await page.run(
+            "return [...document.querySelectorAll('html, div, pre')].some(e => e.scrollWidth > e.clientWidth)"
+        )

@@ -1,4 +1,4 @@
-"""PURE: what the status page shows, as JSON, and the hour of history that its sparklines are made of."""
+"""The status page's data as JSON, with an hour of history for its charts. No I/O."""
 
 from __future__ import annotations
 

@@ -20,17 +20,16 @@ function bytes(v) {
 function seconds(v) { return v === null || v === undefined ? NONE : v < 1 ? Math.round(1000 * v) + " ms" : v.toFixed(1) + " s"; }
 function when(at) { return new Date(1000 * at).toLocaleTimeString("en-GB"); }
 const SVG = "http://www.w3.org/2000/svg";
-function spark(ages, values, cls, most) {
+function spark(ages, values, cls, top) {
   const svg = document.createElementNS(SVG, "svg");
-  svg.setAttribute("viewBox", "0 0 240 32");
+  svg.setAttribute("viewBox", "0 0 240 100");
   svg.setAttribute("preserveAspectRatio", "none");
   svg.setAttribute("role", "img");
-  const known = values.filter(v => v !== null);
-  const top = most || Math.max(1e-9, ...known);
-  svg.setAttribute("aria-label", "last hour, " + known.length + " points");
-  const base = document.createElementNS(SVG, "line");
-  for (const [k, v] of [["x1", 0], ["x2", 240], ["y1", 31], ["y2", 31]]) base.setAttribute(k, v);
-  svg.append(base);
+  for (const y of [0, 50, 100]) {
+    const rule = document.createElementNS(SVG, "line");
+    for (const [k, v] of [["x1", 0], ["x2", 240], ["y1", y], ["y2", y]]) rule.setAttribute(k, v);
+    svg.append(rule);
+  }
   let run = [];
   const flush = () => {
     if (run.length) {
@@ -43,11 +42,27 @@ function spark(ages, values, cls, most) {
   };
   ages.forEach((age, i) => {
     if (values[i] === null) return flush();
-    const x = 240 * (1 - Math.min(age, 3600) / 3600), y = 30 - 28 * Math.min(values[i] / top, 1);
+    const x = 240 * (1 - Math.min(age, 3600) / 3600), y = 100 - 100 * Math.min(values[i] / top, 1);
     run.push(x.toFixed(1) + "," + y.toFixed(1));
   });
   flush();
   return svg;
+}
+function axis(labels, cls) {
+  const div = el("div", undefined, cls);
+  div.append(...labels.map(text => el("span", text)));
+  return div;
+}
+function chart(history, key, title, top, format) {
+  const figure = el("figure"), svg = spark(history.age_seconds, history[key], key, top);
+  const caption = title + (history[key].some(v => v !== null) ? "" : " (no data yet)");
+  svg.setAttribute("aria-label", caption);
+  figure.append(el("figcaption", caption), axis([top, top / 2, 0].map(format), "y"), svg, axis(["60 min ago", "30 min ago", "now"], "x"));
+  return figure;
+}
+function axisTop(values) {
+  const peak = Math.max(1, ...values), step = 10 ** Math.floor(Math.log10(peak));
+  return Math.ceil(peak / step) * step;
 }
 function row(cells) {
   const tr = el("tr");
@@ -71,24 +86,28 @@ function show(s) {
   const h = s.history;
   fill("tiers", s.tiers.map(t => row([
     [t.name, "w"], [t.where, "dim"], [percent(t.hit_rate["1m"]), "n"], [percent(t.hit_rate["5m"]), "n"],
-    [percent(t.hit_rate["1h"]), "n"], [percent(t.hit_rate_since_start), "n"], [spark(h.age_seconds, h[t.name], t.name, 1)]])));
-  const cards = [["Prompt tokens not computed", number(s.saved_tokens)]];
+    [percent(t.hit_rate["1h"]), "n"], [percent(t.hit_rate_since_start), "n"]])));
+  const cards = [];
   const p = s.pool;
   if (p) cards.push(["Pool in use", bytes(p.used_bytes) + " of " + bytes(p.capacity_bytes)], ["Keys", number(p.stored_keys)],
-    ["Segments", number(p.segments)], ["Evicted keys a second", number(p.evicted_keys_per_second, 1)],
-    ["Pool turnovers an hour", number(p.turnovers_per_hour, 2)], ["Failed allocations, last minute", number(p.failed_allocations)]);
+    ["Segments", number(p.segments)], ["Evicted keys per second", number(p.evicted_keys_per_second, 1)],
+    ["Pool turnovers per hour", number(p.turnovers_per_hour, 2)], ["Failed allocations, last minute", number(p.failed_allocations)]);
   if (p && p.hung_seconds > 5) cards.push(["MetaService silent for", seconds(p.hung_seconds)]);
+  if (!p) cards.push(["Pool in use", s.cluster.master && s.cluster.role !== "master" ? "see " + s.cluster.master : NONE]);
+  cards.push(["Prompt tokens from cache", number(s.saved_tokens)]);
   fill("pool", cards.map(([k, v]) => { const d = el("div"); d.append(el("span", k, "dim"), el("b", v)); return d; }));
-  fill("evictions", p ? [spark(h.age_seconds, h.evicted, "evicted")] : [el("span", "the master has the pool", "dim")]);
+  const charts = s.tiers.map(t => chart(h, t.name, t.name + " hit rate, " + t.where, 1, v => 100 * v + " %"));
+  if (p) charts.push(chart(h, "evicted", "Evicted keys per second", axisTop(h.evicted), v => number(v, 1)));
+  fill("charts", charts);
   const engines = new Map(s.engines.map(e => [e.unit, e]));
   fill("units", s.units.map(u => {
     const e = engines.get(u.id) || {};
-    const told = [u.reason, e.problem, e.registered === false ? "not registered with the MetaService" : "", e.l3_detached ? "L3 detached" : "",
+    const remarks = [u.reason, e.problem, e.registered === false ? "not registered with the MetaService" : "", e.l3_detached ? "L3 detached" : "",
       e.l3_load_p95_seconds > 1 ? "a load from L3 takes " + seconds(e.l3_load_p95_seconds) : "",
-      e.l3_saving_requests ? number(e.l3_saving_requests) + " ended requests wait for L3 to take their blocks" : ""];
+      e.l3_saving_requests ? number(e.l3_saving_requests) + " finished requests are still saving to L3" : ""];
     return row([[u.id, "w"], [u.state, "w " + (GOOD[u.state] || (u.state === "stopped" || u.state === "planned" ? "dim" : "warn"))],
       [number(u.restarts), "n"], [number(e.running), "n"], [number(e.waiting), "n"], [seconds(e.ttft_p50_seconds), "n"],
-      [seconds(e.ttft_p95_seconds), "n"], [number(e.failed_loads), "n"], [told.filter(Boolean).join("; "), "dim"]]);
+      [seconds(e.ttft_p95_seconds), "n"], [number(e.failed_loads), "n"], [remarks.filter(Boolean).join("; "), "dim"]]);
   }));
   $("problem-box").hidden = !s.problems.length;
   fill("problems", s.problems.map(t => el("li", t)));
@@ -103,7 +122,7 @@ async function poll() {
     if (!answer.ok) throw new Error("status " + answer.status);
     show(await answer.json());
   } catch (error) {
-    $("fresh").textContent = "kvtierd does not answer: what is shown is old";
+    $("fresh").textContent = "kvtierd does not answer: these figures are stale";
     $("fresh").className = "bad";
   }
   setTimeout(poll, document.hidden ? 15000 : 2000);
