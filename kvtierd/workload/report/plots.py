@@ -111,6 +111,7 @@ def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
                 above.plot(failed, [0] * len(failed), "x", color="#cc3311", label=f"{len(failed)} failed")
                 _legend(above)
             above.set_title(run.label)
+            above.update_datalim([(0, 0)])
             above.margins(y=0.1)
             _hit_rates(below, run.timeline)
             below.set_xlabel("seconds since the run's start")
@@ -123,7 +124,7 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
     pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
         figure, (left, right) = pyplot.subplots(
-            1, 2, figsize=(max(10, 2.8 * len(runs)), 4.2), layout="constrained"
+            1, 2, figsize=(max(10, 2.8 * len(runs)), 4.2), width_ratios=[7, 5], layout="constrained"
         )
         names = ("mean", "p50", "p99")
         for offset, (name, shade) in enumerate(zip(names, (1.0, 0.65, 0.35), strict=True)):
