@@ -208,7 +208,7 @@ class Check:
 
     Attributes:
         id: ``group.name``, stable.
-        title: The expected state, as a short sentence.
+        title: The subject, such as "Free disk space". It is shown with every outcome, so it states no result.
         why: What goes wrong otherwise.
         fix: How to fix it; a command where there is one.
         blocks: Kinds of units that must not start when it fails: "meta", "pool", "engine".
