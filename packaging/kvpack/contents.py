@@ -43,8 +43,7 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
         text = (source / "systemd" / name).read_text(encoding="utf-8")
         write_text(documents / "examples/kvtierd.service.d" / name, text)
     for path in sorted((source / "docs").glob("*.md")):
-        if path.name != "benchmarks.md":
-            write_text(documents / path.name, path.read_text(encoding="utf-8"))
+        write_text(documents / path.name, path.read_text(encoding="utf-8"))
     for path in sorted((source / "docs/dashboards").iterdir()):
         write_text(documents / "dashboards" / path.name, path.read_text(encoding="utf-8"))
 
