@@ -72,7 +72,7 @@ async def browser(folder, width=1200, height=1500):
     (port,) = free_ports(1)
     with (folder / "chromedriver.log").open("wb") as log:
         driver = await asyncio.create_subprocess_exec(
-            "chromedriver", f"--port={port}", "--allowed-ips=", stdout=log, stderr=log
+            "chromedriver", f"--port={port}", stdout=log, stderr=log
         )
     url = f"http://127.0.0.1:{port}"
     try:
