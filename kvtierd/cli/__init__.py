@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import json
 import os
@@ -10,13 +12,19 @@ from collections.abc import Sequence
 
 from kvtierd.errors import KvtierError
 
+GC_THRESHOLD_OBJECTS = 100_000
+
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point of kvtierctl. Exit 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
+    if arguments is None:
+        # Imports make many objects and little garbage: collect less often, and not at exit.
+        gc.set_threshold(GC_THRESHOLD_OBJECTS)
+        atexit.register(gc.freeze)
     import typer
 
     from kvtierd.cli.app import app
-    from kvtierd.cli.common import final_warnings, warn
+    from kvtierd.cli.common import final_warnings, piped_width, warn
 
     usage_error: type[Exception] = typer.BadParameter.__bases__[0]  # typer brings a click of its own
 
@@ -26,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         )  # a locale that lacks a character is no reason to fail
     argv = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        result = app(argv, prog_name="kvtierctl", standalone_mode=False)
+        result = app(argv, prog_name="kvtierctl", standalone_mode=False, terminal_width=piped_width())
         code = result if isinstance(result, int) else 0
         sys.stdout.flush()
     except typer.Exit as exit_:

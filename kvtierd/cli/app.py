@@ -1,84 +1,145 @@
-"""Registers the verbs of kvtierctl, in the order in which the help lists them."""
+"""The verbs of kvtierctl and its global options. A verb's module is imported only when the verb is called."""
 
 from __future__ import annotations
 
-import typer
+import functools
+import importlib
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any
 
+import typer
+from typer.core import TyperCommand, TyperGroup
+from typer.main import get_command
+
+from kvtierd import __version__
 from kvtierd.cli import common
-from kvtierd.cli.apply import apply, reload
-from kvtierd.cli.bench import bench_app
-from kvtierd.cli.certs import certs_app
-from kvtierd.cli.cluster import pause, peers, promote, resume, switchover
-from kvtierd.cli.conf import conf_app
-from kvtierd.cli.dataset import dataset_app
-from kvtierd.cli.demo import demo
-from kvtierd.cli.doctor import doctor
-from kvtierd.cli.events import events
-from kvtierd.cli.hugepages import hugepages
-from kvtierd.cli.inventory import inventory
-from kvtierd.cli.l3 import l3_app
-from kvtierd.cli.logs import logs
-from kvtierd.cli.plan import plan
-from kvtierd.cli.plugin import plugin_app
-from kvtierd.cli.plugins import plugins
-from kvtierd.cli.policy import policy_app, why
-from kvtierd.cli.purge import purge
-from kvtierd.cli.size import size
-from kvtierd.cli.status import status
-from kvtierd.cli.support_bundle import support_bundle
-from kvtierd.cli.units import drain, restart, start, stop
-from kvtierd.cli.verify import verify
-from kvtierd.cli.version import version
+
+# Heading -> verb -> ("module:function or Typer" in this package, its line in --help).
+GROUPS = {
+    "Every day": {
+        "status": ("status:status", "Show tiers, units and problems."),
+        "why": ("policy:why", "Explain a unit's state and the policy's decisions."),
+        "events": ("events:events", "Show starts, exits, decisions and problems."),
+        "logs": ("logs:logs", "Show the output of a unit."),
+        "start": ("units:start", "Start units."),
+        "stop": ("units:stop", "Stop units."),
+        "restart": ("units:restart", "Restart units."),
+        "drain": ("units:drain", "Stop an engine when it is idle."),
+        "conf": ("conf:conf_app", "Check configuration files."),
+        "plan": ("plan:plan", "Show the planned units, files and memory."),
+        "apply": ("apply:apply", "Apply the settings and restart changed units."),
+        "reload": ("apply:reload", "Apply the settings without restarts."),
+        "doctor": ("doctor:doctor", "Check this host and its settings."),
+        "inventory": ("inventory:inventory", "Show this host's hardware and software."),
+        "support-bundle": ("support_bundle:support_bundle", "Collect diagnostics, without secrets."),
+        "version": ("version:version", "Show the installed and running versions."),
+    },
+    "Cluster": {
+        "peers": ("cluster:peers", "Show the nodes and the master."),
+        "switchover": ("cluster:switchover", "Make another node the master."),
+        "promote": ("cluster:promote", "Make this node the master after the old one is lost."),
+        "pause": ("cluster:pause", "Suspend policy actions and this node's candidacy."),
+        "resume": ("cluster:resume", "End the pause."),
+        "certs": ("certs:certs_app", "Manage the nodes' certificates."),
+    },
+    "Pool": {
+        "verify": ("verify:verify", "Prove that an engine gets hits from the pool."),
+        "l3": ("l3:l3_app", "Detach an engine from the pool, or attach it."),
+        "purge": ("purge:purge", "Empty the pool."),
+        "hugepages": ("hugepages:hugepages", "Show, reserve or release hugepages."),
+        "policy": ("policy:policy_app", "Show, reset or simulate automatic actions."),
+    },
+    "Workload": {
+        "size": ("size:size", "Estimate the pool size for a model and workload."),
+        "dataset": ("dataset:dataset_app", "Make test datasets."),
+        "bench": ("bench:bench_app", "Measure an engine, compare runs, write reports."),
+    },
+    "Development": {
+        "demo": ("demo:demo", "Run a pool and an engine in emulation."),
+        "plugins": ("plugins:plugins", "List the installed engine plugins."),
+        "plugin": ("plugin:plugin_app", "Create an engine plugin."),
+    },
+}
+_TARGETS = {name: target for group in GROUPS.values() for name, (target, _) in group.items()}
+
+
+class _Verb(TyperCommand):
+    """Plain help with one section for each ``rich_help_panel``."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[tuple[str, str]]] = {}
+        for param in self.get_params(ctx):
+            if record := param.get_help_record(ctx):
+                heading = getattr(param, "rich_help_panel", None) or f"{param.param_type_name.title()}s"
+                sections.setdefault(heading, []).append(record)
+        for heading, records in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(records)
+
+
+@functools.cache
+def _load(name: str) -> Any:
+    module, _, attribute = _TARGETS[name].partition(":")
+    target = getattr(importlib.import_module(f"kvtierd.cli.{module}"), attribute)
+    parent = typer.Typer(add_completion=False, rich_markup_mode=None)
+    if isinstance(target, typer.Typer):
+        parent.add_typer(target, name=name)
+        return typer.main.get_group(parent).commands[name]
+    parent.command(name, cls=_Verb)(target)
+    return get_command(parent)
+
+
+class _LazyVerbs(Mapping[str, Any]):
+    def __getitem__(self, name: str) -> Any:
+        return _load(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(_TARGETS)
+
+    def __len__(self) -> int:
+        return len(_TARGETS)
+
+
+class _Root(TyperGroup):
+    def __init__(self, **attributes: Any) -> None:
+        super().__init__(**attributes | {"commands": _LazyVerbs()})
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        return list(self.commands)
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, _TARGETS))
+        for heading, group in GROUPS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in group.items()])
+
 
 app = typer.Typer(
     name="kvtierctl",
+    cls=_Root,
     help="Manage the tiered KV cache of this host. Exit 0: ok; 1: failure or problem found; 2: usage error;"
     " 3: the daemon cannot be reached.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
+    rich_markup_mode=None,  # rich help is slow to import and truncates long option names
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 
 
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        common.print_text(f"kvtierctl {__version__}")
+        raise typer.Exit
+
+
 @app.callback()
-def _global(settings: common.SettingsOption = None, socket: common.SocketOption = None) -> None:
+def _global(
+    settings: common.SettingsOption = None,
+    socket: common.SocketOption = None,
+    _version: Annotated[
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help="Show kvtierctl's version."),
+    ] = False,
+) -> None:
     common.chosen["settings"] = settings
     common.chosen["socket"] = socket
-
-
-for verb in (
-    status,
-    plan,
-    apply,
-    reload,
-    events,
-    why,
-    logs,
-    start,
-    stop,
-    restart,
-    drain,
-    doctor,
-    inventory,
-    hugepages,
-    purge,
-    verify,
-    peers,
-    switchover,
-    promote,
-    pause,
-    resume,
-    plugins,
-    size,
-    demo,
-    version,
-):
-    app.command()(verb)
-app.command("support-bundle")(support_bundle)
-app.add_typer(bench_app, name="bench")
-app.add_typer(certs_app, name="certs")
-app.add_typer(conf_app, name="conf")
-app.add_typer(plugin_app, name="plugin")
-app.add_typer(l3_app, name="l3")
-app.add_typer(dataset_app, name="dataset")
-app.add_typer(policy_app, name="policy")

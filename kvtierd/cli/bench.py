@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
+from kvtierd.cli.completion import EngineArgument, engine_names
 from kvtierd.cli.progress import progress
 from kvtierd.errors import UsageError
 
@@ -25,7 +26,13 @@ UrlOption = Annotated[
     str | None, typer.Option("--url", metavar="URL", help="The server: http://HOST:PORT. Or --engine.")
 ]
 EngineOption = Annotated[
-    str | None, typer.Option("--engine", metavar="NAME", help="An engine of this host instead of --url.")
+    str | None,
+    typer.Option(
+        "--engine",
+        metavar="NAME",
+        help="An engine of this host instead of --url.",
+        autocompletion=engine_names,
+    ),
 ]
 ModelOption = Annotated[
     str, typer.Option("--model", metavar="NAME", help="Model name; may be left out when one is served.")
@@ -298,7 +305,7 @@ def aisbench_config(
 
 @bench_app.command()
 def compare(
-    engine: Annotated[str, typer.Argument(metavar="ENGINE", help="An engine of this host.")],
+    engine: EngineArgument,
     dataset: DatasetOption,
     output: OutputOption,
     model: ModelOption = "",
@@ -313,13 +320,13 @@ def compare(
     api: Annotated[str, typer.Option("--api", help="chat or completions.")] = "chat",
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds for one request.")] = 600.0,
     ready: Annotated[
-        float, typer.Option("--ready", min=1, help="Seconds for the engine to be ready again.")
+        float, typer.Option("--wait", "--ready", min=1, help="Seconds for the engine to be ready again.")
     ] = 600.0,
     api_key_file: KeyFileOption = None,
     yes: Annotated[
         bool,
         typer.Option(
-            "--yes", help="Confirm that the engine is restarted four times and the pool is emptied."
+            "--yes", "-y", help="Confirm that the engine is restarted four times and the pool is emptied."
         ),
     ] = False,
     settings: SettingsOption = None,

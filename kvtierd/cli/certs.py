@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, settings_path
+from kvtierd.cli.completion import node_names
 from kvtierd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -58,10 +59,16 @@ def init(
 @certs_app.command()
 def issue(
     name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="Node name, as in the settings' peers.")
+        str | None,
+        typer.Argument(
+            metavar="[NAME]", help="Node name, as in the settings' peers.", autocompletion=node_names
+        ),
     ] = None,
     every: Annotated[
-        bool, typer.Option("--all", help="For every peer of the settings that has none in the directory yet.")
+        bool,
+        typer.Option(
+            "--all", "-a", help="For every peer of the settings that has none in the directory yet."
+        ),
     ] = False,
     address: Annotated[
         list[str] | None, typer.Option(help="The node's address, repeatable; default: the peer's.")
@@ -71,7 +78,8 @@ def issue(
     ] = None,
     ca: Annotated[Path, typer.Option("--ca", metavar="DIR", help="Where ca.pem and ca.key are.")] = Path(),
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="DIR", help="Where to write; default: where ca.pem is.")
+        Path | None,
+        typer.Option("--output", "--out", metavar="DIR", help="Where to write; default: where ca.pem is."),
     ] = None,
     days: Annotated[int, typer.Option(help="How long the certificates are valid.")] = 825,
     force: Annotated[bool, typer.Option("--force", help="Replace existing certificates.")] = False,

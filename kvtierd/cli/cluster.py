@@ -15,6 +15,7 @@ from kvtierd.cli.common import (
     print_json,
     print_text,
 )
+from kvtierd.cli.completion import node_names
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import UsageError
@@ -39,7 +40,9 @@ def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json:
 
 
 def switchover(
-    node: Annotated[str, typer.Argument(help="The node that is to become the master.")],
+    node: Annotated[
+        str, typer.Argument(help="The node that is to become the master.", autocompletion=node_names)
+    ],
     settings: SettingsOption = None,
     socket: SocketOption = None,
     wait: Annotated[
@@ -128,28 +131,18 @@ def _show(reply: pb.PeersReply, as_json: bool) -> None:
     if as_json:
         print_json(message_dict(reply))
         return
-    from rich.table import Table
-
-    from kvtierd.cli.console import Console
+    from kvtierd.cli.console import Console, FittedTable
 
     console = Console()
     print_text(_headline(reply))
-    table = Table(box=None, pad_edge=False)
-    for column in (
-        "NODE",
-        "ADDRESS",
-        "ROLE",
-        "EPOCH",
-        "LAST CONTACT",
-        "CLOCK",
-        "KVTIERD",
-        "MEMCACHE",
-        "SETTINGS",
-    ):
-        table.add_column(column)
+    table = FittedTable(
+        "NODE", "ADDRESS", "ROLE", "EPOCH", "LAST CONTACT", "CLOCK", "KVTIERD", "MEMCACHE", "SETTINGS",
+        movable=("SETTINGS", "MEMCACHE", "KVTIERD", "ADDRESS"),
+    )  # fmt: skip
     for peer in reply.peers:
         table.add_row(*_row(peer))
-    console.print(table)
+    if reply.peers:
+        console.print(table)
     for problem in reply.problems:
         console.print(f"! {problem}", style="bold red")
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
 DEFAULT_SOCKET = Path("/run/kvtierd/kvtierd.sock")
+UNLIMITED_COLUMNS = 1_000_000
 
 SettingsOption = Annotated[
     Path | None,
@@ -30,9 +31,6 @@ SocketOption = Annotated[
     typer.Option("--socket", metavar="PATH", help="Control socket; default: from the settings."),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON with documented fields.")]
-UnitArgument = Annotated[
-    str, typer.Argument(help="Unit: an engine's name, meta, endpoint, pool-0, or a full id.")
-]
 
 # Options given before the verb; the verb's own win.
 chosen: dict[str, Path | None] = {"settings": None, "socket": None}
@@ -69,8 +67,11 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
     file, named = settings_path(settings)
     if not named and not file.exists():
         return DEFAULT_SOCKET
+    from kvtierd.settings.runtime_dir import find_runtime_dir, validated_runtime_dir
+
+    if runtime := validated_runtime_dir(file, os.environ):
+        return runtime / DEFAULT_SOCKET.name
     from kvtierd.settings.load import InvalidSettingsError
-    from kvtierd.settings.runtime_dir import find_runtime_dir
 
     try:
         return Path(load(settings).paths.runtime) / DEFAULT_SOCKET.name
@@ -91,6 +92,11 @@ def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool 
     from kvtierd.control.client import ControlClient
 
     return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
+
+
+def piped_width(*, stderr: bool = False) -> int | None:
+    """A width at which nothing wraps, for a pipe or a file; ``None`` if a terminal or ``COLUMNS`` sets the width."""
+    return None if os.isatty(2 if stderr else 1) or os.environ.get("COLUMNS") else UNLIMITED_COLUMNS
 
 
 def warn(text: str) -> None:

@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
-import os
+from collections.abc import Iterator
 from typing import Any
 
 import rich.console
 from rich.text import Text
 
+from kvtierd.cli.common import piped_width
 from kvtierd.readable import readable
+
+GAP = "  "
 
 
 class Console(rich.console.Console):
     """Prints text literally: ``[INST]`` is not markup, and control characters are escaped.
 
-    ``piped_width`` is the width when writing to a file or a pipe. The default is wide enough that nothing is
-    truncated for scripts; ``None`` uses the width of a terminal.
+    In a pipe or a file, lines are neither wrapped nor truncated.
     """
 
-    def __init__(self, *, piped_width: int | None = 140, stderr: bool = False) -> None:
-        watched = os.isatty(2 if stderr else 1) or os.environ.get("COLUMNS")
-        width = None if watched else piped_width
+    def __init__(self, *, stderr: bool = False) -> None:
+        width = piped_width(stderr=stderr)
+        self.piped = width is not None
         super().__init__(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
+
+    def print(self, *objects: Any, **how: Any) -> None:
+        """In a pipe, drops the padding that makes every line of a table as long as its longest."""
+        if not self.piped:
+            super().print(*objects, **how)
+            return
+        with self.capture() as captured:
+            super().print(*objects, **how)
+        self.file.write("\n".join(line.rstrip(" ") for line in captured.get().split("\n")))
+        self.file.flush()
 
     def render_str(self, text: str, **how: Any) -> Text:
         """Every string that is printed or stands in a table comes through here."""
@@ -32,3 +44,43 @@ def styled(*parts: str | tuple[str, str], style: str = "") -> Text:
     """A line or a cell; a part may have a style of its own."""
     pairs = [(part, "") if isinstance(part, str) else part for part in parts]
     return Text.assemble(*((readable(text), own) for text, own in pairs), style=style)
+
+
+class FittedTable:
+    """A table that does not squeeze its cells. While it is too wide, the ``movable`` columns go below their rows."""
+
+    def __init__(self, *columns: str, right: tuple[str, ...] = (), movable: tuple[str, ...] = ()) -> None:
+        self._header = {column: styled((column, "bold")) for column in columns}
+        self._rows: list[dict[str, Text]] = []
+        self._right = right
+        self._movable = movable
+
+    def add_row(self, *cells: str | Text) -> None:
+        texts = (styled(cell) if isinstance(cell, str) else cell for cell in cells)
+        self._rows.append(dict(zip(self._header, texts, strict=True)))
+
+    def __rich_console__(
+        self, console: rich.console.Console, options: rich.console.ConsoleOptions
+    ) -> Iterator[Text]:
+        widths = {c: max(row[c].cell_len for row in (self._header, *self._rows)) for c in self._header}
+        for column in self._movable:
+            if sum(widths.values()) + len(GAP) * (len(widths) - 1) > options.max_width:
+                del widths[column]
+        yield self._line(self._header, widths)
+        for row in self._rows:
+            yield self._line(row, widths)
+            moved = [
+                f"{c.lower()}: {t}" for c, t in row.items() if c not in widths and t.plain not in {"", "-"}
+            ]
+            if moved:
+                for line in Text("; ".join(moved)).wrap(console, max(1, options.max_width - len(GAP))):
+                    yield Text(GAP + line.plain.rstrip())
+
+    def _line(self, row: dict[str, Text], widths: dict[str, int]) -> Text:
+        cells = []
+        for column, width in widths.items():
+            padding = Text(" " * (width - row[column].cell_len))
+            cells.append(padding + row[column] if column in self._right else row[column] + padding)
+        line = Text(GAP).join(cells)
+        line.rstrip()
+        return line

@@ -74,7 +74,13 @@ def demo(
     prompts: Annotated[int, typer.Option(min=1, max=8, help="How many long prompts.")] = 3,
     length: Annotated[int, typer.Option(min=256, max=3500, help="Tokens (bytes) of each prompt.")] = 2000,
     engine: Annotated[
-        str, typer.Option(help="Engine driver: refengine, or vllm-cpu for the real vLLM.")
+        str,
+        typer.Option(
+            "--engine-kind",
+            "--engine",
+            metavar="KIND",
+            help="Engine driver: refengine, or vllm-cpu for the real vLLM.",
+        ),
     ] = REFERENCE,
     python: Annotated[Path | None, typer.Option(help="The engine's interpreter (vllm-cpu).")] = None,
     model: Annotated[
@@ -165,7 +171,8 @@ def _engine_settings(engine: str, python: Path | None, model: str) -> tuple[str,
         return f'plugin = "{REFERENCE}"\n', READY_SECONDS
     if python is None:
         raise UsageError(
-            f"demo --engine {engine} needs --python", hint="make demo ENGINE=vllm-cpu makes an environment"
+            f"demo --engine-kind {engine} needs --python",
+            hint="make demo ENGINE=vllm-cpu makes an environment",
         )
     place = Path(model).absolute() if Path(model).is_dir() else model
     lines = f'plugin = "{engine}"\npython = "{python.absolute()}"\nmodel = "{place}"\n{hub_environment()}'

@@ -49,7 +49,7 @@ def doctor(
     fix_hints: Annotated[
         bool, typer.Option("--fix-hints", help="Explain why each finding matters and how to fix it.")
     ] = False,
-    show_all: Annotated[bool, typer.Option("--all", help="Also show passed checks.")] = False,
+    show_all: Annotated[bool, typer.Option("--all", "-a", help="Also show passed checks.")] = False,
     known_issues: Annotated[
         bool, typer.Option("--known-issues", help="Show the table of known issues, and check nothing.")
     ] = False,
@@ -118,10 +118,10 @@ def _show_known_issues(as_json: bool) -> None:
 
     from kvtierd.cli.console import Console, styled
 
-    console = Console(piped_width=None)
+    console = Console()
     table = Table(box=None, pad_edge=False)
     table.add_column("COMPONENT", no_wrap=True)
-    table.add_column("VERSIONS", max_width=17)
+    table.add_column("VERSIONS", max_width=None if console.piped else 17)
     table.add_column("ISSUE", ratio=1)
     for issue in issues:
         lines = [styled(issue.title, style=_STYLES[issue.severity])]
@@ -144,19 +144,19 @@ def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -
     from kvtierd.checks import SEVERITIES
     from kvtierd.cli.console import Console, styled
 
-    console = Console(piped_width=None)
+    console = Console()
     for one in examined:
         if one.severity == "ok" and not everything:
             continue
         word, title = f"{_WORDS[one.severity]:<5}", f"  {one.check.title}"
         dim = "dim" if one.severity == "ok" else ""
         console.print(styled((word, _STYLES[one.severity]), (one.check.id, "bold"), (title, dim)))
-        console.print(Padding(one.outcome.found, (0, 0, 0, 5)))
+        console.print(Padding(one.outcome.found, (0, 0, 0, 5), expand=False))
         if hints and one.severity != "ok":
             about = one.as_dict()
-            console.print(Padding(f"why: {about['why']}", (0, 0, 0, 5)))
-            console.print(Padding(f"do:  {about['fix']}", (0, 0, 0, 5)))
-            console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5)))
+            console.print(Padding(f"why: {about['why']}", (0, 0, 0, 5), expand=False))
+            console.print(Padding(f"do:  {about['fix']}", (0, 0, 0, 5), expand=False))
+            console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5), expand=False))
     counts = Counter(one.severity for one in examined)
     summary = ", ".join(f"{counts[s]} {_COUNTED[s]}" for s in reversed(SEVERITIES) if counts[s])
     console.print(f"{len(examined)} checks: {summary}")

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
+import datetime
 import json
 import time
-from typing import Annotated
+from collections.abc import Iterator
+from typing import Annotated, Any
 
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_raw, print_text
+from kvtierd.cli.completion import unit_names
 from kvtierd.control.messages import message_dict
+from kvtierd.errors import UsageError
+from kvtierd.quantities import parse_duration
 
 NODE_WIDTH = 12  # lines are written as they come, so the longest name is not known
 
 
 def events(
+    ctx: typer.Context,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
@@ -22,18 +29,73 @@ def events(
     cluster: Annotated[
         bool, typer.Option("--cluster", help="Events of all nodes, ordered by each node's own clock.")
     ] = False,
+    unit: Annotated[
+        list[str] | None,
+        typer.Option("--unit", "-u", help="Only events of this unit; repeatable.", autocompletion=unit_names),
+    ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME", help="All events since then: 10m (ago), 14:30 (today) or '2026-01-31 14:30'."
+        ),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show the events of this node or the cluster: starts, exits, decisions, problems.
 
     JSON, one object per line: id, at (unix seconds), severity (info, warning, error), kind, unit, message, node.
     """
+    start = 0.0 if since is None else parse_since(since, time.time())
+    source = ctx.get_parameter_source("last")
+    if since and source is not None and source.name == "DEFAULT":
+        last = 0
     with connect(settings, socket) as client:
-        for event in client.events(last=last, follow=follow, cluster=cluster):
+        if unit or since:
+            stream = _filtered(client, unit or [], start, last=last, follow=follow, cluster=cluster)
+        else:
+            stream = client.events(last=last, follow=follow, cluster=cluster)
+        for event in stream:
             if as_json:
                 print_raw(json.dumps(message_dict(event)))
                 continue
             stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.at))
             node = f" {event.node:<{NODE_WIDTH}}" if event.node else ""
-            unit = f" {event.unit}:" if event.unit else ""
-            print_text(f"{stamp}{node} {event.severity:<7}{unit} {event.message}")
+            subject = f" {event.unit}:" if event.unit else ""
+            print_text(f"{stamp}{node} {event.severity:<7}{subject} {event.message}")
+
+
+def parse_since(text: str, now_unix_seconds: float) -> float:
+    """Unix seconds from a duration before now, a time of today, or an ISO date; local time unless it has an offset."""
+    with contextlib.suppress(ValueError):
+        return now_unix_seconds - parse_duration(text)
+    if ":" in text[:3]:
+        today = time.strftime("%Y-%m-%d", time.localtime(now_unix_seconds))
+        stamp = f"{today} {'0' if text[1:2] == ':' else ''}{text}"
+    else:
+        stamp = text
+    with contextlib.suppress(ValueError, OverflowError):
+        return datetime.datetime.fromisoformat(stamp).timestamp()
+    raise UsageError(f"--since {text!r} is not a time", hint="write 10m, 48h, 14:30 or '2026-01-31 14:30'")
+
+
+def _filtered(
+    client: Any, names: list[str], start_unix_seconds: float, *, last: int, follow: bool, cluster: bool
+) -> Iterator[Any]:
+    """The last matching events, then new ones. Filters here, since an older daemon would ignore a filter."""
+    past = list(client.events(last=0, cluster=cluster))
+    ids = set()
+    if names:
+        from kvtierd.plan.units import resolve_unit
+
+        # Units that were removed, or run on other nodes, are known from their events.
+        known = sorted({e.unit for e in past if e.unit} | {u.id for u in client.status().units})
+        ids = {resolve_unit(name, known) for name in names}
+
+    def matches(event: Any) -> bool:
+        return event.at >= start_unix_seconds and (not ids or event.unit in ids)
+
+    yield from list(filter(matches, past))[-last:]
+    if follow:
+        seen = {(e.node, e.id, e.at) for e in past}
+        stream = client.events(last=0, follow=True, cluster=cluster)
+        yield from (e for e in stream if matches(e) and (e.node, e.id, e.at) not in seen)

@@ -10,11 +10,11 @@ from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
-    UnitArgument,
     connect,
     print_json,
     print_text,
 )
+from kvtierd.cli.completion import EngineArgument
 from kvtierd.control.messages import message_dict
 
 l3_app = typer.Typer(
@@ -24,6 +24,7 @@ l3_app = typer.Typer(
 DeadlineOption = Annotated[
     float,
     typer.Option(
+        "--wait",
         "--deadline",
         metavar="SECONDS",
         min=0,
@@ -35,7 +36,7 @@ DeadlineOption = Annotated[
 
 @l3_app.command()
 def detach(
-    unit: UnitArgument,
+    unit: EngineArgument,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     deadline: DeadlineOption = 60.0,
@@ -50,7 +51,7 @@ def detach(
 
 @l3_app.command()
 def attach(
-    unit: UnitArgument,
+    unit: EngineArgument,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     deadline: DeadlineOption = 60.0,

@@ -12,11 +12,11 @@ from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
-    UnitArgument,
     connect,
     print_raw,
     print_text,
 )
+from kvtierd.cli.completion import UnitArgument
 
 
 def logs(
@@ -25,7 +25,7 @@ def logs(
     socket: SocketOption = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines.")] = False,
     lines: Annotated[
-        int, typer.Option("--lines", "-n", min=1, max=10_000, help="Number of past lines.")
+        int, typer.Option("--last", "--lines", "-n", min=1, max=10_000, help="Number of past lines.")
     ] = 50,
     as_json: JsonOption = False,
 ) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
+from kvtierd.cli.completion import node_names
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
@@ -18,7 +19,9 @@ InventoryOption = Annotated[
     Path | None,
     typer.Option("--inventory", metavar="FILE", help="Plan for a recorded host instead of this one."),
 ]
-NodeOption = Annotated[str | None, typer.Option("--node", help="Plan for this node of the cluster.")]
+NodeOption = Annotated[
+    str | None, typer.Option("--node", help="Plan for this node of the cluster.", autocompletion=node_names)
+]
 
 
 MEANS = {

@@ -23,7 +23,9 @@ def new(
     name: Annotated[str, typer.Argument(help="Name of the engine driver, like my-engine.")],
     dest: Annotated[
         Path | None,
-        typer.Option("--dest", metavar="DIR", help="Directory to create; default: kvtierd-NAME here."),
+        typer.Option(
+            "--output", "--dest", metavar="DIR", help="Directory to create; default: kvtierd-NAME here."
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

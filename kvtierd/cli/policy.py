@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import textwrap
 import time
@@ -20,9 +19,11 @@ from kvtierd.cli.common import (
     SocketOption,
     connect,
     load,
+    piped_width,
     print_json,
     print_text,
 )
+from kvtierd.cli.completion import unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import StateError, UsageError
 from kvtierd.quantities import format_duration, format_size
@@ -41,7 +42,10 @@ policy_app = typer.Typer(
 
 def why(
     unit: Annotated[
-        str, typer.Argument(help="An engine, a pool holder or the MetaService; default: all.")
+        str,
+        typer.Argument(
+            help="An engine, a pool holder or the MetaService; default: all.", autocompletion=unit_names
+        ),
     ] = "",
     settings: SettingsOption = None,
     socket: SocketOption = None,
@@ -241,7 +245,7 @@ def replay_lines(played: Replay) -> list[str]:
 
 def fitted(lines: list[str]) -> list[str]:
     """Wraps lines to the terminal with a hanging indent; leaves them unchanged for a file or a pipe."""
-    if not os.isatty(1) and not os.environ.get("COLUMNS"):
+    if piped_width():
         return lines
     width = max(40, shutil.get_terminal_size().columns)
     found: list[str] = []

@@ -14,7 +14,7 @@ def purge(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Confirm that all cached blocks of all engines are dropped.")
+        bool, typer.Option("--yes", "-y", help="Confirm that all cached blocks of all engines are dropped.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

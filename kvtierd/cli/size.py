@@ -85,10 +85,10 @@ def size(
         int | None, typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND)
     ] = None,
     input_tokens: Annotated[
-        int | None, typer.Option("--input", help="Tokens of a prompt.", rich_help_panel=_DEMAND)
+        int | None, typer.Option("--input-tokens", "--input", help="Tokens of a prompt.", rich_help_panel=_DEMAND)
     ] = None,
     output_tokens: Annotated[
-        int | None, typer.Option("--output", help="Tokens of an answer.", rich_help_panel=_DEMAND)
+        int | None, typer.Option("--output-tokens", "--output", help="Tokens of an answer.", rich_help_panel=_DEMAND)
     ] = None,
     trace: Annotated[
         Path | None,
@@ -102,7 +102,7 @@ def size(
         typer.Option("--tokenizer", metavar="PATH", help="Tokenizer; default: count bytes.", rich_help_panel=_TRACE),
     ] = None,
     concurrent: Annotated[
-        int, typer.Option("--concurrent", min=1, max=100_000, help="Conversations at a time.", rich_help_panel=_TRACE)
+        int, typer.Option("--concurrency", "--concurrent", min=1, max=100_000, help="Conversations at a time.", rich_help_panel=_TRACE)
     ] = 1,
     sample: Annotated[
         float | None,

@@ -27,10 +27,10 @@ def show(
     answer: dict[str, Any],
     plot: Path | None,
 ) -> None:
-    """Prints sources, disagreements, curve, pool and settings; 80 columns wide in a file or a pipe."""
+    """Prints sources, disagreements, curve, pool and settings."""
     from kvtierd.cli.console import Console, styled
 
-    console = Console(piped_width=80)
+    console = Console()
     console.print(_sources(asked))
     for line in answer["disagreements"]:
         console.print(styled(("THEY DISAGREE", "bold yellow"), f"  {line}"))

@@ -94,9 +94,9 @@ def render(reply: pb.StatusReply) -> RenderableType:
     parts: list[RenderableType] = [head]
     if reply.role:
         parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
-    parts += [_tiers(reply), _units(reply)]
+    parts += ["", _tiers(reply), "", _units(reply)]
     if reply.clients:
-        parts.append(_clients(reply))
+        parts += ["", _clients(reply)]
     if reply.HasField("hugepages"):
         pages = reply.hugepages
         got = str(pages.got_pages) if pages.HasField("got_pages") else "unknown"
@@ -138,14 +138,10 @@ def _role_line(reply: pb.StatusReply) -> str:
     return f"{reply.master} is the master, epoch {reply.epoch}{age}"
 
 
-def _table(*columns: str, right: tuple[str, ...] = ()) -> Any:
-    from rich import box
-    from rich.table import Table
+def _table(*columns: str, **layout: tuple[str, ...]) -> Any:
+    from kvtierd.cli.console import FittedTable
 
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
-    for column in columns:
-        table.add_column(column, justify="right" if column in right else "left", overflow="fold")
-    return table
+    return FittedTable(*columns, **layout)
 
 
 def _state(word: str) -> Any:
@@ -158,6 +154,7 @@ def _tiers(reply: pb.StatusReply) -> Any:
     table = _table(
         "TIER", "WHERE", "STATE", "CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE",
         right=("CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE"),
+        movable=("HIT / ASKED TOKENS", "LAST 5 MIN", "AGE", "WHERE"),
     )  # fmt: skip
     for tier in reply.tiers:
         capacity = "-"
@@ -183,7 +180,16 @@ def _tiers(reply: pb.StatusReply) -> Any:
 
 
 def _units(reply: pb.StatusReply) -> Any:
-    table = _table("UNIT", "STATE", "PID", "SINCE", "RESTARTS", "WHY", right=("PID", "SINCE", "RESTARTS"))
+    table = _table(
+        "UNIT",
+        "STATE",
+        "PID",
+        "SINCE",
+        "RESTARTS",
+        "WHY",
+        right=("PID", "SINCE", "RESTARTS"),
+        movable=("WHY",),
+    )
     for unit in reply.units:
         why = unit_reason(unit)
         if unit.remark:
@@ -206,7 +212,7 @@ def _units(reply: pb.StatusReply) -> Any:
 def _clients(reply: pb.StatusReply) -> Any:
     table = _table(
         "CLIENT", "PID", "KIND", "LOOKUPS", "HITS", "WRITES", "CONNECTED",
-        right=("PID", "LOOKUPS", "HITS", "WRITES"),
+        right=("PID", "LOOKUPS", "HITS", "WRITES"), movable=("KIND", "PID"),
     )  # fmt: skip
     for client in reply.clients:
         table.add_row(

@@ -10,15 +10,17 @@ from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
-    UnitArgument,
     connect,
+    final_warnings,
     print_json,
     print_text,
 )
+from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import UsageError
 from kvtierd.quantities import format_duration
 
+MoreUnits = Annotated[list[str] | None, typer.Argument(help="Further units.", autocompletion=unit_names)]
 WaitOption = Annotated[
     float,
     typer.Option(
@@ -29,24 +31,25 @@ WaitOption = Annotated[
 
 def start(
     unit: UnitArgument = "",
+    more: MoreUnits = None,
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    all_units: Annotated[bool, typer.Option("--all", help="Start every unit of this node.")] = False,
+    all_units: Annotated[bool, typer.Option("--all", "-a", help="Start every unit of this node.")] = False,
     wait: WaitOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Start a unit that was stopped or has failed, or all of them.
+    """Start units that were stopped or have failed.
 
     JSON: id, kind, name, state, reason, pid, since, restarts, next_try_in_seconds, last_lines, stale, last_exit, remark;
-    with --all a list of them.
+    with several units or --all a list of them.
     """
     if all_units == bool(unit):
-        raise UsageError("name one unit, or write --all")
-    if not all_units:
+        raise UsageError("name one unit or several, or write --all")
+    if not all_units and not more:
         _control("start", unit, settings, socket, wait, as_json)
         return
     with connect(settings, socket) as client:
-        ids = [u.id for u in client.status().units]
+        ids = _resolve(client, [unit, *more]) if more else [u.id for u in client.status().units]
         for unit_id in ids:  # at once, since they wait for one another
             client.control_unit(unit_id, "ACTION_START", 0.0)
         units = [client.control_unit(unit_id, "ACTION_START", wait).unit for unit_id in ids]
@@ -55,6 +58,7 @@ def start(
 
 def restart(
     unit: UnitArgument,
+    more: MoreUnits = None,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     wait: WaitOption = 60.0,
@@ -63,45 +67,71 @@ def restart(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Stop a unit and start it again. An engine waits until its group can do without it.
+    """Restart units in the order given. An engine waits until its group can do without it.
+
+    If a unit is not ready within --wait, the remaining ones are not restarted.
 
     JSON: as start.
     """
-    _control("restart", unit, settings, socket, wait, as_json, force=force)
+    if not more:
+        _control("restart", unit, settings, socket, wait, as_json, force=force)
+        return
+    units = []
+    with connect(settings, socket) as client:
+        remaining = _resolve(client, [unit, *more])
+        try:
+            while remaining:
+                units.append(client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, force=force).unit)
+                if wait > 0 and units[-1].state != "ready":
+                    break
+        finally:
+            if remaining:
+                final_warnings.add(f"not restarted: {', '.join(remaining)}")
+    _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
 def stop(
     unit: UnitArgument = "",
+    more: MoreUnits = None,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     all_units: Annotated[
-        bool, typer.Option("--all", help="Stop every unit of this node, engines first.")
+        bool, typer.Option("--all", "-a", help="Stop every unit of this node, engines first.")
     ] = False,
     wait: WaitOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Stop a unit, or all of them. It stays stopped until it is started again.
+    """Stop units in the order given. They stay stopped until they are started again.
 
-    JSON: as start; with --all a list of them.
+    JSON: as start; with several units or --all a list of them.
     """
     if all_units == bool(unit):
-        raise UsageError("name one unit, or write --all")
-    if not all_units:
+        raise UsageError("name one unit or several, or write --all")
+    if not all_units and not more:
         _control("stop", unit, settings, socket, wait, as_json)
         return
     with connect(settings, socket) as client:
-        units = list(client.stop_all(wait).units)
-    _show_all(units, as_json, wanted={"stopped", "failed"})
+        if more:
+            ids = _resolve(client, [unit, *more])
+            units = [client.control_unit(unit_id, "ACTION_STOP", wait).unit for unit_id in ids]
+        else:
+            units = list(client.stop_all(wait).units)
+    _show_all(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
 
 
 def drain(
-    unit: UnitArgument,
+    unit: EngineArgument,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     deadline: Annotated[
         float,
         typer.Option(
-            "--deadline", metavar="SECONDS", min=0, max=600, help="Maximum time to wait for its requests."
+            "--wait",
+            "--deadline",
+            metavar="SECONDS",
+            min=0,
+            max=600,
+            help="Maximum time to wait for its requests.",
         ),
     ] = 60.0,
     as_json: JsonOption = False,
@@ -119,6 +149,14 @@ def drain(
         _print(reply.unit)
     if reply.unit.state != "stopped":
         raise typer.Exit(1)
+
+
+def _resolve(client: Any, names: list[str]) -> list[str]:
+    """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
+    from kvtierd.plan.units import resolve_unit
+
+    known = [unit.id for unit in client.status().units]
+    return list(dict.fromkeys(resolve_unit(name, known) for name in names))
 
 
 def _show_all(units: list[Any], as_json: bool, *, wanted: set[str]) -> None:

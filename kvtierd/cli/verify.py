@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
+from kvtierd.cli.completion import engine_names
 from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
@@ -29,13 +30,19 @@ _STEPS = {
 
 def verify(
     engine_name: Annotated[
-        str, typer.Argument(metavar="[ENGINE]", help="An engine that kvtierd runs here.")
+        str,
+        typer.Argument(
+            metavar="[ENGINE]", help="An engine that kvtierd runs here.", autocompletion=engine_names
+        ),
     ] = "",
     url: Annotated[
         str, typer.Option(metavar="URL", help="Or the address of another server, http://HOST:PORT.")
     ] = "",
     engine: Annotated[
-        str, typer.Option("--engine", metavar="KIND", help="With --url: vllm, sglang, or a driver's name.")
+        str,
+        typer.Option(
+            "--engine-kind", "--engine", metavar="KIND", help="With --url: vllm, sglang, or a driver's name."
+        ),
     ] = "",
     env: Annotated[
         list[str] | None,
@@ -65,7 +72,7 @@ def verify(
         ),
     ] = False,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Confirm that L1 and L2 may be emptied for all users.")
+        bool, typer.Option("--yes", "-y", help="Confirm that L1 and L2 may be emptied for all users.")
     ] = False,
     settings: SettingsOption = None,
     socket: SocketOption = None,
@@ -79,9 +86,11 @@ def verify(
     from kvtierd.workload.verify.proof import ProofOptions, prove
 
     if bool(engine_name) == bool(url):
-        raise UsageError("name an engine of this node, or give --url with --engine")
+        raise UsageError("name an engine of this node, or give --url with --engine-kind")
     if bool(url) != bool(engine):
-        raise UsageError("--url and --engine go together", hint="--engine vllm or --engine sglang")
+        raise UsageError(
+            "--url and --engine-kind go together", hint="--engine-kind vllm or --engine-kind sglang"
+        )
     options = ProofOptions(
         seed=random.SystemRandom().randrange(2**32) if seed is None else seed,
         length=length, max_tokens=max_tokens, model=model, deadline_seconds=deadline, settle_seconds=settle,
@@ -189,7 +198,7 @@ def _show(proof: Proof) -> None:
         t = step.tokens
         cells = ["-" if n is None else f"{n:,}" for n in (t.prompt, t.l1, t.l2, t.l3, t.computed)]
         table.add_row(_STEPS[step.name], *cells, f"{step.seconds:.3f}")
-    Console(piped_width=None).print(table)
+    Console().print(table)
     for remark in proof.remarks:
         print_text(f"note: {remark}")
     if proof.fault is None:

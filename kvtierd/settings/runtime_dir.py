@@ -1,15 +1,21 @@
-"""Finds ``[paths] runtime`` in settings that are not valid, so that kvtierctl still reaches the daemon that runs."""
+"""Finds ``[paths] runtime`` without the settings model: quickly, and also in settings that are not valid.
+
+kvtierctl warns of invalid settings, but building the model is slow. So the daemon records which files it has found
+valid, and kvtierctl validates only files that differ from that record.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvtierd.settings.load import MAX_FILE_BYTES, _drop_ins
-from kvtierd.settings.model import PathsSettings
+from kvtierd.errors import StateError
+from kvtierd.settings.sources import DEFAULT_RUNTIME_DIRECTORY, MAX_FILE_BYTES, drop_ins, has_overrides
 
+VALIDATED_FILE = "settings.validated"
 _HEADER = re.compile(r"""\s*(?:\[+\s*["']?([\w.-]+)|(\w+)\])""")
 _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|([^\s#,{}]*))""")
 
@@ -21,7 +27,7 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
     or for a file that holds no settings at all, could send ``stop`` to another daemon.
     """
     found = ""
-    for path in (file, *_drop_ins(file)):
+    for path in (file, *drop_ins(file)):
         try:
             with path.open(encoding="utf-8-sig", errors="replace") as stream:
                 lines = stream.read(MAX_FILE_BYTES).splitlines()
@@ -32,7 +38,7 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
                 if _resembles(section, "pool"):  # the one section that all settings have
-                    found = found or PathsSettings().runtime
+                    found = found or DEFAULT_RUNTIME_DIRECTORY
             elif not line.lstrip().startswith("#") and not section.startswith("engine"):
                 for key, *forms in _PAIR.findall(line.partition(" #")[0]):
                     value = "".join(forms)
@@ -40,6 +46,34 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
                         found = value or "."
     found = environment.get("KVTIERD_PATHS__RUNTIME") or found
     return Path(found) if found.startswith("/") else None
+
+
+def record_validated(file: Path, runtime: Path) -> None:
+    """Records that these files are valid and lead to ``runtime``, if so. The record is a cache: failures are ignored."""
+    from kvtierd.files import write_atomic
+    from kvtierd.settings.load import check_settings
+
+    with contextlib.suppress(OSError, StateError):
+        fingerprint = _fingerprint(file)  # first, so that a concurrent edit invalidates it
+        settings, _ = check_settings(file, {})
+        if settings is not None and Path(settings.paths.runtime) == runtime:
+            write_atomic(runtime / VALIDATED_FILE, fingerprint.encode())
+
+
+def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
+    """The runtime directory, if its daemon has validated exactly these files and nothing overrides them."""
+    with contextlib.suppress(OSError, ValueError):
+        # A pipe can be read only once.
+        runtime = find_runtime_dir(file, {}) if file.is_file() and not has_overrides(environment) else None
+        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == _fingerprint(file):
+            return runtime
+    return None
+
+
+def _fingerprint(file: Path) -> str:
+    """Metadata only: a digest of the contents would let others test guesses of the secrets in them."""
+    stats = (path.stat() for path in (file, *drop_ins(file)))
+    return "".join(f"{s.st_dev} {s.st_ino} {s.st_size} {s.st_ctime_ns}\n" for s in stats)
 
 
 def _resembles(word: str, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""Generates static bash and zsh completion scripts, which start no process while the user types."""
+"""Generates bash and zsh completion scripts. They run kvtierctl only for the names of units, engines and nodes."""
 
 from __future__ import annotations
 
@@ -7,26 +7,50 @@ from collections.abc import Sequence
 from kvpack import verbs
 from kvpack.verbs import PROGRAM, Param, Verb
 
+# Makes typer print the candidates for COMP_WORDS and COMP_CWORD, one a line.
+_ASK = "_KVTIERCTL_COMPLETE=complete_bash"
+
 
 def bash() -> str:
     tops = _tops()
+    name_verbs = [_quote(" ".join(v.words)) for v in verbs.verbs() if any(p.is_name for p in v.arguments)]
+    name_options = [
+        _quote(" ".join((*v.words, opt)))
+        for v in verbs.verbs()
+        for p in v.options
+        if p.is_name
+        for opt in p.opts
+    ]
     lines = [
         f"# bash completion for {PROGRAM}; written by the build from its command line",
+        "_kvtierctl_names() {",
+        '    local line="${COMP_WORDS[*]:0:COMP_CWORD+1}" count=$COMP_CWORD',
+        '    while [[ $line == *" = "* ]]; do line=${line/ = / }; ((count--)); done  # bash splits --option=value',
+        f'    mapfile -t COMPREPLY < <(env COMP_WORDS="$line" COMP_CWORD=$count {_ASK} \\',
+        '        "${COMP_WORDS[0]}" 2>/dev/null | grep .)',
+        "}",
         "_kvtierctl() {",
         "    local cur=${COMP_WORDS[COMP_CWORD]} previous=${COMP_WORDS[COMP_CWORD-1]} verb= word index",
         "    COMPREPLY=()",
         "    for ((index = 1; index < COMP_CWORD; index++)); do",
         "        word=${COMP_WORDS[index]}",
         '        case "$word" in',
-        f"            {_pattern(_valued(verbs.global_params()))}) ((index++)) ;;",
+        f"            {_pattern(_valued(verbs.global_params()))})",
+        "                [[ ${COMP_WORDS[index+1]} == = ]] && ((index++)); ((index++)) ;;",
         "            -*) ;;",
         '            *) verb+="${verb:+ }$word"; [[ $verb == ' + _groups_test() + " ]] || break ;;",
         "        esac",
         "    done",
+        '    case "$verb $previous" in',
+        f"        {_pattern(name_options)}) _kvtierctl_names; return ;;",
+        "    esac",
         '    case "$previous" in',
         f"        {_pattern(_files())})",
         '            compopt -o filenames 2>/dev/null; mapfile -t COMPREPLY < <(compgen -f -- "$cur"); return ;;',
         f"        {_pattern(_other_values())}) return ;;",
+        "    esac",
+        '    case "$verb" in',
+        f"        {_pattern(name_verbs)}) [[ $cur == -* ]] || {{ _kvtierctl_names; return; }} ;;",
         "    esac",
         "    local words=",
         '    case "$verb" in',
@@ -59,7 +83,11 @@ def zsh() -> str:
     lines = [
         f"#compdef {PROGRAM}",
         f"# zsh completion for {PROGRAM}; written by the build from its command line",
+        "_kvtierctl_names() {",
+        f'  compadd -- ${{(f)"$(env COMP_WORDS="$typed" COMP_CWORD=$(($#typed - 1)) {_ASK} $typed[1] 2>/dev/null)"}}',
+        "}",
         "_kvtierctl() {",
+        '  local -a typed=("${(@)words[1,CURRENT]}")',
         "  local curcontext=$curcontext state line",
         "  typeset -A opt_args",
         f"  _arguments -C {_specs(verbs.global_params())} '1: :->verb' '*:: :->rest'",
@@ -139,8 +167,14 @@ def _of(verb: Verb) -> str:
     return " ".join(filter(None, (_specs(verb.options), *(_place(p) for p in verb.arguments)))).strip()
 
 
+def _action(param: Param) -> str:
+    if param.is_name:
+        return "_kvtierctl_names"
+    return f"({' '.join(param.choices)})" if param.choices else "_files" if param.is_file else ""
+
+
 def _place(param: Param) -> str:
-    action = f"({' '.join(param.choices)})" if param.choices else "_files" if param.is_file else ""
+    action = _action(param)
     return _quote(f"{'*' if param.multiple else ''}:{param.metavar.lower().replace('|', ' ')}:{action}")
 
 
@@ -150,7 +184,7 @@ def _specs(params: Sequence[Param]) -> str:
         if not param.is_option:
             continue
         text = param.help.replace("[", "(").replace("]", ")").replace(":", "\\:")
-        value = f":{param.metavar.lower()}:{'_files' if param.is_file else ''}" if param.takes_value else ""
+        value = f":{param.metavar.lower()}:{_action(param)}" if param.takes_value else ""
         specs += [_quote(f"{opt}[{text}]{value}") for opt in param.opts]
     return " ".join(specs)
 

@@ -89,15 +89,15 @@ def _kvtierctl(version: str, date: str) -> str:
     page.text(verbs.program_help())
     page.heading("Options before the verb")
     for param in (*verbs.global_params(), verbs.HELP):
-        page.item(_option(param), param.help)
+        page.item(_option(param), param.description)
     page.heading("Verbs")
     for verb in verbs.verbs():
-        page.subheading(" ".join((*verb.words, *(_argument_words(p) for p in verb.arguments))))
+        page.subheading(verb.usage)
         page.text(*verb.help.split("\n\n"))
         for param in verb.arguments:
-            page.item(italic(param.metavar), param.help)
+            page.item(italic(param.metavar), param.description)
         for param in verb.options:
-            page.item(_option(param), param.help)
+            page.item(_option(param), param.description)
     page.heading("Exit status")
     page.item("0", "All is well, or what was asked for is done.")
     page.item("1", "The thing asked about is bad, or what was asked for is refused; the reason is on stderr.")
@@ -105,11 +105,6 @@ def _kvtierctl(version: str, date: str) -> str:
     page.item("3", "The daemon cannot be reached.")
     _common(page)
     return page.render()
-
-
-def _argument_words(param: verbs.Param) -> str:
-    word = f"{param.metavar}..." if param.multiple else param.metavar
-    return word if param.required else f"[{word}]"
 
 
 def _option(param: verbs.Param) -> str:

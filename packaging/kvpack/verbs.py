@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import inspect
 from pathlib import Path
 from typing import Any, get_args
@@ -27,6 +28,15 @@ class Param:
     required: bool = False
     multiple: bool = False
     is_file: bool = False
+    is_name: bool = False  # of a unit, engine or node: kvtierctl completes it
+    default: str = ""
+
+    @property
+    def description(self) -> str:
+        """The help text, with the default or that the option is required."""
+        if self.required and self.is_option:
+            return f"{self.help} Required."
+        return f"{self.help} Default: {self.default}." if self.default else self.help
 
     @property
     def is_option(self) -> bool:
@@ -53,6 +63,15 @@ class Verb:
         return tuple(p for p in self.params if not p.is_option)
 
     @property
+    def usage(self) -> str:
+        """The verb and its arguments, as in ``stop [UNIT] [MORE...]``."""
+        words = list(self.words)
+        for param in self.arguments:
+            word = param.metavar.strip("[].") + ("..." if param.multiple else "")
+            words.append(word if param.required else f"[{word}]")
+        return " ".join(words)
+
+    @property
     def summary(self) -> str:
         """The first sentence of the help text."""
         first = " ".join(self.help.split("\n\n")[0].split())
@@ -72,6 +91,7 @@ def global_params() -> tuple[Param, ...]:
     return tuple(_param(p) for p in params if "completion" not in str(p.name))
 
 
+@functools.cache
 def verbs() -> tuple[Verb, ...]:
     """All verbs in the order kvtierctl lists them."""
     return tuple(_walk(typer.main.get_command(app), ()))
@@ -94,7 +114,7 @@ def _param(param: Any) -> Param:
         for member in each
     )
     flag = bool(getattr(param, "is_flag", False))
-    opts = tuple(sorted((*param.opts, *param.secondary_opts), key=len, reverse=True))
+    opts = (*param.opts, *param.secondary_opts)
     metavar = param.metavar or ("|".join(choices) if choices else str(param.name).upper())
     return Param(
         opts=opts,
@@ -105,4 +125,6 @@ def _param(param: Any) -> Param:
         required=bool(param.required),
         multiple=param.nargs == -1 or bool(param.multiple),
         is_file=Path in kinds,
+        is_name=param._custom_shell_complete is not None,
+        default="" if flag or param.default is None else str(param.default),
     )

@@ -162,7 +162,8 @@ def test_a_demand(ctl: Ctl) -> None:
     assert tight["dram_size_per_card"] == 59 * GIB
 
 
-def test_a_demand_for_people_fits_80_columns(ctl: Ctl) -> None:
+def test_a_demand_for_people_fits_80_columns(ctl: Ctl, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
     said = ctl(*DEMAND)
     assert all(len(line) <= 80 for line in said.splitlines())
     for text in (
@@ -193,7 +194,8 @@ def test_a_trace(ctl: Ctl, trace: Path, tmp_path: Path) -> None:
     assert picture.read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_trace_for_people(ctl: Ctl, trace: Path) -> None:
+def test_a_trace_for_people(ctl: Ctl, trace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
     said = ctl("--trace", trace, "--bytes-per-token", 1000)
     assert "<- knee" in said
     assert all(len(line) <= 80 for line in said.splitlines() if str(trace) not in line)

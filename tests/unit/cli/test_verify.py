@@ -30,7 +30,8 @@ def test_usage_errors(wrong, capsys):
     assert capsys.readouterr().err
 
 
-def test_a_failed_proof_says_which_tier_served_what_and_what_to_do(capsys):
+def test_a_failed_proof_says_which_tier_served_what_and_what_to_do(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
     steps = (
         VerifyStep("cold", TierTokens(prompt=3000, l1=0, l3=0, computed=3000), "t", 1.25),
         VerifyStep("restored", TierTokens(prompt=3000, l1=0, l3=1234, computed=1766), "t", 0.5),

@@ -2,22 +2,42 @@
 
 import io
 import json
+import os
+import subprocess
+import sys
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
 import pytest
+from kvpack import completion
 
 from kvtierd.cli import main
+from kvtierd.cli.events import parse_since
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1 import control_pb2_grpc
-from kvtierd.settings.runtime_dir import find_runtime_dir
+from kvtierd.settings.runtime_dir import find_runtime_dir, record_validated, validated_runtime_dir
+
+REASON = " ".join(f"word{n}" for n in range(60))
+UNITS = [
+    pb.Unit(id="kvtier-meta-main", kind="meta", name="main", state="ready"),
+    pb.Unit(id="kvtier-engine-qwen", kind="engine", name="qwen", state="backoff", reason=REASON),
+]
+META, QWEN = (unit.id for unit in UNITS)
+TIER = pb.Tier(
+    name="L1", where="HBM of qwen3-32b", state="degraded", capacity_tokens=1234567, hit_rate=0.5, hit_rate_5m=0.25,
+    hit_tokens=10**10, query_tokens=2 * 10**10, age_seconds=1,
+)  # fmt: skip
 
 
 class Daemon(control_pb2_grpc.ControlServicer):
     blocks, older, applied = "lost", False, 0
+
+    def __init__(self):
+        self.controlled, self.peers, self.state_after_start = [], [], "ready"
 
     def PreviewApply(self, request, context):
         if self.older:
@@ -29,7 +49,21 @@ class Daemon(control_pb2_grpc.ControlServicer):
         return pb.ReloadReply(stale_units=["kvtier-pool-0"])
 
     def Status(self, request, context):
-        return pb.StatusReply(node="here")
+        return pb.StatusReply(node="here", units=UNITS, tiers=[TIER])
+
+    def ControlUnit(self, request, context):
+        self.controlled.append(request.unit)
+        state = "stopped" if request.action == request.ACTION_STOP else self.state_after_start
+        return pb.ControlUnitReply(unit=pb.Unit(id=request.unit, state=state))
+
+    def Events(self, request, context):
+        past = [pb.Event(id=n, at=n, unit=QWEN if n < 3 else META) for n in range(100)]
+        yield from past[-request.last :]
+        if request.follow:
+            yield from (pb.Event(id=100, at=100, unit=META), pb.Event(id=101, at=101, unit=QWEN))
+
+    def Peers(self, request, context):
+        return pb.PeersReply(mode="lease" if self.peers else "standalone", peers=self.peers)
 
     def Pause(self, request, context):
         return pb.PeersReply(mode="standalone", paused=request.on)
@@ -96,7 +130,8 @@ def test_a_dry_run_never_makes_an_older_daemon_apply(daemon):
     ],
 )
 def test_a_typo_is_one_line_and_the_daemon_is_still_asked(daemon, typo):
-    daemon.file.write_text(daemon.file.read_text().replace(*typo))
+    record_validated(daemon.file, daemon.file.parent)
+    daemon.file.write_text("\n" + daemon.file.read_text().replace(*typo))
     assert find_runtime_dir(daemon.file, {}) == daemon.file.parent
     code, out, err = daemon.run("status", "--json")
     assert (code, json.loads(out)["node"]) == (0, "here")
@@ -138,3 +173,125 @@ def test_a_failure_says_whether_it_is_tried_again():
     final = unit_reason(pb.Unit(id="kvtier-pool-0", state="failed"))
     assert ("next try" in again, "for good" in again) == (True, False)
     assert ("next try" in final, "kvtierctl start pool-0" in final) == (False, True)
+
+
+def test_validation_is_skipped_only_for_the_files_that_the_daemon_found_valid(daemon):
+    file, runtime = daemon.file, daemon.file.parent
+    assert validated_runtime_dir(file, {}) is None
+    record_validated(file, runtime)
+    assert validated_runtime_dir(file, {}) == runtime
+    assert validated_runtime_dir(file, {"KVTIERD_PATHS__RUNTIME": "/other"}) is None
+    (runtime / "conf.d").mkdir()
+    (runtime / "conf.d/a.toml").write_text("typo = 1")
+    record_validated(file, runtime)
+    assert validated_runtime_dir(file, {}) is None
+
+
+HEAVY = {
+    "grpc", "google.protobuf", "rich", "rich.table", "numpy", "aiohttp", "cryptography", "psutil", "pydantic_settings",
+    "kvtierd.settings.model", "kvtierd.plan", "kvtierd.plugins", "kvtierd.workload", "kvtierd.node", "kvtierd.cli.bench",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("words", "allowed"),
+    [
+        ("--help", set()),
+        ("--version", set()),
+        ("version", {"grpc", "google.protobuf"}),
+        ("status", {"grpc", "google.protobuf", "rich"}),
+        ("conf check s.toml", {"kvtierd.settings.model", "kvtierd.plan", "kvtierd.plugins"}),
+    ],
+)
+def test_quick_verbs_import_only_what_they_need(daemon, words, allowed):
+    record_validated(daemon.file, daemon.file.parent)
+    code = "import sys, kvtierd.cli\ntry: kvtierd.cli.main()\nfinally: print(*sys.modules, file=sys.stderr)"
+    done = subprocess.run(
+        [sys.executable, "-c", code, "-s", daemon.file, *words.split()],
+        cwd=daemon.file.parent, env={}, capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    assert HEAVY & set(done.stderr.split()) == allowed
+
+
+@pytest.mark.parametrize("verb", ["start", "stop", "restart"])
+def test_several_units_are_all_resolved_before_any_is_touched(daemon, verb):
+    assert (daemon.run(verb, "qwen", "mtea")[0], daemon.controlled) == (2, [])
+    code, out, _ = daemon.run(verb, "qwen", "meta", QWEN, "--json")
+    assert (code, [unit["id"] for unit in json.loads(out)]) == (0, [QWEN, META])
+
+
+def test_a_failed_restart_spares_the_remaining_units(daemon):
+    daemon.state_after_start = "failed"
+    code, _, err = daemon.run("restart", "qwen", "meta")
+    assert (code, daemon.controlled, META in err) == (1, [QWEN], True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "code", "ids"),
+    [
+        ("--unit qwen", 0, [0, 1, 2]),
+        ("-u qwen -n 1 --follow", 0, [2, 101]),
+        ("--since 1970-01-01T00:00:10Z", 0, list(range(10, 100))),
+        ("--since 1970-01-01T00:00:10Z -n 1", 0, [99]),
+        ("--since 10m", 0, []),
+        ("--since soon", 2, [None]),
+        ("--unit qwne", 2, [None]),
+    ],
+)
+def test_events_are_filtered_before_they_are_counted(daemon, flags, code, ids):
+    ended, out, _ = daemon.run("events", "--json", *flags.split())
+    assert (ended, [json.loads(line).get("id") for line in out.splitlines()]) == (code, ids)
+
+
+@pytest.mark.parametrize("text", ["2h30m", "9:30", "09:30:00", "2026-01-31 09:30"])
+def test_since_is_local_time(text):
+    noon = time.mktime((2026, 1, 31, 12, 0, 0, 0, 0, -1))
+    assert parse_since(text, noon) == noon - 9000
+
+
+def test_status_fits_80_columns_and_is_not_wrapped_in_a_pipe(daemon, monkeypatch):
+    monkeypatch.delenv("COLUMNS", raising=False)
+    piped = daemon.run("status")[1]
+    assert any(line.startswith("engine-qwen") and line.endswith(REASON) for line in piped.splitlines())
+    monkeypatch.setenv("COLUMNS", "80")
+    narrow = daemon.run("status")[1]
+    assert max(map(len, narrow.splitlines())) <= 80
+    assert REASON in " ".join(narrow.split())
+    assert all(
+        cell in narrow for cell in (TIER.where, "1234567 tokens", "10000000000 / 20000000000", "25.0%")
+    )
+
+
+def test_tables_are_neither_wrapped_nor_padded_in_a_pipe(daemon, monkeypatch):
+    monkeypatch.delenv("COLUMNS", raising=False)
+    issues = json.loads(daemon.run("doctor", "--known-issues", "--json")[1])["issues"]
+    out = daemon.run("doctor", "--known-issues")[1]
+    assert all(issue["advice"] in out for issue in issues)
+    assert " \n" not in out
+
+
+def test_peers_without_a_cluster_has_no_table(daemon):
+    code, out, _ = daemon.run("peers")
+    assert (code, len(out.splitlines())) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("line", "offers"),
+    [
+        ("-s s.toml stop qwen m", ["meta"]),
+        ("--settings = s.toml drain ''", ["qwen"]),
+        ("events --socket kvtierd.sock --unit ''", ["meta", "qwen"]),
+        ("-s s.toml switchover ''", ["b"]),
+        ("--socket absent.sock logs ''", []),
+    ],
+)
+def test_bash_completes_names(daemon, line, offers):
+    daemon.peers = [pb.Peer(name="b")]
+    press_tab = (
+        f'COMP_WORDS=(kvtierctl {line}); COMP_CWORD={len(line.split())}; _kvtierctl; echo "${{COMPREPLY[@]}}"'
+    )
+    done = subprocess.run(
+        ["bash", "-c", completion.bash() + press_tab], cwd=daemon.file.parent, capture_output=True, text=True,
+        env={"PATH": f"{Path(sys.executable).parent}:{os.defpath}"},
+    )  # fmt: skip
+    assert (done.stdout.split(), done.stderr) == (offers, "")

@@ -1,11 +1,13 @@
 """The man pages: everything is in them, and they are well-formed."""
 
+import os
 import re
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
-from kvpack import keys, man, roff, verbs
+from kvpack import keys, man, reference, roff, verbs
 
 PAGES = man.pages("1.2.3", "2026-01-31")
 
@@ -83,3 +85,17 @@ def test_text_cannot_become_a_macro():
     assert "\\&'quoted at the start" in lines
     assert "back\\eslash and \\(ti/.config" in lines
     assert not [line for line in lines if line.startswith(".SH not")]
+
+
+def test_the_reference_page_is_current():
+    page = Path(__file__).parents[3] / "docs/kvtierctl.md"
+    if os.environ.get("UPDATE_GOLDENS") == "1":
+        page.write_text(reference.markdown())
+    assert page.read_text() == reference.markdown(), "run this test with UPDATE_GOLDENS=1"
+
+
+def test_a_flag_has_the_same_short_form_in_every_verb():
+    pairs = {(p.opts[0], *(o for o in p.opts if len(o) == 2)) for v in verbs.verbs() for p in v.options}
+    assert len(pairs) == len({pair[0] for pair in pairs})
+    short = [pair[1] for pair in pairs if len(pair) > 1]
+    assert len(short) == len(set(short))

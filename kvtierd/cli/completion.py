@@ -1,0 +1,67 @@
+"""Shell completion of unit, engine and node names. If they cannot be found, nothing is offered or printed."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvtierd.cli.common import final_warnings, load, socket_path
+from kvtierd.errors import KvtierError
+
+if TYPE_CHECKING:
+    from kvtierd.control.client import ControlClient
+
+CALL_SECONDS = 1.0
+
+
+def unit_names(ctx: typer.Context) -> list[str]:
+    """The short names of the daemon's units."""
+    with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
+        return [
+            unit.name if unit.kind == "engine" else unit.id.removeprefix("kvtier-").removesuffix("-main")
+            for unit in client.status().units
+        ]
+    return []
+
+
+def engine_names(ctx: typer.Context) -> list[str]:
+    """The names of the daemon's engines."""
+    with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
+        return [unit.name for unit in client.status().units if unit.kind == "engine"]
+    return []
+
+
+def node_names(ctx: typer.Context) -> list[str]:
+    """The daemon's peers, else those of the settings: plan and certs are used before a daemon runs."""
+    with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
+        return [peer.name for peer in client.peers().peers]
+    with contextlib.suppress(KvtierError, OSError):
+        return [peer.name for peer in load(_option(ctx, "settings")).cluster.peers]
+    return []
+
+
+def _option(ctx: typer.Context, name: str) -> Path | None:
+    value = ctx.params.get(name) or ctx.find_root().params.get(name)
+    with contextlib.suppress(RuntimeError):  # an unknown ~user
+        return Path(value).expanduser() if value else None
+    return Path(str(value))
+
+
+def _connect(ctx: typer.Context) -> ControlClient:
+    from kvtierd.control.client import ControlClient
+
+    path = socket_path(_option(ctx, "settings"), _option(ctx, "socket"))
+    final_warnings.clear()
+    return ControlClient(path, call_seconds=CALL_SECONDS)
+
+
+UnitArgument = Annotated[
+    str,
+    typer.Argument(help="An engine's name, meta, endpoint, pool-0, or a full id.", autocompletion=unit_names),
+]
+EngineArgument = Annotated[
+    str, typer.Argument(metavar="ENGINE", help="An engine of this node.", autocompletion=engine_names)
+]

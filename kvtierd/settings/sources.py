@@ -1,0 +1,27 @@
+"""The files and variables that settings come from. Does not import the models."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+DROP_IN_DIRECTORY = "conf.d"
+MAX_FILE_BYTES = 1024 * 1024
+RESERVED_ENVIRONMENT = frozenset({"KVTIERD_SETTINGS", "KVTIERD_SOCKET"})
+DEFAULT_RUNTIME_DIRECTORY = "/run/kvtierd"
+
+
+def drop_ins(file: Path) -> list[Path]:
+    """The drop-ins of a settings file, in the order in which they apply."""
+    directory = file.parent / DROP_IN_DIRECTORY
+    try:
+        return sorted(p for p in directory.iterdir() if p.suffix == ".toml" and not p.name.startswith("."))
+    except OSError:
+        return []
+
+
+def has_overrides(environment: Mapping[str, str]) -> bool:
+    """Whether the environment overrides any setting."""
+    return any(
+        name.upper().startswith("KVTIERD_") and name not in RESERVED_ENVIRONMENT for name in environment
+    )
