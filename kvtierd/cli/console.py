@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import rich.console
+from rich.segment import Segment, Segments
 from rich.text import Text
 
 from kvtierd.cli.common import piped_width
@@ -32,8 +33,8 @@ class Console(rich.console.Console):
             return
         with self.capture() as captured:
             super().print(*objects, **how)
-        self.file.write("\n".join(line.rstrip(" ") for line in captured.get().split("\n")))
-        self.file.flush()
+        text = "\n".join(line.rstrip(" ") for line in captured.get().split("\n"))
+        super().print(Segments([Segment(text)]), crop=False)
 
     def render_str(self, text: str, **how: Any) -> Text:
         """Every string that is printed or stands in a table comes through here."""
