@@ -102,7 +102,8 @@ def size(
         typer.Option("--tokenizer", metavar="PATH", help="Tokenizer; default: count bytes.", rich_help_panel=_TRACE),
     ] = None,
     concurrent: Annotated[
-        int, typer.Option("--concurrency", "--concurrent", min=1, max=100_000, help="Conversations at a time.", rich_help_panel=_TRACE)
+        int, typer.Option("--concurrency", "--concurrent", min=1, max=100_000,
+                          help="Conversations at a time.", rich_help_panel=_TRACE)
     ] = 1,
     sample: Annotated[
         float | None,
