@@ -53,6 +53,7 @@ from kvtierd.provision.witness import is_witness
 from kvtierd.readable import readable_lines
 from kvtierd.service import ServiceManager, configure_logging
 from kvtierd.settings import Settings, load_settings
+from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.state_formats import L3_DETACHED
 from kvtierd.units.choice import Choice, choose_backend
 from kvtierd.units.supervisor import Supervisor
@@ -176,9 +177,14 @@ class NodeDaemon:
         )
         self.node.planned = True
         self._start_checks.begin()
+        await self._record_validated()
         await self._replanner.run()
 
+    async def _record_validated(self) -> None:
+        await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
+
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
+        self._spawn(self._record_validated())
         reply = await self._applier.reload(restart_changed)
         self._replanner.stop_waiting()
         if self.node.planned:

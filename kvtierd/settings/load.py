@@ -23,10 +23,8 @@ from kvtierd.errors import SettingsError
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
+from kvtierd.settings.sources import MAX_FILE_BYTES, RESERVED_ENVIRONMENT, drop_ins, has_overrides
 
-DROP_IN_DIRECTORY = "conf.d"
-MAX_FILE_BYTES = 1024 * 1024
-RESERVED_ENVIRONMENT = frozenset({"KVTIERD_SETTINGS", "KVTIERD_SOCKET"})
 _SECTIONS = frozenset(Settings.model_fields)
 
 
@@ -78,7 +76,7 @@ def check_settings(
     merged = _Merged()
     problems = merged.add_file(file)
     if not problems:
-        for drop_in in _drop_ins(file):
+        for drop_in in drop_ins(file):
             problems += merged.add_file(drop_in)
     environment = os.environ if environment is None else environment
     problems += _unknown_environment(environment)
@@ -92,7 +90,7 @@ def check_settings(
 
 def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:
     """Validates the files' values, overridden by the environment."""
-    if any(name.upper().startswith("KVTIERD_") and name not in RESERVED_ENVIRONMENT for name in environment):
+    if has_overrides(environment):
         from kvtierd.settings.environment import environment_values
 
         values = _deep_merge(values, environment_values(environment))
@@ -107,14 +105,6 @@ def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
             _deep_merge(mine, value) if isinstance(mine, dict) and isinstance(value, dict) else value
         )
     return merged
-
-
-def _drop_ins(file: Path) -> list[Path]:
-    directory = file.parent / DROP_IN_DIRECTORY
-    try:
-        return sorted(p for p in directory.iterdir() if p.suffix == ".toml" and not p.name.startswith("."))
-    except OSError:
-        return []
 
 
 class _Merged:

@@ -8,7 +8,7 @@ from typing import Final
 
 import platformdirs
 
-from kvtierd.settings.load import DROP_IN_DIRECTORY
+from kvtierd.settings.sources import DROP_IN_DIRECTORY
 from kvtierd.workload.compare.sequence import Comparison, ComparisonResult, compare
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.sample import write_sample

@@ -12,7 +12,7 @@ from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.files import write_atomic
 from kvtierd.settings import load_settings
-from kvtierd.settings.load import DROP_IN_DIRECTORY
+from kvtierd.settings.sources import DROP_IN_DIRECTORY
 from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, drop_in, modes_for
 from kvtierd.workload.load.results import RESULT
 from kvtierd.workload.load.runner import Say
