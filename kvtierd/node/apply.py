@@ -248,6 +248,12 @@ class SettingsApplier:
                     hint="the engine goes on as it is; fix its plugin (kvtierctl plugins), then kvtierctl reload",
                     code="plan.engine-lost",
                 )
+        if plan.meta is None and META_ID in running and not restart_changed:
+            raise PlanError(
+                "these settings have no [pool], which stops the MetaService and drops all blocks of the pool",
+                hint="kvtierctl apply does it; nothing has been changed",
+                code="plan.needs-apply",
+            )
         before = {u.id: u.digest for u in self.node.plan.units} if self.node.plan else {}
         moved = [
             unit.id
@@ -315,7 +321,7 @@ class SettingsApplier:
             self.node.plan, plan, running, purge_on_unclean=settings.pool.purge_on_unclean
         )
         notes = [*pending_notes(plan.pool), *(note.message for note in plan.notes)]
-        if members := self.node.incompatible_members(plan):
+        if settings.has_pool and (members := self.node.incompatible_members(plan)):
             notes.append(
                 f"the size of each pool member changes, so apply stops {', '.join(members)} together (engines after a"
                 " drain): none of them serves until it is ready again"

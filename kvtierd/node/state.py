@@ -198,7 +198,7 @@ class Node:
             return self.keeper.view
         if self.plan is not None and self.plan.master not in {"", self.plan.node}:
             return TierView(reasons=(f"managed by {self.plan.master}",))
-        return TierView()
+        return TierView() if self.settings.has_pool else TierView(reasons=("the settings have no [pool]",))
 
     def snapshot(self) -> NodeState:
         """Everything the status is made of, at this moment."""
@@ -206,6 +206,8 @@ class Node:
         views = self.supervisor.views()
         fresh_seconds = 3 * self.settings.observe.interval + 2
         tiers = tier_messages(self.current_snapshot(), self.tier, fresh_seconds=fresh_seconds)
+        if not self.settings.has_pool:  # an engine may still have an L3 of its own
+            tiers = [tier for tier in tiers if tier.name != "L3" or tier.query_tokens]
         return NodeState(
             plan=self.plan,
             views=views,

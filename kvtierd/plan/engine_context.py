@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvtierd.plan.docker import IMAGE_ASCEND
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile
 from kvtierd.plan.environment import memcache_env, merge_env
@@ -11,7 +13,7 @@ from kvtierd.settings import EngineSettings
 
 
 def engine_context(
-    node: NodeContext, engine: EngineSettings, driver: EngineDriver, memcache: MemcacheConf
+    node: NodeContext, engine: EngineSettings, driver: EngineDriver, memcache: MemcacheConf | None
 ) -> EngineContext:
     peers = node.settings.cluster.peers
     nodes = engine.nodes or tuple(p.name for p in peers) or (node.name,)
@@ -27,14 +29,7 @@ def engine_context(
         python=_engine_python(node, engine),
         args=engine.args,
         env=engine.env,
-        memcache_env=_engine_env(node, engine, memcache.pool.protocol),
-        local_conf_path=memcache.engine_path,
-        local_conf=memcache.engine,
-        meta_conf=memcache.meta,
-        meta_service_url=memcache.address.client_meta_url,
-        config_store_url=memcache.address.client_config_store_url,
-        pool_placement=memcache.pool.placement,
-        pool=memcache.pool,
+        **_pool_fields(node, engine, memcache),
         work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
         inventory=node.inventory,
         version=version,
@@ -49,6 +44,27 @@ def engine_context(
         l3_switch=engine.l3_switch,
         profile=_profile(node, driver, engine, version),
     )
+
+
+def _pool_fields(node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None) -> dict[str, Any]:
+    if memcache is None:
+        return {
+            "memcache_env": _engine_env(node, engine, ""),  # CANN's paths, which an engine needs anyway
+            "local_conf_path": "",
+            "meta_service_url": "",
+            "config_store_url": "",
+            "pool_placement": "standalone",  # the engine contributes no memory
+        }
+    return {
+        "memcache_env": _engine_env(node, engine, memcache.pool.protocol),
+        "local_conf_path": memcache.engine_path,
+        "local_conf": memcache.engine,
+        "meta_conf": memcache.meta,
+        "meta_service_url": memcache.address.client_meta_url,
+        "config_store_url": memcache.address.client_config_store_url,
+        "pool_placement": memcache.pool.placement,
+        "pool": memcache.pool,
+    }
 
 
 def _engine_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:

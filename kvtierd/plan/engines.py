@@ -215,7 +215,7 @@ def engine_unit(
         env=_env(planned, toolchain),
         user=engine.user,
         devices=engine.devices,
-        files=(planned.context.local_conf_path, *(f.path for f in files)),
+        files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
         secret_files=tuple(f.path for f in files if f.secret),
         after=after,
         ports=(*((planned.context.port,) if launch.serves_http else ()), *launch.extra_ports.values()),

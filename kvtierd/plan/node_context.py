@@ -59,7 +59,7 @@ class NodeContext:
             or (self.install.python if self.install else None)
             or toolchain.python
         )
-        self.version = self._memcache_version()
+        self.version = self._memcache_version() if settings.has_pool else ""
         self.conf_dir = f"{settings.paths.state}/conf"
         self.engines = [e for e in settings.engine if not e.nodes or self.name in e.nodes]
 

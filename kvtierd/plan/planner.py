@@ -111,13 +111,17 @@ def _plan(
 ) -> tuple[NodePlan, dict[str, int]]:
     """One pass that assumes ``ranks`` for each engine. Returns the plan and the ranks that the drivers reported."""
     check_devices(node.engines, node.inventory, node.remarks, emulated=node.emulated)
-    pool, adjustments = _pool(node, ranks, fixed_pool)
-    hugepages = _hugepages(node, pool)
-    check_cluster(node.settings, node.name, node.remarks)
-    check_direct(node.settings, node.version, node.remarks)
-    memcache = _memcache_conf(node, pool, adjustments)
-    files = memcache.files(node.remarks, a3=node.series == "A3")
-    units = _memcache_units(node, memcache, hugepages=hugepages.pages > 0)
+    if node.settings.has_pool:
+        pool, adjustments = _pool(node, ranks, fixed_pool)
+        hugepages = _hugepages(node, pool)
+        check_cluster(node.settings, node.name, node.remarks)
+        check_direct(node.settings, node.version, node.remarks)
+        memcache = _memcache_conf(node, pool, adjustments)
+        files = memcache.files(node.remarks, a3=node.series == "A3")
+        units = _memcache_units(node, memcache, hugepages=hugepages.pages > 0)
+    else:
+        pool, hugepages, memcache, files, units = PoolPlan(), HugepagePlan(), None, [], []
+        node.remarks.note("pool.none", "the settings have no [pool]: the engines run without MemCache")
     engines, left_out = _engines(node, memcache, skipped_engines)
     files += [file for engine in engines for file in engine.launch.files]
     units += [_engine_unit(node, engine, pool) for engine in engines]
@@ -137,14 +141,14 @@ def _plan(
         memcache_version=node.version,
         hugepages=hugepages,
         pool=pool,
-        meta=memcache.address,
+        meta=memcache.address if memcache else None,
         files=tuple(files),
         units=tuple(with_files_digest(unit, files, node.version, direct) for unit in units),
         ports=node.ports.uses,
         notes=tuple(node.remarks.notes),
         refusals=tuple(node.remarks.refusals),
         direct=direct,
-        tls=memcache.tls,
+        tls=memcache.tls if memcache else None,
         dies=len(node.inventory.npus),
         left_out=left_out,
     )
@@ -249,6 +253,8 @@ def _engine_ports(node: NodeContext) -> set[int]:
 
 def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
     """The local units that must be ready before a client of the pool starts."""
+    if not node.settings.has_pool:
+        return ()
     if is_direct_cluster(node.settings):
         return ()  # the daemon waits for the master's MetaService
     return (META_ID,) if node.standalone else (ENDPOINT_ID,)  # in a cluster the endpoint tracks the master
@@ -291,7 +297,7 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
 
 
 def _engines(
-    node: NodeContext, memcache: MemcacheConf, skipped: AbstractSet[str]
+    node: NodeContext, memcache: MemcacheConf | None, skipped: AbstractSet[str]
 ) -> tuple[list[PlannedEngine], dict[str, str]]:
     """Calls the drivers and claims the engines' ports. Also returns the engines that are left out, with the reason."""
     engines, left_out = [], {}
@@ -306,6 +312,12 @@ def _engines(
         if planned is None:
             left_out[engine.name] = node.remarks.notes[-1].message
             continue
+        if memcache is None and planned.launch.clients != 0:
+            node.remarks.refuse(
+                "engine.needs-pool",
+                f"engine {engine.name} uses the pool, but the settings have no [pool]",
+                'add [pool] with dram, or turn the engine\'s L3 off (l3 = "off" in args for the bundled drivers)',
+            )
         unit, setting = engine_id(engine.name), f"[[engine]] {engine.name}: port"
         if planned.launch.serves_http:
             node.ports.claim(planned.context.port, unit, "HTTP API", address=engine.host, setting=setting)
@@ -321,7 +333,7 @@ def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> Un
         engine,
         node.toolchain,
         holders or _client_dependencies(node),
-        directories=(node.conf_dir, engine.context.work_dir),
+        directories=(*([node.conf_dir] if node.settings.has_pool else []), engine.context.work_dir),
         blocked=held_card(engine.settings, node.inventory, node.owned_pids),
         resources=engine_resources(engine.settings, node.inventory, node.remarks),
     )

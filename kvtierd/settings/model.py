@@ -6,7 +6,7 @@ when something reads it.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -49,7 +49,10 @@ class PathsSettings(Section):
 
 
 class PoolSettings(Section):
-    """[pool]: the DRAM that this host gives to the shared tier."""
+    """[pool]: the DRAM that this host gives to the shared tier.
+
+    A standalone node with engines may leave the table out: it then runs its engines alone and needs no MemCache.
+    """
 
     dram: Size = Field(
         description="DRAM of the whole HOST for the pool; kvtierd divides it by ranks", examples=["256GiB"]
@@ -236,13 +239,34 @@ class Settings(Section):
 
     node: NodeSettings = Field(NodeSettings(), description="name, address and hardware of this host")
     paths: PathsSettings = Field(PathsSettings(), description="directories that kvtierd writes to")
-    pool: PoolSettings = Field(description="this host's share of the pool")
+    pool: PoolSettings = Field(
+        PoolSettings.model_construct(dram=0), description="this host's share of the pool"
+    )
     meta: MetaSettings = Field(MetaSettings(), description="the MetaService and the pool holders")
     cluster: ClusterSettings = Field(ClusterSettings(), description="hosts that share the pool")
     engine: tuple[EngineSettings, ...] = Field((), description="inference engines")
     observe: ObserveSettings = Field(ObserveSettings(), description="metrics and the status page")
     policy: PolicySettings = Field(PolicySettings(), description="automatic actions and their limits")
     daemon: DaemonSettings = Field(DaemonSettings(), description="unit backend, logging and shutdown")
+
+    @property
+    def has_pool(self) -> bool:
+        """Whether there is a ``[pool]`` table; without one, ``pool`` has the defaults and no memory."""
+        return "pool" in self.model_fields_set
+
+    @model_validator(mode="before")
+    @classmethod
+    def _require_pool_or_engine(cls, values: Any) -> Any:
+        """Reports ``pool.dram`` as missing: an emptied file must not be a valid way to stop every unit."""
+        return {"pool": {}, **values} if isinstance(values, dict) and not values.get("engine") else values
+
+    @model_validator(mode="after")
+    def _cluster_has_pool(self) -> Self:
+        if not self.has_pool and self.cluster.mode != "standalone":
+            raise ValueError(
+                'the nodes of a cluster share a pool: add [pool] with, for example, dram = "256GiB"'
+            )
+        return self
 
     @model_validator(mode="after")
     def _engines(self) -> Self:

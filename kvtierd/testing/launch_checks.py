@@ -116,7 +116,7 @@ def answers(subject: Subject) -> None:
 def pure(subject: Subject) -> None:
     """Touches no file, no process and no network, even when it swallows the error that forbids it."""
     driver = subject.driver
-    for situation, context in situations(driver):
+    for situation, context in situations(subject):
         with watched() as touched:
             ask(f"launch() with {situation}", functools.partial(driver.launch, context))
             ask(f"metrics_url() with {situation}", functools.partial(driver.metrics_url, context))
@@ -296,7 +296,7 @@ def unknown_args(subject: Subject) -> None:
     """An option of the settings is never dropped in silence: refused, noted, or handed to the engine to judge."""
     context = accepted(subject)
     for args in ({_UNKNOWN_ARG: 1}, {_UNKNOWN_ARG: "x"}, {_UNKNOWN_ARG: True}, {_UNKNOWN_ARG: {"a": [1]}}):
-        asked = context.model_copy(update={"args": args})
+        asked = context.model_copy(update={"args": {**context.args, **args}})
         launch = ask(f"launch() with args {args}", functools.partial(subject.driver.launch, asked))
         texts = [r.message for r in _remarks(launch)] + list(launch.argv)
         known = any(_UNKNOWN_ARG in text or _UNKNOWN_ARG.replace("-", "_") in text for text in texts)
@@ -308,7 +308,7 @@ def unknown_version(subject: Subject) -> None:
     driver = subject.driver
     if not driver.versions:
         return
-    context: EngineContext = engine_context(version="0.0.0.dev0")
+    context: EngineContext = engine_context(version="0.0.0.dev0", args=dict(subject.args))
     launch = ask("launch() with version 0.0.0.dev0", lambda: driver.launch(context))
     texts = [r.message for r in _remarks(launch)]
     expect(

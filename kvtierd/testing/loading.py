@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import tomllib
 from importlib.metadata import EntryPoint
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,6 +25,7 @@ class PluginOptions:
     module: str = ""
     metrics_files: tuple[Path, ...] = ()
     output_files: tuple[Path, ...] = ()
+    args_files: tuple[Path, ...] = ()
 
 
 def plugin_options(config: pytest.Config) -> PluginOptions | None:
@@ -45,6 +47,7 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
         config.getoption("kvtierd_plugin_module") or "",
         paths("kvtierd_plugin_metrics"),
         paths("kvtierd_plugin_output"),
+        paths("kvtierd_plugin_args"),
     )
 
 
@@ -60,9 +63,14 @@ def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
             for p in options.output_files
             for line in p.read_text(encoding="utf-8", errors="replace").splitlines()
         )
+        args = {}
+        for path in options.args_files:
+            args.update(tomllib.loads(path.read_text(encoding="utf-8")))
+    except tomllib.TOMLDecodeError as error:
+        return None, f"{path} is not TOML: {error}"
     except PluginError as error:
         broken = [f"{p.name}: {p.problem}" for p in found.plugins if p.problem]
         return None, "; ".join([error.message, *broken])
     except (OSError, UnicodeDecodeError) as error:
         return None, str(error)
-    return Subject(driver, metrics, lines), ""
+    return Subject(driver, metrics, lines, args), ""

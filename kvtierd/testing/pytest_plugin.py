@@ -39,6 +39,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=[],
         help="recorded output of the engine, some lines of each kind; may be given several times",
     )
+    group.addoption(
+        "--kvtierd-plugin-args",
+        metavar="FILE",
+        action="append",
+        default=[],
+        help="args that the engine needs: a TOML file with the lines of [engine.args], without that header",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

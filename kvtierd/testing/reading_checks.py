@@ -200,7 +200,7 @@ def read_line_harmless(subject: Subject) -> None:
 
 def metrics_url(subject: Subject) -> None:
     """An http address that can be reached from this host, of the engine's own port or a claimed one; or None."""
-    for situation, context in situations(subject.driver):
+    for situation, context in situations(subject):
         url = ask(f"metrics_url() with {situation}", functools.partial(subject.driver.metrics_url, context))
         if url is None:
             continue
@@ -224,7 +224,7 @@ def metrics_url(subject: Subject) -> None:
 
 def generation(subject: Subject) -> None:
     """generation() is pure and returns a valid HTTP call."""
-    for situation, context in situations(subject.driver):
+    for situation, context in situations(subject):
         with watched() as touched:
             call = ask(
                 f"generation() with {situation}", functools.partial(subject.driver.generation, context)
@@ -290,7 +290,7 @@ def flush(subject: Subject) -> None:
 def l3_switch(subject: Subject) -> None:
     """Switching L3 is opt-in, works both ways or is refused with a reason, and keeps its key in a private file."""
     driver = subject.driver
-    for situation, context in situations(driver):
+    for situation, context in situations(subject):
         for wanted in (False, True):
             asked = context.model_copy(update={"l3_switch": wanted, "host": "127.0.0.1"})
             answers = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
@@ -28,11 +28,13 @@ class Subject:
         driver: The driver.
         metrics: Recorded scrapes of its engine. Those of vLLM and SGLang are known already.
         lines: Recorded lines of its engine's output, likewise.
+        args: The ``[engine.args]`` that the engine needs; every context has them.
     """
 
     driver: EngineDriver
     metrics: tuple[str, ...] = ()
     lines: tuple[str, ...] = ()
+    args: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -93,22 +95,23 @@ def known_versions(driver: EngineDriver) -> tuple[str, ...]:
     return tuple(dict.fromkeys(found))
 
 
-def situations(driver: EngineDriver) -> Iterator[tuple[str, EngineContext]]:
+def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
     """(name, context) of every situation in which the planner may ask for a launch."""
-    version = (known_versions(driver) or (None,))[-1]
-    yield "version unknown", engine_context(version=None)
-    for known in known_versions(driver):
-        yield f"version {known}", engine_context(version=known)
-    yield "a version from the future", engine_context(version="9999.0")
-    yield "a version that is no version", engine_context(version="0+local.build-7")
-
-    def at(**changes: Any) -> EngineContext:
-        return engine_context(version=version, **changes)
-
+    versions = known_versions(subject.driver)
+    at = functools.partial(
+        engine_context, version=versions[-1] if versions else None, args=dict(subject.args)
+    )
+    yield "version unknown", at(version=None)
+    for known in versions:
+        yield f"version {known}", at(version=known)
+    yield "a version from the future", at(version="9999.0")
+    yield "a version that is no version", at(version="0+local.build-7")
     emulated = {"series": "emulated", "devices": (), "inventory": small_inventory(npus=0)}
     yield "emulated, no device", at(pool_placement="standalone", **emulated)
     for series in ("300I-A2", "A3", "A5"):
         yield f"series {series}", at(series=series, pool_placement="standalone")
+    no_pool = dict.fromkeys(("local_conf_path", "meta_service_url", "config_store_url"), "")
+    yield "no pool", at(pool_placement="standalone", **no_pool)
     yield "one device", at(devices=(1,))
     yield "prefill", at(role="prefill", l2_bytes=8 * 1024**3)
     yield "decode", at(role="decode")
@@ -123,7 +126,7 @@ def situations(driver: EngineDriver) -> Iterator[tuple[str, EngineContext]]:
 
 def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunch]]:
     """(situation, context, launch) of all situations."""
-    for name, context in situations(subject.driver):
+    for name, context in situations(subject):
         launch = ask(f"launch() with {name}", functools.partial(subject.driver.launch, context))
         same_type(f"launch() with {name}", launch, EngineLaunch)
         yield name, context, launch
@@ -136,4 +139,8 @@ def accepted(subject: Subject) -> EngineContext:
         if not launch.refusals:
             return context
         refusals.append(f"{name}: {launch.refusals[0].message}")
-    raise NonconformityError("launch() refuses every situation:\n  " + "\n  ".join(refusals))
+    raise NonconformityError(
+        "launch() refuses every situation:\n  "
+        + "\n  ".join(refusals)
+        + "\nif the engine needs args, give them with --kvtierd-plugin-args FILE"
+    )

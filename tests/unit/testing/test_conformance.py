@@ -29,6 +29,7 @@ from kvtierd.plan.model import FileSpec, Note, Readiness, RestartPolicy, StopPol
 from kvtierd.plugins import load_plugins
 from kvtierd.testing import Subject, conformance_problems, engine_context
 from kvtierd.testing.checks import CHECKS, shape_problems
+from kvtierd.testing.loading import PluginOptions, load_subject
 
 DRIVERS = load_plugins().drivers
 
@@ -37,6 +38,20 @@ DRIVERS = load_plugins().drivers
 def test_installed_drivers_conform(name: str) -> None:
     problems = conformance_problems(Subject(DRIVERS[name]))
     assert {p.check: p.message for p in problems} == {}
+
+
+def test_every_rule_passes_the_args_that_an_engine_needs(tmp_path: Path) -> None:
+    class NeedsArgs(RefengineDriver):
+        def launch(self, context: EngineContext) -> EngineLaunch:
+            assert context.args["max-model-len"] == 512
+            return super().launch(context)
+
+    file = tmp_path / "args.toml"
+    options = PluginOptions("refengine", args_files=(file,))
+    file.write_text("max-model-len = 512")
+    assert not conformance_problems(Subject(NeedsArgs(), args=load_subject(options)[0].args))
+    file.write_text("max-model-len =")
+    assert str(file) in load_subject(options)[1]
 
 
 def run_pytest(directory: Path, *arguments: str) -> tuple[int, str]:

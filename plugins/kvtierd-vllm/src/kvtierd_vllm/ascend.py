@@ -81,12 +81,12 @@ class VllmAscendDriver(VllmServer):
         form = form_of(context.version, remarks)
         options = read_options(named.get(OPTIONS_KEY), context, remarks)
         transfer = ascend_transfer(context, form, options, remarks)
-        uses_pool = wants_l3(named, remarks)
+        uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
         if not uses_pool and context.role != "both":
             remarks.refuse(
                 "engine.l3-off-role",
                 f"role {context.role} hands its KV to the other half: it cannot be without a KV connector",
-                'take args.l3 = "off" out',
+                'take args.l3 = "off" out' if context.local_conf_path else "add [pool] to the settings",
             )
         placement = place(context, named, remarks)
         uses_pool_itself = uses_pool and pool_in_decode(context, form)

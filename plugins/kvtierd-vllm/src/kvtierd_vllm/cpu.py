@@ -56,7 +56,7 @@ class VllmCpuDriver(VllmServer):
         named = by_name(context.args)
         self._check_version(context.version, remarks)
         check_env(context, remarks)
-        uses_pool = wants_l3(named, remarks)
+        uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
         transfer = _transfer(named.get(OPTIONS_KEY), remarks)
         python_path, files = _connector_path(context)
         own = {

@@ -241,9 +241,9 @@ def _policy(context: EngineContext, form: Form, options: TransferOptions, remark
     return wanted or "fail"  # vLLM's default, written out so that the plan shows it
 
 
-def wants_l3(named: Mapping[str, Any], remarks: Remarks) -> bool:
-    """Whether the engine is to use the pool: always, unless ``args.l3`` is "off"."""
-    value = named.get(L3_KEY, "on")
+def wants_l3(named: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
+    """Whether the engine is to use the pool: if the node has one, unless ``args.l3`` is "off"."""
+    value = named.get(L3_KEY, has_pool)
     if value not in {"on", "off", True, False}:
         remarks.refuse("engine.bad-argument", f"args.{L3_KEY} is {value!r}", 'write "on" or "off"')
     return value not in {"off", False}
