@@ -57,6 +57,8 @@ def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
 def drop_in(engine: str, args: Args, written: Args) -> str:
     """The text of the drop-in. A key that the settings have in another spelling keeps that spelling.
 
+    It turns ``l3_switch`` off, which the planner refuses for an engine without L3.
+
     Args:
         engine: the engine's name in the settings.
         args: the overrides.
@@ -66,7 +68,7 @@ def drop_in(engine: str, args: Args, written: Args) -> str:
     lines = [f"{json.dumps(spelled.get(name, name))} = {json.dumps(value)}" for name, value in args.items()]
     return (
         "# Written by kvtierctl bench compare for as long as it runs. If it is still here afterwards, remove it and run\n"
-        f"# kvtierctl apply.\n[[engine]]\nname = {json.dumps(engine)}\n[engine.args]\n"
+        f"# kvtierctl apply.\n[[engine]]\nname = {json.dumps(engine)}\nl3_switch = false\n[engine.args]\n"
         + "\n".join(lines)
         + "\n"
     )

@@ -60,6 +60,12 @@ def compare(
     unit = engine_unit(client, comparison.engine)
     modes = modes_for(unit.get("plugin") or "")
     written = _written_args(comparison, unit)
+    if not load_settings(comparison.settings).has_pool:
+        raise WorkloadError(
+            f"there is no pool to compare with: {comparison.settings} has no [pool]",
+            hint="add [pool] and run kvtierctl apply; kvtierctl bench run measures the engine as it is",
+            code="compare.no-pool",
+        )
     drop_in_path = comparison.settings.parent / DROP_IN_DIRECTORY / DROP_IN
     if drop_in_path.exists():
         raise WorkloadError(

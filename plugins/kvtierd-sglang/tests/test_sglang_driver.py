@@ -39,8 +39,19 @@ def test_found_through_its_entry_point_and_light_to_import() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_every_mode_of_bench_compare_can_be_launched() -> None:
-    launches = [DRIVER.launch(context(args=dict(m.args))) for m in modes_for("sglang")]
+@pytest.mark.parametrize(
+    ("l2_bytes", "args"),
+    [
+        (None, {}),
+        (64 * GIB, {"hicache-write-policy": "write_back"}),
+        (None, {"hicache-ratio": 2, "hicache-storage-backend-extra-config": {"prefetch_threshold": 256}}),
+    ],
+)
+def test_every_mode_of_bench_compare_can_be_launched(l2_bytes: int | None, args: dict[str, Any]) -> None:
+    launches = [
+        DRIVER.launch(context(l2_bytes=l2_bytes, args={**args, **m.args})) for m in modes_for("sglang")
+    ]
+    assert ["--enable-hierarchical-cache" in launch.argv for launch in launches] == [False, False, True]
     assert [launch.refusals for launch in launches] == [(), (), ()]
     assert ["--disable-radix-cache" in launch.argv for launch in launches] == [True, False, False]
 

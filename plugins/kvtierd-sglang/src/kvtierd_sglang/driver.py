@@ -204,7 +204,8 @@ class SglangDriver:
                 'remove l2 = "off", or write l3 = "off" too',
             )
         if remarks is not None and not l2 and context.l2_bytes is not None:
-            remarks.refuse("engine.l2-off", 'l2 has a size and args say l2 = "off"', "keep one of the two")
+            # Not refused: a drop-in, such as that of bench compare, can turn L2 off but cannot remove the size.
+            remarks.note("engine.l2-off", 'args say l2 = "off", so the size in l2 is not used')
         return Tiers(l2=l2, l3=l3 and l2)
 
     def _l3_by_default(self, context: EngineContext) -> bool:

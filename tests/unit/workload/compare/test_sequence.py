@@ -43,7 +43,11 @@ def test_an_engine_that_is_not_known_is_not_guessed():
 def test_the_drop_in_is_toml_and_keeps_the_settings_spelling():
     text = drop_in("ref", {"prefix-cache": "off", "l3": "off", "flag": True}, {"prefix_cache": "on"})
     (engine,) = tomllib.loads(text)["engine"]
-    assert engine == {"name": "ref", "args": {"prefix_cache": "off", "l3": "off", "flag": True}}
+    assert engine == {
+        "name": "ref",
+        "l3_switch": False,
+        "args": {"prefix_cache": "off", "l3": "off", "flag": True},
+    }
 
 
 class FakeDaemon:
