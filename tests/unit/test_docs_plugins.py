@@ -1,10 +1,11 @@
-"""docs/plugins.md has a line for every hook, driver member, model field and rule, and for nothing that is gone."""
+"""The plugin pages have a line for every hook, driver member, model field and rule, and for nothing that is gone."""
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
 import re
+import typing
 from pathlib import Path
 
 import pytest
@@ -22,11 +23,12 @@ from kvtierd.plan.engine import (
     ProfileSource,
     TierTokens,
 )
+from kvtierd.plan.model import HttpTls, Probe, Readiness, RestartPolicy, StopPolicy
 from kvtierd.plugins import DRIVER_MEMBERS
 from kvtierd.testing import pytest_plugin
 from kvtierd.testing.checks import CHECKS
 
-PAGE = (Path(__file__).parents[2] / "docs" / "plugins.md").read_text()
+PAGE = "".join(page.read_text() for page in sorted((Path(__file__).parents[2] / "docs").glob("plugin*.md")))
 MODELS = [EngineContext, EngineLaunch, EngineObservation, HttpCall, ProfileSource, TierTokens]
 
 
@@ -54,6 +56,19 @@ def test_every_field_is_documented_and_no_other(model: type) -> None:
     documented = rows(section(model.__name__))
     assert set(documented) == set(model.model_fields)  # type: ignore[attr-defined]
     assert all(len(meaning) > 6 for meaning in documented.values())
+
+
+@pytest.mark.parametrize("model", [Readiness, RestartPolicy, StopPolicy])
+def test_every_field_of_a_policy_is_documented_with_its_default(model) -> None:
+    shown = {name: cells.split(" | ")[0] for name, cells in rows(section(model.__name__)).items()}
+    assert shown == {name: f"`{field.default!r}`" for name, field in model.model_fields.items()}
+
+
+@pytest.mark.parametrize("model", [*typing.get_args(Probe), HttpTls])
+def test_every_field_of_a_probe_is_documented(model) -> None:
+    fields = [name for name in model.model_fields if name != "kind"]
+    assert f"`{model.__name__}({', '.join(fields)})`" in section("Probes")
+    assert all(f"`{name}`" in rows(section("Probes"))[model.__name__] for name in fields)
 
 
 def test_every_member_of_a_driver_is_documented_and_no_other() -> None:
