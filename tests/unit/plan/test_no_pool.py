@@ -26,3 +26,7 @@ def test_an_engine_that_uses_the_pool_is_refused():
 def test_settings_without_pool_and_engines_are_invalid():
     with pytest.raises(ValidationError, match=r"pool\.dram"):
         Settings()
+
+
+def test_the_defaults_of_the_pool_are_parsed_for_the_policy():
+    assert Settings(engine=[engine()]).pool.host_free == 4 * 1024**3
