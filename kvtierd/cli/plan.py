@@ -69,12 +69,15 @@ def _make(settings: Path | None, inventory: Path | None, node: str | None) -> No
 def print_plan(made: NodePlan) -> None:
     pool = made.pool
     print_text(f"node       {made.node} ({made.series}{', EMULATED' if made.emulated else ''})")
-    print_text(f"MemCache   {made.memcache_version or 'not found'}")
-    print_text(
-        f"pool       {format_size(pool.capacity_bytes)} in {pool.providers} x"
-        f" {format_size(pool.dram_bytes_per_provider)} ({pool.placement}, {pool.protocol},"
-        f" world_size {pool.world_size})"
-    )
+    if made.meta is None:
+        print_text("pool       none")
+    else:
+        print_text(f"MemCache   {made.memcache_version or 'not found'}")
+        print_text(
+            f"pool       {format_size(pool.capacity_bytes)} in {pool.providers} x"
+            f" {format_size(pool.dram_bytes_per_provider)} ({pool.placement}, {pool.protocol},"
+            f" world_size {pool.world_size})"
+        )
     pages = made.hugepages
     if pages.pages:
         print_text(

@@ -73,6 +73,8 @@ async def examine(
 
 
 async def _one(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
+    if check.group == "memcache" and context.settings is not None and not context.settings.has_pool:
+        return absent("the settings have no [pool]")
     loop = asyncio.get_running_loop()
     seconds = max(0.0, min(CHECK_SECONDS, deadline - loop.time()))
     ends = loop.time() + seconds
