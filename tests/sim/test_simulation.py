@@ -6,6 +6,7 @@ import dataclasses
 import os
 
 import pytest
+from mentions import Mentions
 
 from .run import line, simulate
 from .scenario import Scenario
@@ -127,4 +128,4 @@ def test_a_cluster_whose_majority_lost_its_files_stays_without_a_master(voters):
     assert world.elections == elections
     assert world.serving == {}
     told = "\n".join(str(node.elector.view(node.local()).why) for node in scenario.nodes)
-    assert "waiting to learn the epoch" in told
+    assert told == Mentions("waiting", "learn the epoch")

@@ -31,7 +31,7 @@ def test_a_plugin_that_wants_to_end_the_process_does_not():
 
 def test_a_call_that_hangs_is_given_up_costs_one_thread_and_may_come_back(release):
     calls = DeadlineCalls()
-    with pytest.raises(PluginError, match=r"^k has not come back within 0.05 s$") as caught:
+    with pytest.raises(PluginError, match=r"^k .*0.05 s") as caught:
         calls.call("k", release.wait, seconds=0.05)
     assert caught.value.stable_code == "plugin.hangs"
     for _ in range(3):

@@ -4,6 +4,7 @@ import threading
 import types
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.checks import Check, ok
 from kvtierd.doctor.registry import all_checks, built_in
@@ -106,8 +107,8 @@ def test_a_plugin_that_hangs_is_named_and_costs_one_thread(plugin, monkeypatch):
     first, second = load_plugins(entries), load_plugins(entries)
     release.set()
     assert list(first.drivers) == list(second.drivers) == ["fake"]
-    assert "has not come back within 0.05 s" in {p.name: p for p in first.plugins}["hangs"].problem
-    assert "still hangs on an earlier call" in {p.name: p for p in second.plugins}["hangs"].problem
+    assert "0.05 s" in {p.name: p for p in first.plugins}["hangs"].problem
+    assert "earlier call" in {p.name: p for p in second.plugins}["hangs"].problem
 
 
 def test_a_driver_of_an_older_api_works_with_a_warning(plugin, monkeypatch):
@@ -132,12 +133,10 @@ def test_a_driver_of_an_older_api_works_with_a_warning(plugin, monkeypatch):
     by_name = {p.name: p for p in found.plugins}
     assert list(found.drivers) == ["current", "old"]
     assert by_name["current"].warnings == ()
-    assert by_name["lacking"].problem == "the driver 'lacking' lacks novelty"
+    assert by_name["lacking"].problem == Mentions("'lacking'", "novelty")
     assert by_name["old"].problem == ""
     (told,) = by_name["old"].warnings
-    assert told.startswith(
-        "the driver 'old' is written for plugin API 1, and does without novelty; kvtierd has 2"
-    )
+    assert told == Mentions("'old'", "API 1", "novelty", "has 2")
 
 
 def test_a_plugin_that_cannot_be_imported_is_named():

@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd import state_formats
 from kvtierd.errors import StateError
@@ -90,7 +91,7 @@ def test_a_sealed_file_of_a_newer_kvtierd_is_refused(tmp_path):
     later.write({"epoch": 5})
     with pytest.raises(StateError) as refused:
         now.read(as_stored)
-    assert refused.value.why == "a newer kvtierd wrote it: format 2, this one knows 1"
+    assert refused.value.why == Mentions("newer", "format 2", "knows 1")
     now.write({"epoch": 5})
     assert later.read(as_stored) == {"epoch": 5}
 

@@ -67,7 +67,7 @@ def virtual_clocks(loop):
         if timeout is None or (timeout and len(jobs) > held):
             return real_select(0.001)
         ready = real_select(0)
-        now += 1e-6 + (0 if ready else timeout)  # always a little, so that a deadline is passed, not just met
+        now += 1e-4 + (0 if ready else timeout)  # always a little, so that a deadline is passed, not just met
         return ready
 
     def run_in_executor(*arguments):

@@ -22,6 +22,7 @@ from kvtierd_refengine.l3tier import L3Tier, TierOptions
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.stats import EngineStats
 from kvtierd_refengine.tokenizer import decode, encode
+from mentions import Mentions
 from refengine_fakes import FakeStore
 from waiting import wait_for
 
@@ -319,10 +320,10 @@ def test_what_can_never_fit_is_refused_beforehand(start: Callable[..., Engine]) 
     core = start(blocks=4).core
     assert core.refusal(40, 24) is None
     assert "64 KV blocks" not in str(core.refusal(40, 25))
-    assert "needs 5 KV blocks; the cache has 4" in str(core.refusal(40, 25))
-    assert "maximum context length is 60000" in str(core.refusal(59_999, 2))
+    assert str(core.refusal(40, 25)) == Mentions("5 KV blocks", "has 4")
+    assert str(core.refusal(59_999, 2)) == Mentions("context length", "60000")
     assert core.refusal(0, 1) == "The prompt is empty."
-    with pytest.raises(ValueError, match="does not hold one block"):
+    with pytest.raises(ValueError, match="one block"):
         build(core.model, l1_bytes=BLOCK_BYTES - 1, max_sequences=1, max_queue=1)
 
 

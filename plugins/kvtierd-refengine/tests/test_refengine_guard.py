@@ -6,6 +6,7 @@ import threading
 
 import pytest
 from kvtierd_refengine.l3guard import CallGuard, TierUnavailableError
+from mentions import Mentions
 from waiting import wait_for
 
 
@@ -44,7 +45,7 @@ def test_a_hanging_call_lets_the_caller_go_and_opens_the_breaker() -> None:
     guard, clock, trips = make()
     gate, late = threading.Event(), list[str]()
     hang(guard, gate, late)
-    assert trips == ["get did not return within 0.05 s"]
+    assert trips == [Mentions("get", "0.05 s")]
     with pytest.raises(TierUnavailableError) as caught:
         guard.call("exist", lambda: pytest.fail("must not run"))
     assert caught.value.reason == "skipped"

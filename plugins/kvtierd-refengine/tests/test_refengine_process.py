@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 from waiting import wait_for
 
 Start = Callable[..., "Server"]
@@ -144,5 +145,5 @@ def test_l3_without_a_configuration_is_fatal(start: Start) -> None:
 def test_a_cache_too_small_for_one_block_is_fatal(start: Start) -> None:
     server = start("--l1", "64KiB", "--block-size", "512")
     assert server.process.wait(20) == 1
-    assert "refengine: fatal: cannot build the engine: an L1 cache of 65536 bytes" in server.output()
+    assert server.output() == Mentions("refengine: fatal:", "L1", "65536 bytes")
     assert "Traceback" not in server.output()

@@ -301,7 +301,7 @@ async def test_reset_clears_l1_only() -> None:
     async with running(store) as lab:
         await lab.post("/v1/completions", COMPLETION)
         assert lab.server.tier is not None
-        await until(lambda: lab.server.tier.drained())
+        await until(lab.server.tier.drained)
         status, body = await lab.post("/reset_prefix_cache", b"")
         assert (status, body) == (200, {"forgotten_blocks": len(PROMPT) // 16})
         usage = (await lab.post("/v1/completions", COMPLETION))[1]["usage"]["kvtier"]
@@ -374,7 +374,7 @@ async def test_l3_goes_off_and_on_and_no_request_fails() -> None:
         _, first = await lab.post("/v1/completions", COMPLETION)
         tier = lab.server.tier
         assert tier is not None
-        await until(lambda: tier.drained())
+        await until(tier.drained)
 
         async def cold() -> tuple[int, str]:
             await lab.post("/reset_prefix_cache", "")

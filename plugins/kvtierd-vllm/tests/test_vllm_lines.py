@@ -11,6 +11,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from kvtierd_vllm import lines
 from kvtierd_vllm.ascend import VllmAscendDriver
+from mentions import Mentions
 
 from kvtierd.plan.engine import EngineObservation
 
@@ -151,7 +152,7 @@ def test_several_workers_on_one_line_count_as_the_smallest() -> None:
 def test_no_memory_left_is_a_fatal_sign(text: str) -> None:
     said = read(f"Available KV cache memory: {text}")
     assert said["kv_memory_bytes"] <= 0
-    assert "another process holds the card" in said["fatal"]
+    assert said["fatal"] == Mentions("another process", "card")
     assert "fatal" in read("Available memory: 0, total memory: 65452113920")
 
 

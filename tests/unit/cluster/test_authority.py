@@ -11,6 +11,7 @@ import pytest
 from certificates_lab import cluster_settings
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from mentions import Mentions
 
 from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority as certs
@@ -335,11 +336,11 @@ def test_what_is_there_is_kept_only_when_it_is_right(run, tmp_path):
     everybody = ("certs", "issue", "--all", "--ca", tmp_path / "ca", "-s", tmp_path / "kvtierd.toml")
     code, _, err = run(*everybody)
     assert code == 1
-    assert "is not for host-a of cluster prod" in err
+    assert err == Mentions("not for host-a", "cluster prod")
     run("certs", "init", tmp_path / "ca", "--force")
     code, _, err = run(*everybody)
     assert code == 1
-    assert "was signed by another authority" in err
+    assert "another authority" in err
     assert not (tmp_path / "ca" / "host-b.pem").exists()  # nothing was written
     (tmp_path / "ca" / "host-a.pem").unlink()
     assert run(*everybody)[0] == 1  # a key alone is not overwritten either
@@ -351,7 +352,7 @@ def test_one_node(run, tmp_path):
     place = ("--ca", tmp_path / "ca", "--out", tmp_path / "out")
     settings = ("--settings", tmp_path / "kvtierd.toml")
     code, _, err = run("certs", "issue", "host-x", *place, *settings)
-    assert (code, "is not among the peers: host-a, host-b" in err) == (2, True)
+    assert (code, err == Mentions("peers", "host-a, host-b")) == (2, True)
     assert run("certs", "issue", "host-x", "--address", "10.0.0.9", *place, *settings)[0] == 0
     assert certs.describe(tmp_path / "out" / "host-x.pem")[0].dns_names[1] == "host-x.prod.kvtierd"
     assert run("certs", "issue", "host-a", *place, *settings)[0] == 0
@@ -417,6 +418,6 @@ def test_show_this_node_s(run, ca, tmp_path):
     (tmp_path / "kvtierd.toml").write_text('[node]\nname = "host-a"\n' + SETTINGS + tls)
     code, out, _ = run("certs", "show", "--settings", tmp_path / "kvtierd.toml")
     assert code == 1
-    assert "is not host-a.prod.kvtierd's: its names are host-b" in out
+    assert out == Mentions("not host-a.prod.kvtierd", "host-b")
     code, out, _ = run("certs", "show", "--settings", tmp_path / "kvtierd.toml", "--json")
     assert json.loads(out)["problems"][0]["code"] == "certs.name"

@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from mentions import Mentions
 from peer_lab import Lab, running
 from structlog.testing import capture_logs
 
@@ -91,7 +92,7 @@ async def test_a_witness_votes_and_never_becomes_the_master(tmp_path):
         await first.stop()
         second = await lab.master()
         assert {first.name, second.name} == {"a", "b"}
-        with pytest.raises(ClusterError, match="w cannot become the master"):
+        with pytest.raises(ClusterError, match=r"w cannot.*master"):
             await second.coordinator.hand_over("w")
 
 
@@ -122,7 +123,7 @@ async def test_a_voter_with_another_list_of_voters_does_not_count_and_that_is_sa
         assert ("c", "digest-differs") in told
         assert len(told) == len(set(told))
         problems = {p.name: p.problem for p in lab["c"].coordinator.peers()}
-        assert "is not the same as here" in problems["b"]
+        assert "not the same" in problems["b"]
         assert not lab.masters()  # a new cluster waits for all of its voters
     finally:
         await lab.stop()
@@ -210,7 +211,7 @@ async def test_nodes_that_do_not_fit_together_are_found_by_their_heartbeats(tmp_
         await lab.until(lambda: len(lab["a"].network.differences()) == 1)
         ((name, texts),) = lab["a"].network.differences().items()
         assert name == "c"
-        assert "hash_seed is 1 there and 0 here" in texts[0]
+        assert texts[0] == Mentions("hash_seed", "1 there", "0 here")
 
 
 async def test_a_renewed_certificate_is_taken_up_without_a_restart(tmp_path, monkeypatch):
@@ -258,7 +259,7 @@ async def test_of_two_hosts_one_is_dead_the_other_is_promoted_and_the_dead_one_c
             await node.stop()
         await lab["b"].start()
         assert (await lab.master()).name == "b"
-        assert "no other node could be asked" in lab["b"].leadership.why
+        assert "no other node" in lab["b"].leadership.why
 
 
 async def test_a_master_that_was_cut_off_follows_when_the_network_is_back(tmp_path, monkeypatch):

@@ -34,7 +34,7 @@ def test_the_promise_covers_a_slow_master_and_a_fast_voter():
 def test_two_are_told_what_to_do_instead(voters):
     error = refused(*voters)
     assert error.stable_code == "cluster.voters"
-    assert "cannot elect a master safely" in error.message
+    assert "cannot elect" in error.message
     assert "static" in error.hint
     assert "witness" in error.hint
 
@@ -57,7 +57,7 @@ def test_seven_are_too_many():
 
 def test_a_name_given_twice_and_a_node_that_does_not_vote():
     assert "named twice" in refused("a", "b", "a").message
-    with pytest.raises(ClusterError, match="d is not one of the voters"):
+    with pytest.raises(ClusterError, match=r"d is not.*voters"):
         ElectorConfig("prod", "d", ("a", "b", "c"))
 
 

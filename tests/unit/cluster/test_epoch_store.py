@@ -120,7 +120,7 @@ def test_the_epoch_never_falls(path):
     assert code_of(lambda: store.save(EpochState(6))) == "cluster.epoch-backwards"
     again = EpochStore(path, CONFIG)
     again.load()
-    with pytest.raises(ClusterError, match="must not be written over"):
+    with pytest.raises(ClusterError, match="written over"):
         again.save(EpochState(6))
     again.save(dataclasses.replace(STATE, promise_seconds=9.0))
     assert EpochStore(path, CONFIG).load() == dataclasses.replace(STATE, promise_seconds=9.0)

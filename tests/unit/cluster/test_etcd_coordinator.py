@@ -6,6 +6,7 @@ import contextlib
 import pytest
 from certificates_lab import cluster_settings
 from fake_etcd import FakeClient, FakeEtcd
+from mentions import Mentions
 from virtual_time import run_virtually
 
 from kvtierd.cluster.etcd.client import EtcdError
@@ -229,7 +230,7 @@ async def test_a_renewal_by_a_leader_that_was_replaced_does_not_count(stage):
     stage.clients["a"].keep_alive = by_the_old_one
     await stage.until(lambda: stage.master() is None)
     assert stage.now() == pytest.approx(before, abs=0.1)
-    assert "raft terms 2 and 3" in stage.leadership("a").why
+    assert stage.leadership("a").why == Mentions("terms", "2 and 3")
 
 
 @scene
@@ -361,7 +362,7 @@ async def test_two_hosts_that_were_given_one_name(stage):
     twin_runs = asyncio.create_task(twin.run(lambda s: None))
     await asyncio.sleep(60)
     assert twin.leadership.role == "follower"
-    assert "another host of its name" in twin.leadership.why
+    assert "another host" in twin.leadership.why
     assert stage.master() == "a"
     twin_runs.cancel()
 
@@ -420,7 +421,7 @@ async def test_the_others_hold_back_for_a_target_that_does_not_come(stage):
     before = stage.now()
     await stage.nodes["a"].hand_over("c")
     await asyncio.sleep(1)
-    assert stage.leadership("b").why == "a switchover to c is under way"
+    assert stage.leadership("b").why == Mentions("switchover", "to c")
     gained = await stage.until(stage.master)
     assert 3.0 <= gained - before < 4.0
     assert stage.leadership(stage.master()).serve_after_seconds == 0.0  # nothing runs anywhere

@@ -175,7 +175,7 @@ async def test_answers_that_are_from_somebody_else_are_refused_by_the_link(secur
 
     secure.network.handlers.elect = elect
     other = secure.link_of("b")
-    with pytest.raises(ClusterError, match="says it is from c"):
+    with pytest.raises(ClusterError, match="from c"):
         await other.elect("a", QUERY, 5.0)
     assert other.refusals.counts == {("a", "malformed-answer"): 1}
 
@@ -458,7 +458,13 @@ async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
 
 async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on(secure, monkeypatch):
     monkeypatch.setattr(module, "SLOW_SECONDS", 0.5)
-    slow = secure.caller("b").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=60)
+    small_window = [
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 4096),
+    ]  # full after a few views
+    slow = secure.caller("b", options=small_window).stub.WatchView(
+        pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=60
+    )
     quick = secure.caller("c").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="c"), timeout=60)
     await views_of(slow, 1)
     last = 0

@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 from fake_network import FakeNetwork
+from mentions import Mentions
 from virtual_time import Gate
 from waiting import until
 
@@ -105,7 +106,7 @@ async def test_with_nobody_reachable_it_serves_and_says_so(tmp_path):
     scene.network.unreachable = {"b", "c"}
     async with started(scene):
         await scene.becomes("master", 1, "a")
-        assert "no other node could be asked" in scene.leadership.why
+        assert "no other node" in scene.leadership.why
 
 
 async def test_a_master_that_was_replaced_while_it_was_away_follows_without_serving(tmp_path):
@@ -249,7 +250,7 @@ async def test_promote_gives_a_master_that_was_reached_time_to_stop_and_names_wh
         before = boottime_seconds()
         await scene.coordinator.promote()
         assert before + 2.0 <= scene.leadership.serve_after_seconds <= boottime_seconds() + 2.0
-        assert "not reached at that time: c" in scene.leadership.why
+        assert scene.leadership.why == Mentions("not reached", ": c")
 
 
 async def test_promote_in_place_of_a_dead_master_serves_at_once(tmp_path):
@@ -346,7 +347,7 @@ async def test_two_that_were_promoted_under_one_epoch_the_first_name_goes_on_by_
         await scene.becomes("master", 3, "a")
         await asyncio.sleep(0.05)
         assert scene.leadership.epoch == 3
-        assert "a and b were both promoted" in scene.leadership.why
+        assert scene.leadership.why == Mentions("a and b", "promoted")
 
 
 async def test_the_other_one_of_the_two_waits_for_that_word(tmp_path):

@@ -236,7 +236,7 @@ async def test_files_that_cannot_be_used_do_not_replace_those_that_can(ca, tmp_p
         right = (tmp_path / "a" / "node.key").read_bytes()
         (tmp_path / "a" / "node.key").write_bytes((tmp_path / "b" / "node.key").read_bytes())
         assert await ask(caller, port) == "host-b"
-        assert "is not the key of" in served.problem
+        assert "not the key" in served.problem
         (tmp_path / "a" / "node.key").unlink()
         assert await ask(caller, port) == "host-b"
         assert "missing" in served.problem

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 import kvtierd
 from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, cleanup, prepare, shm_dir_for
@@ -235,7 +236,7 @@ def test_missing_command_is_said(tmp_path: Path, ascend_home: Path) -> None:
     finally:
         cleanup(tmp_path / "r")
     assert done.returncode == EXIT_CANNOT_ENTER
-    assert "cannot run '/no/such/command': No such file or directory" in done.stderr
+    assert done.stderr == Mentions("/no/such/command", "No such file")
 
 
 def test_a_strangers_shared_memory_is_refused(tmp_path: Path, ascend_home: Path) -> None:
@@ -250,7 +251,7 @@ def test_a_strangers_shared_memory_is_refused(tmp_path: Path, ascend_home: Path)
     finally:
         shm.unlink()
     assert done.returncode == EXIT_CANNOT_ENTER
-    assert "is not a directory of this user or root" in done.stderr
+    assert done.stderr == Mentions("directory", "user or root")
 
 
 def test_cleanup_of_nothing_is_fine(tmp_path: Path) -> None:

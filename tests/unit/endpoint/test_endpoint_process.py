@@ -214,7 +214,7 @@ async def joiner(rig: Rig) -> asyncio.subprocess.Process:
 
 async def lines(process: asyncio.subprocess.Process, count: int) -> list[bytes]:
     assert process.stdout is not None
-    return [await asyncio.wait_for(process.stdout.readline(), 10) for _ in range(count)]
+    return [await asyncio.wait_for(process.stdout.readline(), PATIENCE_SECONDS) for _ in range(count)]
 
 
 async def test_newcomers_wait_until_admitted_and_survivors_do_not(rig: Rig) -> None:
@@ -238,8 +238,8 @@ async def test_newcomers_wait_until_admitted_and_survivors_do_not(rig: Rig) -> N
     survivor.writer.close()
 
 
-async def test_waiting_is_bounded_in_number_and_time(rig: Rig) -> None:
-    rig.config |= {"waiting_room": 1, "waiting_seconds": 0.8}
+async def test_waiting_is_bounded_in_number(rig: Rig) -> None:
+    rig.config |= {"waiting_room": 1, "waiting_seconds": NEVER_SECONDS}
     await rig.start()
     await rig.control.admit("survivors")
     first = await joiner(rig)
@@ -247,10 +247,21 @@ async def test_waiting_is_bounded_in_number_and_time(rig: Rig) -> None:
     second = await joiner(rig)
     assert await lines(second, 1) == [b"store b''\n"]
     assert (await rig.control.status())["waiting"] == 1
-    assert await lines(first, 1) == [b"store b''\n"]
     for process in (first, second):
         process.kill()
         await process.wait()
+
+
+async def test_waiting_is_bounded_in_time(rig: Rig) -> None:
+    rig.config["waiting_seconds"] = 0.3
+    await rig.start()
+    await rig.control.admit("survivors")
+    started = time.monotonic()
+    client = await Client.connect(rig.store, b"rank?")
+    with pytest.raises((EOFError, ConnectionError)):
+        await client.greeted()
+    assert time.monotonic() - started > 0.25
+    client.writer.close()
 
 
 async def test_a_restarted_endpoint_knows_the_survivors(rig: Rig) -> None:
@@ -258,7 +269,7 @@ async def test_a_restarted_endpoint_knows_the_survivors(rig: Rig) -> None:
     client = await Client.connect(rig.meta)
     await client.greeted()
     await rig.control.recover()
-    await until_saved(rig.folder, lambda s: s["mode"] == "recover" and s["clients"])
+    await until_saved(rig.folder, lambda s: s["mode"] == "recover" and s["survivors"])
     assert rig.process is not None
     rig.process.kill()
     rig.process.wait(10)

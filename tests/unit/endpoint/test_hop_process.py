@@ -305,7 +305,7 @@ async def test_a_deposed_master_serves_nobody(make: Callable[[str], EndpointClus
     cluster["a"].kill()
     cluster["a"].launch()  # it knows that still
     assert (await cluster["a"].until(lambda s: s["epoch_seen"] == 7))["deposed"]
-    with pytest.raises(EndpointError, match="epoch 7 is known here"):
+    with pytest.raises(EndpointError, match="epoch 7"):
         await cluster["a"].control.set_target(cluster.local, epoch=6)
     await cluster["a"].control.set_target(cluster.local, epoch=7)
     await cluster["b"].until(lambda s: s["backend"]["reachable"])
@@ -413,7 +413,7 @@ async def test_memory_that_comes_back_alone_is_not_taken_back(pair: EndpointClus
     assert status["clients"][0]["stranded"]
     assert pair["b"].log.count("is fenced") == 1
     assert (await pair["a"].control.status())["inbound"]["peers"][0]["refused"]["late-return"] == 1
-    await until_saved(pair["b"].folder, lambda s: any(c["stranded"] for c in s["clients"]))
+    await until_saved(pair["b"].folder, lambda s: any(c["stranded"] for c in s["survivors"]))
     pair["b"].kill()
     pair["b"].launch()  # it knows that still
     assert (await pair["b"].until(lambda s: s["backend"]["reachable"]))["stranded"] == 1

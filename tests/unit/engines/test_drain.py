@@ -1,4 +1,5 @@
 import pytest
+from mentions import Mentions
 
 from kvtierd.engines import drain as module
 from kvtierd.engines.drain import drain
@@ -43,7 +44,7 @@ async def test_a_short_lull_is_not_the_end():
 async def test_what_is_cut_off_is_said():
     outcome = await run(Script((3, 2)), deadline=4)
     assert (outcome.left, outcome.complete) == (5, False)
-    assert "5 request(s) were still running" in outcome.describe()
+    assert outcome.describe() == Mentions("5 request", "running")
     assert outcome.seconds < 6
 
 

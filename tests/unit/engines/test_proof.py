@@ -50,6 +50,13 @@ def process(instance="one"):
     return UnitProcess("kvtier-engine-e", instance, 5, 1.0, "d")
 
 
+async def settled(proof, spec, running):
+    """The result of a check once its request has ended, however long that takes."""
+    await proof.check(spec, running)
+    await until(lambda: all(task.done() for _, task in proof._requests.values()))
+    return await proof.check(spec, running)
+
+
 @pytest.fixture
 async def proof():
     made = GenerationProof(lambda _name: Driver())
@@ -58,10 +65,10 @@ async def proof():
 
 
 async def test_a_generated_token_proves_it_once_a_run(engine, proof):
-    assert await proof.check(unit(engine), process()) is None
-    assert await proof.check(unit(engine), process()) is None
+    assert await settled(proof, unit(engine), process()) is None
+    assert await settled(proof, unit(engine), process()) is None
     assert engine.asked == 1
-    assert await proof.check(unit(engine), process("two")) is None
+    assert await settled(proof, unit(engine), process("two")) is None
     assert engine.asked == 2
 
 
@@ -75,8 +82,8 @@ async def test_a_generated_token_proves_it_once_a_run(engine, proof):
 )
 async def test_an_engine_that_answers_but_does_not_generate_is_not_ready(engine, proof, status, body, why):
     engine.status, engine.body = status, body
-    told = await proof.check(unit(engine), process())
-    assert "has not generated a token" in told
+    told = await settled(proof, unit(engine), process())
+    assert "not generated" in told
     assert why in told
 
 
@@ -84,15 +91,14 @@ async def test_a_slow_first_token_is_waited_for_without_holding_anybody_up(engin
     engine.held = True
     assert "waits" in await proof.check(unit(engine), process())
     engine.held = False
-    await until(lambda: all(task.done() for _, task in proof._requests.values()))
-    assert await proof.check(unit(engine), process()) is None
+    assert await settled(proof, unit(engine), process()) is None
     assert engine.asked == 1
 
 
 async def test_a_failed_try_is_not_repeated_at_once(engine, proof):
     engine.status = 503
     for _ in range(5):
-        assert await proof.check(unit(engine), process()) is not None
+        assert await settled(proof, unit(engine), process()) is not None
     assert engine.asked == 1
 
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.host.ascend import AscendFindings, find_ascend
 from kvtierd.host.view import HostView
@@ -111,7 +112,7 @@ def test_nothing_at_all(tmp_path: Path) -> None:
 def test_a_container_without_the_install_info(tmp_path: Path) -> None:
     found = find(tmp_path, {f"{A}/driver/version.info": DRIVER_VERSION, **toolkit(f"{A}/cann", "8.5.0")})
     assert found.install.driver_version == "25.0.rc1.1"
-    assert "mount it into the container" in found.problems[0]
+    assert found.problems[0] == Mentions("mount", "container")
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.host.interpreters import parse_set_env, probe_interpreter, probe_run_package
 from kvtierd.host.view import CommandResult, HostView
@@ -82,7 +83,7 @@ async def test_a_missing_wheel_names_the_interpreter_and_the_command(tmp_path: P
     memcache, memfabric, _, problem = await probe(tmp_path)
     assert (memcache, memfabric) == (None, "1.3.0")
     assert problem is not None
-    assert problem.startswith("memcache_hybrid not installed in /opt/py/bin/python3 (Python 3.")
+    assert problem == Mentions("memcache_hybrid", "not installed", "/opt/py/bin/python3", "Python 3.")
     assert "/opt/py/bin/python3 -m pip install memcache-hybrid" in problem
 
 
@@ -96,7 +97,7 @@ async def test_metadata_without_libraries(tmp_path: Path) -> None:
 
 async def test_no_such_interpreter() -> None:
     install = await probe_interpreter(HostView(), "/nonexistent/python")
-    assert install.problem == "the interpreter /nonexistent/python is not installed, or not on PATH"
+    assert install.problem == Mentions("/nonexistent/python", "not installed")
 
 
 @pytest.mark.parametrize(
@@ -126,7 +127,7 @@ async def test_an_interpreter_too_new_for_the_wheels() -> None:
 
     install = await probe_interpreter(HostView(runner=Old()), "/opt/py314")  # type: ignore[arg-type]
     assert install.problem is not None
-    assert "CPython 3.10 to 3.13 only" in install.problem
+    assert install.problem == Mentions("CPython", "3.10", "3.13")
 
 
 @pytest.mark.parametrize("home", [f"{HOME}/latest", f"{HOME}/latest/", HOME])

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.errors import HostError
 from kvtierd.host.inventory import read_npus, take_inventory
@@ -81,7 +82,7 @@ async def test_mapping_and_list_step_in(tmp_path: Path) -> None:
 async def test_no_npu_smi(tmp_path: Path) -> None:
     npus, problems, _ = await read_npus(HostView(tmp_path, RecordedRunner()))
     assert npus == ()
-    assert problems == ("no NPU is listed: npu-smi info: is not installed, or not on PATH",)
+    assert problems == (Mentions("NPU", "npu-smi info", "not installed"),)
 
 
 async def test_a_hung_npu_smi_costs_one_time_limit(tmp_path: Path) -> None:
@@ -101,7 +102,7 @@ async def test_a_hung_npu_smi_costs_one_time_limit(tmp_path: Path) -> None:
     inventory = await take_inventory(view, python=[], npu_smi_timeout_seconds=0.5)
     assert time.monotonic() - started < 10
     assert inventory.npus == ()
-    assert any("npu-smi info: no answer within" in problem for problem in inventory.problems)
+    assert any(problem == Mentions("npu-smi info", "no answer") for problem in inventory.problems)
 
 
 async def test_no_memory_no_inventory(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def test_an_owner_that_may_not_be_seen(taken: int, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(ports, "read_ports", lambda _: (PortOwner(address="127.0.0.1", port=taken),))
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     (check,) = check_ports([("127.0.0.1", taken)])
-    assert "can only be seen as root" in check.reason
+    assert "as root" in check.reason
 
 
 def test_a_connection_in_time_wait_does_not_count() -> None:

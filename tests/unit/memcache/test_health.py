@@ -3,6 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.memcache.answers import (
     PROVIDER,
@@ -82,7 +83,7 @@ class TestPoolReady:
 
     def test_a_healthy_service_without_memory_is_no_pool(self) -> None:
         verdict = pool_ready(recorded("empty"), self.EXPECTED)
-        assert verdict == Verdict(False, ("the pool has no DRAM; 64 MiB are planned",))
+        assert verdict == Verdict(False, (Mentions("no DRAM", "64 MiB"),))
 
     @pytest.mark.parametrize(
         ("capacity_bytes", "providers", "ok"),
@@ -112,31 +113,33 @@ class TestJoinable:
 
     def test_missing_ranks_are_named(self) -> None:
         verdict = joinable(recorded("p"), {0: PROVIDER, 1: PROXY, 4: PROXY})
-        assert verdict == Verdict(False, ("rank 1 (proxy) is missing", "rank 4 (proxy) is missing"))
+        assert verdict == Verdict(
+            False, (Mentions("rank 1", "proxy", "missing"), Mentions("rank 4", "proxy", "missing"))
+        )
 
     def test_a_lost_role_is_named(self) -> None:
         state = recorded("lost-role")
         assert joinable(state, {0: PROVIDER, 1: PROXY}) == Verdict(
-            False, ("the role of rank 0 is unknown; it is a provider",)
+            False, (Mentions("rank 0", "unknown", "provider"),)
         )
         assert unknown_roles(state.cluster) == (0,)
 
     def test_a_strangers_lost_role_blocks_too(self) -> None:
         assert joinable(recorded("lost-role"), {1: PROXY}) == Verdict(
-            False, ("the role of rank 0 is unknown",)
+            False, (Mentions("role", "rank 0", "unknown"),)
         )
 
     def test_a_rank_in_another_role(self) -> None:
         verdict = joinable(recorded("pfs"), {0: PROVIDER, 1: PROVIDER})
         assert verdict.reasons == (
-            "rank 1 is a proxy; it should be a provider",
-            "the segment of rank 1 is missing",
+            Mentions("rank 1", "is a proxy", "provider"),
+            Mentions("segment", "rank 1", "missing"),
         )
 
     def test_a_provider_without_its_segment(self) -> None:
         state = recorded("pfs")
         verdict = joinable(PoolState(state.capacity, (), state.cluster), {0: PROVIDER})
-        assert verdict == Verdict(False, ("the segment of rank 0 is missing",))
+        assert verdict == Verdict(False, (Mentions("segment", "rank 0", "missing"),))
 
     def test_a_rank_without_connection_or_not_active(self) -> None:
         state = recorded("p")
@@ -145,4 +148,6 @@ class TestJoinable:
             update={"alive": frozenset(), "ranks": (rank.model_copy(update={"state": "RANK_LOST"}),)}
         )
         verdict = joinable(PoolState(state.capacity, state.segments, cluster), {0: PROVIDER})
-        assert verdict == Verdict(False, ("rank 0 is in state RANK_LOST", "rank 0 has no connection"))
+        assert verdict == Verdict(
+            False, (Mentions("rank 0", "RANK_LOST"), Mentions("rank 0", "no connection"))
+        )

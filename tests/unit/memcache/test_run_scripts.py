@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 import kvtierd.memcache
 
@@ -114,7 +115,7 @@ def test_no_configuration_named(start, name: str) -> None:  # type: ignore[no-un
     process = start(name, *ARGUMENTS[name], named="/no/such/file")
     _, errors = process.communicate(timeout=20)
     assert process.returncode == 78
-    assert "'/no/such/file' is not a file" in errors
+    assert errors == Mentions("/no/such/file", "not a file")
 
 
 @pytest.mark.parametrize(("plan", "status"), [("", 0), ("main-fails", 1)])
@@ -144,7 +145,7 @@ def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-
     process.terminate()
     _, errors = process.communicate(timeout=10)
     assert process.returncode == 0
-    assert "told to stop before it had joined" in errors
+    assert "stop before" in errors
 
 
 def test_pool_gives_up_on_init(start) -> None:  # type: ignore[no-untyped-def]

@@ -3,6 +3,7 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from mentions import Mentions
 
 from kvtierd.observe.counters import MAX_NAMES, Counters
 
@@ -42,13 +43,13 @@ def test_what_a_new_run_says_later_counts_from_its_zero():
 def test_a_fall_to_near_zero_is_a_restart_where_the_instance_is_not_known():
     counters = fed((0, None, 1000), (1, None, 1010), (2, None, 3), (3, None, 5))
     assert counters.total("n") == 15
-    assert "fell, as after a restart" in counters.flags[0]
+    assert counters.flags[0] == Mentions("fell", "after a restart")
 
 
 def test_a_small_fall_is_no_restart_and_is_not_counted_twice():
     counters = fed((0, "a", 1000), (1, "a", 1010), (2, "a", 1005), (3, "a", 1011))
     assert counters.total("n") == 11
-    assert counters.flags == ("n: fell a little without a restart",)
+    assert counters.flags == (Mentions("n:", "without a restart"),)
 
 
 def test_one_wrong_value_in_between_is_undone():

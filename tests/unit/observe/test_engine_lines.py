@@ -2,6 +2,7 @@ import asyncio
 import threading
 
 import pytest
+from mentions import Mentions
 from waiting import until
 
 from kvtierd.observe.logs import engine_lines as module
@@ -124,7 +125,7 @@ async def test_a_driver_that_hangs_is_named_and_the_loop_goes_on(output, monkeyp
         await until(lambda: "bad" in observer.problems)
     say(output, "good", "tokens=5")
     await until(lambda: "good" in observer.readings)
-    assert "read_line() for bad has not come back" in observer.problems["bad"]
+    assert observer.problems["bad"] == Mentions("read_line()", "bad", "not come back")
     assert observer.readings["bad"].kv_tokens == 3, "what it said before stays"
     assert observer.readings["good"].kv_tokens == 5
     assert "good" not in observer.problems

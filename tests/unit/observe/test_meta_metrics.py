@@ -4,6 +4,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from mentions import Mentions
 
 from kvtierd.errors import MemcacheError
 from kvtierd.observe.counters import Counters
@@ -81,7 +82,7 @@ def test_lies_are_named_and_unknown():
     counters.take(0, "a", {"evicted_keys": 3})
     counters.take(1, "a", read.counters)
     assert math.isnan(read.counters["evicted_keys"])
-    assert counters.flags == ("evicted_keys: is NaN or infinite",)
+    assert counters.flags == (Mentions("evicted_keys", "NaN"),)
 
 
 def test_unknown_families_and_labels_do_no_harm():

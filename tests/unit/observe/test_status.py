@@ -2,6 +2,7 @@ import dataclasses
 import json
 
 from hypothesis import given
+from mentions import Mentions
 
 from kvtierd.events import Event
 from kvtierd.observe.export.status import HISTORY_POINTS, MAX_EVENTS, History, status_json
@@ -25,7 +26,7 @@ def test_it_says_what_there_is():
     assert found["units"][3]["reason"] == "slow"
     assert found["engines"][0]["ttft_p95_seconds"] == 1.2
     assert found["events"][-1]["message"] == "event 8"
-    assert found["problems"] == ["npu 1 is not well"]
+    assert found["problems"] == [Mentions("npu 1")]
 
 
 def test_before_the_first_snapshot_and_without_figures_it_is_null():

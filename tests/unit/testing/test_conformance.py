@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from kvtierd_refengine.plugin import RefengineDriver
+from mentions import Mentions
 
 from kvtierd.plan.engine import (
     EngineContext,
@@ -71,7 +72,7 @@ def test_without_the_option_nothing_is_collected_or_loaded(tmp_path: Path) -> No
 def test_a_driver_that_is_not_there(tmp_path: Path) -> None:
     code, out = run_pytest(tmp_path, "--kvtierd-plugin", "refengin")
     assert code == 1
-    assert "no installed plugin brings an engine driver named 'refengin'" in out
+    assert out == Mentions("no installed plugin", "'refengin'")
     assert "1 failed" in out
 
 
@@ -89,7 +90,7 @@ def test_an_uninstalled_plugin_that_is_broken(tmp_path: Path) -> None:
         tmp_path, "--kvtierd-plugin=broken", "--kvtierd-plugin-module=broken_plugin", "-k", "read-line"
     )
     assert code == 1
-    assert "read-line-hostile: read_line() of an empty line raised ValueError" in out
+    assert out == Mentions("read-line-hostile", "empty line", "ValueError")
 
 
 def test_the_module_option_alone_is_a_usage_error(tmp_path: Path) -> None:
@@ -293,7 +294,7 @@ def test_a_driver_of_an_older_api_conforms_with_a_warning(monkeypatch: pytest.Mo
     (check,) = (c for c in CHECKS if c.name == "api-version")
     monkeypatch.setattr("kvtierd.testing.launch_checks.API_VERSION", Good.api_version + 1)
     monkeypatch.setattr("kvtierd.plugins.API_VERSION", Good.api_version + 1)
-    with pytest.warns(DeprecationWarning, match="a later one will refuse it"):
+    with pytest.warns(DeprecationWarning, match="will refuse"):
         check.run(Subject(Good()))
 
 

@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.errors import UnitError
 from kvtierd.units import choice, procfs
@@ -68,7 +69,7 @@ async def test_a_running_shim_keeps_its_backend(tmp_path: Path, monkeypatch: pyt
     (directory / "record.json").write_text(json.dumps(record | {"boot_id": procfs.boot_id()}))
     chosen = await choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
     assert chosen.backend.name == "shim"
-    assert "1 units still run under shims" in chosen.note
+    assert chosen.note == Mentions("1 unit", "shims")
     (directory / "record.json").write_text(json.dumps(record | {"boot_id": "another"}))
     assert choice.running_under_shims(tmp_path / "run" / "units") == 0
 

@@ -60,12 +60,11 @@ def test_without_a_lease_nothing_starts(tmp_path: Path, ago: float | None) -> No
 
 def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    until = now_seconds() + 1.5
-    write_deadline(str(file), until)
+    write_deadline(str(file), now_seconds() + 60)
     with start(file) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "up\n"
-        for _ in range(3):  # extended in time, again and again
+        for _ in range(4):  # extended in time, again and again
             time.sleep(0.5)  # real time: the guard reads the kernel's clock
             until = now_seconds() + 1.5
             write_deadline(str(file), until)
@@ -88,11 +87,12 @@ def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:
 
 def test_a_frozen_unit_is_killed_all_the_same(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 1)
+    write_deadline(str(file), now_seconds() + 60)
     with start(file) as process:
         assert process.stdout is not None
         process.stdout.readline()
         os.kill(process.pid, signal.SIGSTOP)
+        write_deadline(str(file), now_seconds() + 0.2)
         assert process.wait(20) == -signal.SIGKILL
 
 
@@ -124,7 +124,8 @@ def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
 
 def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 3)
+    deadline = now_seconds() + 60
+    write_deadline(str(file), deadline)
     code = (
         "import os, time; print([n for n in os.environ if 'NOTIFY' in n or 'WATCHDOG' in n], flush=True);"
         "time.sleep(60)"
@@ -142,7 +143,8 @@ def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_
                 assert fields["WATCHDOG"] == "1"
                 return int(fields["WATCHDOG_USEC"]) / 1e6
 
-            assert 0.5 < told() < 3.4
-            write_deadline(str(file), now_seconds() + 30)
-            assert 29 < told() < 30.4
+            assert 60.4 > told() > deadline - now_seconds()
+            deadline = now_seconds() + 300
+            write_deadline(str(file), deadline)
+            assert 300.4 > told() > deadline - now_seconds()
             process.kill()

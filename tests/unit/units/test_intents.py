@@ -17,7 +17,7 @@ def test_a_damaged_file_is_said_and_counts_as_empty(tmp_path: Path) -> None:
     for content in ("{", "[]", '{"stopped": 5}', '{"other": []}'):
         (tmp_path / STOPPED.name).write_text(content)
         intents = StopIntents(tmp_path)
-        assert "nothing counts as stopped by hand" in intents.problem, content
+        assert "stopped by hand" in intents.problem, content
         assert "a" not in intents
         intents.add("a")
         assert intents.problem == ""

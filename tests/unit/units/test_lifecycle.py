@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.plan.model import Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units.backend import ProcessExit, UnitProcess
@@ -171,7 +172,7 @@ def test_the_readiness_deadline_stops_the_unit_and_counts_as_a_failure() -> None
     story.begin()
     story.step(probe=BAD)
     action = story.step(30, probe=BAD)
-    assert action == StopProcess("not ready within 30s: no answer")
+    assert action == StopProcess(Mentions("not ready", "30s", "no answer"))
     story.end(0, requested=True)
     story.step()
     assert story.state is UnitState.BACKOFF
@@ -189,7 +190,7 @@ def test_the_deadline_counts_from_the_last_progress() -> None:
     progress_at = story.now
     assert story.step(29, probe=BAD, progress_at=progress_at) is None
     assert story.step(1, probe=BAD, progress_at=progress_at) == StopProcess(
-        "not ready after 1m57s, and no progress for 30s: no answer"
+        Mentions("1m57s", "no progress", "30s", "no answer")
     )
 
 
@@ -200,7 +201,7 @@ def test_progress_does_not_keep_a_start_for_ever() -> None:
     story.step(probe=BAD)
     assert story.step(119, probe=BAD, progress_at=story.now + 119) is None
     assert isinstance(story.step(1, probe=BAD, progress_at=story.now + 1), StopProcess)
-    assert story.status.reason.startswith("not ready within 2m00s, the longest that a start may take")
+    assert story.status.reason == Mentions("not ready", "2m00s", "longest")
 
 
 def test_a_start_is_shown_by_its_own_last_words() -> None:
@@ -335,7 +336,7 @@ def test_more_failures_in_a_row_than_the_limit_is_failed() -> None:
     story.begin()
     story.crash()
     assert story.state is UnitState.FAILED
-    assert story.status.reason.startswith("exit 1; gave up after 5 failures in a row: ")
+    assert story.status.reason == Mentions("exit 1", "gave up", "5 failures")
     assert story.step(10_000) is None
 
 
@@ -344,7 +345,7 @@ def test_a_fatal_line_is_failed_at_once_and_shown() -> None:
     story.until_ready()
     story.crash(last_lines=("x", "Error, Invalid conf: key a", "bye"))
     assert story.state is UnitState.FAILED
-    assert story.status.reason.startswith("exit 1: Error, Invalid conf: key a; trying again cannot help: ")
+    assert story.status.reason == Mentions("exit 1", "Invalid conf: key a", "cannot help")
 
 
 def test_a_fatal_exit_status_is_failed_at_once_with_its_last_words() -> None:
@@ -353,7 +354,7 @@ def test_a_fatal_exit_status_is_failed_at_once_with_its_last_words() -> None:
     story.end(78)
     story.step(last_lines=("x", "no usable memcache_hybrid"))
     assert story.state is UnitState.FAILED
-    assert story.status.reason.startswith("exit 78: last output: no usable memcache_hybrid; trying again")
+    assert story.status.reason == Mentions("exit 78", "no usable memcache_hybrid", "trying again")
 
 
 def test_lines_of_an_earlier_run_do_not_condemn_a_start_that_failed() -> None:
@@ -418,7 +419,7 @@ def test_left_behind_processes_are_told() -> None:
     story.until_ready()
     story.end(1, note="2 processes were left behind and killed")
     story.step()
-    assert story.status.reason == "exit 1 (2 processes were left behind and killed)"
+    assert story.status.reason == Mentions("exit 1", "2 processes", "killed")
 
 
 def test_a_record_that_disappears_is_a_failure() -> None:
@@ -471,7 +472,7 @@ def test_probes_that_fail_for_the_liveness_time_restart_the_unit() -> None:
     story.end(0, requested=True)
     story.step()
     assert (story.state, story.status.failures) == (UnitState.BACKOFF, 1)
-    assert "unhealthy for 10s: no answer" in story.status.reason
+    assert story.status.reason == Mentions("unhealthy", "10s", "no answer")
 
 
 def test_a_hung_unit_with_nothing_to_put_in_order_is_killed_at_once() -> None:

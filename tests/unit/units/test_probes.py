@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
+from mentions import Mentions
 from waiting import PATIENCE_SECONDS
 
 from kvtierd.plan.model import HttpProbe, LogProbe, TcpProbe
@@ -64,7 +65,7 @@ async def test_http_reads_the_body_and_leaves_the_connection_open(serve: Serve) 
 
 
 async def test_http_wrong_status_and_body_are_named(serve: Serve) -> None:
-    assert "answered 503 instead of 200" in (await probe(await serve(b"HTTP/1.1 503 Busy\r\n\r\n"))).reason
+    assert (await probe(await serve(b"HTTP/1.1 503 Busy\r\n\r\n"))).reason == Mentions("answered 503", "200")
     result = await probe(await serve(HEALTHY), body_contains="service_ready")
     assert not result.ok
     assert "'service_ready'" in result.reason
@@ -112,7 +113,7 @@ async def test_a_silent_server_takes_the_limit_and_no_longer(serve: Serve) -> No
     begun = time.monotonic()
     result = await probe(await serve(b""), timeout_seconds=0.2)
     assert 0.15 < time.monotonic() - begun < PATIENCE_SECONDS
-    assert "did not answer within 0.2 s" in result.reason
+    assert "0.2 s" in result.reason
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
@@ -205,7 +206,7 @@ async def test_a_crash_shows_its_last_lines_and_the_next_try(world: World) -> No
     view = world.view()
     assert (view.state, view.reason, view.pid) == (
         UnitState.BACKOFF,
-        "exit 3: last output: out of memory",
+        Mentions("exit 3", "out of memory"),
         None,
     )
     assert view.last_lines == ("out of memory",)
@@ -231,7 +232,7 @@ async def test_units_start_after_those_they_need(world: World) -> None:
     await world.steps()
     assert (world.view().state, world.view().reason) == (
         UnitState.PLANNED,
-        "waiting for kvtier-engine-b to be ready",
+        Mentions("kvtier-engine-b", "ready"),
     )
     world.backend.hold["start", "kvtier-engine-b"].set()
     await world.steps(6)
@@ -241,7 +242,7 @@ async def test_units_start_after_those_they_need(world: World) -> None:
 async def test_a_need_that_is_not_in_the_plan_is_said(world: World) -> None:
     world.plan = [spec("a", after=("kvtier-meta-main",))]
     await world.steps()
-    assert world.view().reason == "waiting for kvtier-meta-main, which is not in the plan"
+    assert world.view().reason == Mentions("kvtier-meta-main", "not in the plan")
 
 
 async def test_another_gate_can_be_given(make_world: Callable[..., World]) -> None:
@@ -574,7 +575,7 @@ async def test_extra_checks_decide_about_readiness_and_are_tried_again(
     await world.steps(4)
     assert (world.view().state, world.view().reason) == (UnitState.STARTING, "no capacity")
     await world.steps(2, after=0.3)
-    assert world.view().reason == "its check failed: RuntimeError: bug"
+    assert world.view().reason == Mentions("check", "RuntimeError: bug")
     await world.steps(2, after=0.3)
     assert world.view().state is UnitState.READY
 

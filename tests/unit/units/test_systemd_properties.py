@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import Resources, StopPolicy, UnitSpec
@@ -105,7 +106,7 @@ def test_a_unit_has_ended_when_systemd_waits_for_nothing(state, sub, ended):
 
 def test_only_what_systemd_could_not_set_up_is_a_problem_of_the_start():
     assert sp.setup_problem({"ExecMainCode": 1, "ExecMainStatus": 203}) == (
-        "the program cannot be executed",
+        Mentions("executed"),
         True,
     )
     assert sp.setup_problem({"ExecMainCode": 1, "ExecMainStatus": 219})[1] is False

@@ -7,6 +7,7 @@ import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
+from mentions import Mentions
 
 from kvtierd.errors import StateError, WorkloadError
 from kvtierd.workload.dataset.conversations import read_conversations
@@ -163,7 +164,7 @@ def test_a_full_disk_leaves_the_old_output_and_nothing_else(tmp_path, monkeypatc
 def test_notes_name_a_surprising_suffix_and_too_few_records(tmp_path):
     source = write(tmp_path, {"context": "x", "length": 1})
     result = convert(options(tmp_path, source, output_format="openai", rounds=1))
-    assert result.notes == ("64 records were asked for, 1 are there",)
+    assert result.notes == (Mentions("64 records", "1 are"),)
     result = convert(options(tmp_path, source, output_format="multi-turn", rounds=1, top_n=1))
     assert "expect .json" in result.notes[0]
 

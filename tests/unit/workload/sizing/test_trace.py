@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from mentions import Mentions
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Whitespace
@@ -93,7 +94,7 @@ def test_a_mooncake_trace_says_its_block_size_and_its_partial_blocks_are_not_cac
     path = lines(tmp_path / "trace.jsonl", *MOONCAKE)
     curve, facts = read(path, block_tokens=128)
     assert (facts.form, facts.block_tokens, facts.unit) == ("mooncake", 512, "tokens")
-    assert "512 tokens each, not 128" in facts.notes[0]
+    assert facts.notes[0] == Mentions("512 tokens", "128")
     assert (curve.references, curve.distinct, curve.prompt_tokens) == (6, 2, 3149)
     assert curve.max_hits == 1 + 2  # of 1,024 tokens the second block holds the last one
     assert facts.backwards == 1
