@@ -333,7 +333,10 @@ async def test_an_unknown_protocol_is_relayed_as_it_is(rig: Rig) -> None:
 async def test_hostile_clients_are_bounded(rig: Rig) -> None:
     rig.config |= {"max_connections": 20}
     await rig.start()
+    assert rig.process is not None
+    rig.process.send_signal(signal.SIGSTOP)  # so that all arrive at once, before any handshake times out
     crowd = [await asyncio.open_connection("127.0.0.1", rig.meta) for _ in range(60)]
+    rig.process.send_signal(signal.SIGCONT)
     status = await rig.until(lambda s: s["refused"] >= 40)
     assert status["connections"] <= 20
     for _, writer in crowd[:30]:

@@ -12,7 +12,7 @@ from waiting import wait_for
 from kvtierd.plan.docker import container_of, docker_argv
 from kvtierd.plan.toolchain import Toolchain
 
-STAND_IN = """#!/usr/bin/env python3
+STAND_IN = """
 import json, os, signal, subprocess, sys, time
 from pathlib import Path
 home = Path(os.environ["STAND_IN_HOME"])
@@ -44,7 +44,7 @@ if verb in ("stop", "rm") and (home / "container").exists():
 def docker(tmp_path, monkeypatch):
     program = tmp_path / "bin" / "docker"
     program.parent.mkdir()
-    program.write_text(STAND_IN)
+    program.write_text(f"#!{sys.executable} -IS{STAND_IN}")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{program.parent}:{os.environ['PATH']}")
     monkeypatch.setenv("STAND_IN_HOME", str(tmp_path))

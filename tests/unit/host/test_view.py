@@ -41,16 +41,9 @@ async def test_a_missing_program_and_one_that_may_not_run(tmp_path: Path) -> Non
 
 async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
-    script = (
-        "import os, signal, subprocess, sys, time\n"
-        "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
-        "child = subprocess.Popen(['sleep', '60'])\n"
-        f"open({str(pid_file)!r}, 'w').write(str(child.pid))\n"
-        "print('started', flush=True)\n"
-        "time.sleep(60)\n"
-    )
+    script = 'trap "" TERM; sleep 60 & echo $! > "$0"; echo started; wait'
     started = time.monotonic()
-    result = await SystemRunner().run([sys.executable, "-c", script], timeout_seconds=1.5)
+    result = await SystemRunner().run(["sh", "-c", script, str(pid_file)], timeout_seconds=1.5)
     assert time.monotonic() - started < PATIENCE_SECONDS
     assert result.timed_out
     assert result.code is None
