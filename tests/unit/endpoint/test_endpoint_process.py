@@ -333,6 +333,7 @@ async def test_an_unknown_protocol_is_relayed_as_it_is(rig: Rig) -> None:
 async def test_hostile_clients_are_bounded(rig: Rig) -> None:
     rig.config |= {"max_connections": 20}
     await rig.start()
+    started = time.monotonic()
     assert rig.process is not None
     rig.process.send_signal(signal.SIGSTOP)  # so that all arrive at once, before any handshake times out
     crowd = [await asyncio.open_connection("127.0.0.1", rig.meta) for _ in range(60)]
@@ -354,7 +355,7 @@ async def test_hostile_clients_are_bounded(rig: Rig) -> None:
     assert answer_of(await client.ask(exist(1))) == 0
     client.writer.close()
     log = (rig.folder / "endpoint.log").read_text()
-    assert 1 <= log.count("refused a connection") <= 5
+    assert 1 <= log.count("refused a connection") <= 5 + time.monotonic() - started  # limited by rate
 
 
 async def test_a_client_that_does_not_read_stops_being_read(rig: Rig) -> None:

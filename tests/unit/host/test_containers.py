@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -56,7 +55,7 @@ def test_the_hosts_file_of_a_container(tmp_path, script, file):
 def test_a_container_s_hosts_file_is_found_and_changed_where_the_container_sees_it(tmp_path):
     """With the stand-in docker: the file that it gives a container, by inode, is the one that is written."""
     program = tmp_path / "docker"
-    shutil.copy(Path("tests/e2e/stand_in_docker.py"), program)
+    program.write_text(f"#!{sys.executable}\n" + Path("tests/e2e/stand_in_docker.py").read_text())
     program.chmod(0o755)
     run = subprocess.Popen(
         [program, "run", "--rm", "--name", "kvtier-engine-e", "--net=host", "image", sys.executable, "-c",

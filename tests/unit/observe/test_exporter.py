@@ -6,6 +6,7 @@ import ssl
 
 import pytest
 import trustme
+from structlog.testing import capture_logs
 from waiting import until
 
 from kvtierd.http_get import HttpError, TlsFiles, http_get
@@ -188,7 +189,8 @@ async def test_a_page_that_cannot_be_made_is_500_without_details_and_the_next_is
         return full()
 
     async with serving(look) as (exporter, _, port):
-        answer = await ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
+        with capture_logs():  # rendering the traceback is slow
+            answer = await ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
         assert status_of(answer) == 500
         assert b"secret" not in answer
         exporter.note()

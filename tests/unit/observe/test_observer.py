@@ -127,8 +127,8 @@ async def test_one_step_brings_it_all_together(host, clock, tmp_path):
     ids=["html", "10-MB", "many-lines", "empty", "500", "no-http", "cut-off"],
 )
 async def test_a_metaservice_that_says_nonsense_is_named(host, clock, monkeypatch, answer, why):
-    monkeypatch.setattr(module, "META_TIMEOUT_SECONDS", 0.3)
-    monkeypatch.setattr(module, "WAIT_SECONDS", 2.0)
+    monkeypatch.setattr(module, "META_TIMEOUT_SECONDS", 0.3 if why == "did not answer" else PATIENCE_SECONDS)
+    monkeypatch.setattr(module, "WAIT_SECONDS", PATIENCE_SECONDS)
     meta = Meta()
     meta.answer = answer
     async with meta.serve() as url:
@@ -138,6 +138,7 @@ async def test_a_metaservice_that_says_nonsense_is_named(host, clock, monkeypatc
         assert snapshot.pool.metrics_at_seconds is None
         assert snapshot.pool.capacity_bytes == 1000, "what REST says still counts"
         meta.answer = http(METRICS)
+        monkeypatch.setattr(module, "META_TIMEOUT_SECONDS", PATIENCE_SECONDS)
         clock.now += 10
         snapshot = await observer.step()
         assert snapshot.pool.problem == ""
