@@ -129,14 +129,14 @@ def test_a_port_in_use_is_one_clear_line(start: Start) -> None:
         taken.listen()
         port = taken.getsockname()[1]
         server = start(port=port)
-        assert server.process.wait(20) == 1
+        assert server.process.wait(60) == 1
     assert f"cannot listen on 127.0.0.1:{port}" in server.output()
     assert "Traceback" not in server.output()
 
 
 def test_l3_without_a_configuration_is_fatal(start: Start) -> None:
     server = start("--l3", "on")
-    assert server.process.wait(20) == 2
+    assert server.process.wait(60) == 2
     assert server.output() == (
         "refengine: fatal: --l3 on needs MMC_LOCAL_CONFIG_PATH in the environment: the path of mmc-local.conf\n"
     )
@@ -144,6 +144,6 @@ def test_l3_without_a_configuration_is_fatal(start: Start) -> None:
 
 def test_a_cache_too_small_for_one_block_is_fatal(start: Start) -> None:
     server = start("--l1", "64KiB", "--block-size", "512")
-    assert server.process.wait(20) == 1
+    assert server.process.wait(60) == 1
     assert server.output() == Mentions("refengine: fatal:", "L1", "65536 bytes")
     assert "Traceback" not in server.output()

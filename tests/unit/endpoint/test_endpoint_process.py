@@ -381,7 +381,7 @@ async def test_a_client_that_does_not_read_stops_being_read(rig: Rig) -> None:
 async def test_a_taken_port_names_its_owner(rig: Rig) -> None:
     with socket.create_server(("127.0.0.1", rig.meta)):
         process = rig.launch()
-        assert await asyncio.to_thread(process.wait, 10) == 69
+        assert await asyncio.to_thread(process.wait, PATIENCE_SECONDS) == 69
     log = (rig.folder / "endpoint.log").read_text()
     assert f"port 127.0.0.1:{rig.meta} is taken by" in log
     assert f"(pid {os.getpid()})" in log
@@ -396,7 +396,7 @@ async def test_a_second_endpoint_on_one_control_socket_is_refused(rig: Rig) -> N
     }
     try:
         second = rig.launch()
-        assert await asyncio.to_thread(second.wait, 10) == 1
+        assert await asyncio.to_thread(second.wait, PATIENCE_SECONDS) == 1
         assert "another endpoint serves" in (rig.folder / "endpoint.log").read_text()
     finally:
         rig.process = first
