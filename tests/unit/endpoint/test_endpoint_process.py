@@ -214,7 +214,7 @@ async def joiner(rig: Rig) -> asyncio.subprocess.Process:
 
 async def lines(process: asyncio.subprocess.Process, count: int) -> list[bytes]:
     assert process.stdout is not None
-    return [await asyncio.wait_for(process.stdout.readline(), 10) for _ in range(count)]
+    return [await asyncio.wait_for(process.stdout.readline(), PATIENCE_SECONDS) for _ in range(count)]
 
 
 async def test_newcomers_wait_until_admitted_and_survivors_do_not(rig: Rig) -> None:
@@ -238,8 +238,8 @@ async def test_newcomers_wait_until_admitted_and_survivors_do_not(rig: Rig) -> N
     survivor.writer.close()
 
 
-async def test_waiting_is_bounded_in_number_and_time(rig: Rig) -> None:
-    rig.config |= {"waiting_room": 1, "waiting_seconds": 0.8}
+async def test_waiting_is_bounded_in_number(rig: Rig) -> None:
+    rig.config |= {"waiting_room": 1, "waiting_seconds": NEVER_SECONDS}
     await rig.start()
     await rig.control.admit("survivors")
     first = await joiner(rig)
@@ -247,10 +247,21 @@ async def test_waiting_is_bounded_in_number_and_time(rig: Rig) -> None:
     second = await joiner(rig)
     assert await lines(second, 1) == [b"store b''\n"]
     assert (await rig.control.status())["waiting"] == 1
-    assert await lines(first, 1) == [b"store b''\n"]
     for process in (first, second):
         process.kill()
         await process.wait()
+
+
+async def test_waiting_is_bounded_in_time(rig: Rig) -> None:
+    rig.config["waiting_seconds"] = 0.3
+    await rig.start()
+    await rig.control.admit("survivors")
+    started = time.monotonic()
+    client = await Client.connect(rig.store, b"rank?")
+    with pytest.raises((EOFError, ConnectionError)):
+        await client.greeted()
+    assert time.monotonic() - started > 0.25
+    client.writer.close()
 
 
 async def test_a_restarted_endpoint_knows_the_survivors(rig: Rig) -> None:
@@ -258,7 +269,7 @@ async def test_a_restarted_endpoint_knows_the_survivors(rig: Rig) -> None:
     client = await Client.connect(rig.meta)
     await client.greeted()
     await rig.control.recover()
-    await until_saved(rig.folder, lambda s: s["mode"] == "recover" and s["clients"])
+    await until_saved(rig.folder, lambda s: s["mode"] == "recover" and s["survivors"])
     assert rig.process is not None
     rig.process.kill()
     rig.process.wait(10)
@@ -322,7 +333,11 @@ async def test_an_unknown_protocol_is_relayed_as_it_is(rig: Rig) -> None:
 async def test_hostile_clients_are_bounded(rig: Rig) -> None:
     rig.config |= {"max_connections": 20}
     await rig.start()
+    started = time.monotonic()
+    assert rig.process is not None
+    rig.process.send_signal(signal.SIGSTOP)  # so that all arrive at once, before any handshake times out
     crowd = [await asyncio.open_connection("127.0.0.1", rig.meta) for _ in range(60)]
+    rig.process.send_signal(signal.SIGCONT)
     status = await rig.until(lambda s: s["refused"] >= 40)
     assert status["connections"] <= 20
     for _, writer in crowd[:30]:
@@ -340,7 +355,7 @@ async def test_hostile_clients_are_bounded(rig: Rig) -> None:
     assert answer_of(await client.ask(exist(1))) == 0
     client.writer.close()
     log = (rig.folder / "endpoint.log").read_text()
-    assert 1 <= log.count("refused a connection") <= 5
+    assert 1 <= log.count("refused a connection") <= 5 + time.monotonic() - started  # limited by rate
 
 
 async def test_a_client_that_does_not_read_stops_being_read(rig: Rig) -> None:
@@ -366,7 +381,7 @@ async def test_a_client_that_does_not_read_stops_being_read(rig: Rig) -> None:
 async def test_a_taken_port_names_its_owner(rig: Rig) -> None:
     with socket.create_server(("127.0.0.1", rig.meta)):
         process = rig.launch()
-        assert await asyncio.to_thread(process.wait, 10) == 69
+        assert await asyncio.to_thread(process.wait, PATIENCE_SECONDS) == 69
     log = (rig.folder / "endpoint.log").read_text()
     assert f"port 127.0.0.1:{rig.meta} is taken by" in log
     assert f"(pid {os.getpid()})" in log
@@ -381,7 +396,7 @@ async def test_a_second_endpoint_on_one_control_socket_is_refused(rig: Rig) -> N
     }
     try:
         second = rig.launch()
-        assert await asyncio.to_thread(second.wait, 10) == 1
+        assert await asyncio.to_thread(second.wait, PATIENCE_SECONDS) == 1
         assert "another endpoint serves" in (rig.folder / "endpoint.log").read_text()
     finally:
         rig.process = first
