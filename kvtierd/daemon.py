@@ -295,7 +295,8 @@ class NodeDaemon:
     def _status_line(self) -> str:
         views = self.node.supervisor.views()
         ready = sum(v.state == "ready" for v in views)
-        return f"tier {self.node.tier.state.replace('_', ' ')}; {ready} of {len(views)} units ready"
+        tier = f"tier {self.node.tier.state.replace('_', ' ')}" if self.node.settings.has_pool else "no pool"
+        return f"{tier}; {ready} of {len(views)} units ready"
 
     # -- callbacks of the supervisor
 

@@ -88,7 +88,8 @@ def render(reply: pb.StatusReply) -> RenderableType:
         (reply.node, "bold"),
         f"  {reply.series}" if reply.series else "",
         ("  EMULATED" if reply.emulated else "", "bold magenta"),
-        f"  kvtierd {reply.version} ({reply.backend})  MemCache {reply.memcache_version or '?'}"
+        f"  kvtierd {reply.version} ({reply.backend})",
+        f"  MemCache {reply.memcache_version}" if reply.memcache_version else "",
         f"  up {format_duration(max(0.0, reply.at - reply.started))}",
     )
     parts: list[RenderableType] = [head]

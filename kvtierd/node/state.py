@@ -25,7 +25,7 @@ from kvtierd.plugins import PluginSet
 from kvtierd.provision.carry_out import HugepageState
 from kvtierd.settings import Settings
 from kvtierd.tier.keeper import TierKeeper
-from kvtierd.tier.machine import TierView
+from kvtierd.tier.machine import NO_POOL, TierView
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.views import UnitView
@@ -198,7 +198,7 @@ class Node:
             return self.keeper.view
         if self.plan is not None and self.plan.master not in {"", self.plan.node}:
             return TierView(reasons=(f"managed by {self.plan.master}",))
-        return TierView() if self.settings.has_pool else TierView(reasons=("the settings have no [pool]",))
+        return TierView() if self.settings.has_pool else NO_POOL
 
     def snapshot(self) -> NodeState:
         """Everything the status is made of, at this moment."""

@@ -110,8 +110,6 @@ def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
     yield "emulated, no device", at(pool_placement="standalone", **emulated)
     for series in ("300I-A2", "A3", "A5"):
         yield f"series {series}", at(series=series, pool_placement="standalone")
-    no_pool = dict.fromkeys(("local_conf_path", "meta_service_url", "config_store_url"), "")
-    yield "no pool", at(pool_placement="standalone", **no_pool)
     yield "one device", at(devices=(1,))
     yield "prefill", at(role="prefill", l2_bytes=8 * 1024**3)
     yield "decode", at(role="decode")

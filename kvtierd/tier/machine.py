@@ -98,6 +98,9 @@ class TierView:
         return text + (f": {'; '.join(self.reasons)}" if self.reasons else "")
 
 
+NO_POOL = TierView(reasons=("the settings have no [pool]",))
+
+
 class TierMachine:
     """Call ``step`` with each sample, execute the actions it returns, and call ``purge_ended`` after a purge."""
 

@@ -24,7 +24,7 @@ from kvtierd.observe.snapshot import (
     Tier,
     TierWindow,
 )
-from kvtierd.tier.machine import TierView
+from kvtierd.tier.machine import NO_POOL, TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -110,7 +110,7 @@ def _samples(state: ExporterState, limit: _CardinalityLimit) -> Iterator[_Series
     for (rule, outcome), count in state.actions.items():
         yield _Series("kvtierd_policy_actions_total", float(count), (rule, outcome))
     yield from _units(limit.first("units", state.units))
-    for name in TIER_STATES:
+    for name in TIER_STATES if state.tier != NO_POOL else ():  # no series, so no alert
         yield _Series("kvtierd_tier_state", float(state.tier.state == name), (name,))
     yield from _cluster(state.cluster)
     if snapshot is None:

@@ -12,6 +12,7 @@ from kvtierd.observe.export.declared import DECLARED
 from kvtierd.observe.export.encode import encode
 from kvtierd.observe.export.families import MAX_ITEMS, MAX_LABEL_CHARS, ExporterState, metric_families
 from kvtierd.observe.snapshot import ClusterState, Snapshot
+from kvtierd.tier.machine import NO_POOL
 from kvtierd.units.unit_state import UnitState
 
 from ..hostile_text import FEW, HOSTILE
@@ -203,3 +204,8 @@ def test_a_label_of_any_text_reads_back():
             assert wanted in {value for f in found for s in f.samples for value in s.labels.values()}
 
     check()
+
+
+def test_a_node_without_a_pool_has_no_tier_state_to_alert_on():
+    assert value(full(), "kvtierd_tier_state", state="joinable") is not None
+    assert value(dataclasses.replace(full(), tier=NO_POOL), "kvtierd_tier_state", state="joinable") is None
