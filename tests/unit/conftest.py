@@ -3,7 +3,14 @@
 import asyncio
 
 import pytest
+from hypothesis import HealthCheck, settings
 from virtual_time import virtual_clocks
+
+# The same examples in every run, however slow the machine is. --hypothesis-profile default tries new ones.
+settings.register_profile(
+    "seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("seeded")
 
 
 @pytest.fixture

@@ -146,6 +146,7 @@ async def test_the_masters_endpoint_is_killed(make: Callable[[str], EndpointClus
     client = await pair["b"].client()
     await client.ask(exist(1))
     await until_saved(pair["a"].folder, lambda s: (s["mode"], s["admission"]) == ("serve", "all"))
+    await until_saved(pair["a"].folder, lambda s: s["backend"]["life"] and s["backend"]["process"])
     await pair.fake.freeze_in_call(client, exist(2))
     pair["a"].kill()
     assert answer_of(await client.frame()) == LOST
