@@ -394,7 +394,8 @@ class _Source:
                 hint = f"convert it: {self._iconv(f'-f {encoding}')}"
                 raise TextFileError(path, "encoding", f"is not UTF-8 text but {encoding}", line=1, hint=hint)
         if head.startswith(b"PAR1\x15"):
-            script = "import sys, pandas; pandas.read_parquet(sys.argv[1]).to_json(sys.argv[2], orient='records', lines=True)"
+            script = "import sys, pandas; _, a, b = sys.argv; "
+            script += "pandas.read_parquet(a).to_json(b, orient='records', lines=True)"
             names = shlex.join([str(path), f"{path}.jsonl"])
             hint = f'convert it with pandas and pyarrow: python3 -c "{script}" {names}'
             raise TextFileError(path, "encoding", "is not UTF-8 text but a Parquet file", hint=hint)

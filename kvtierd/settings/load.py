@@ -23,7 +23,13 @@ from kvtierd.errors import SettingsError
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
-from kvtierd.settings.sources import MAX_FILE_BYTES, RESERVED_ENVIRONMENT, drop_ins, has_overrides
+from kvtierd.settings.sources import (
+    MAX_FILE_BYTES,
+    RESERVED_ENVIRONMENT,
+    drop_ins,
+    has_overrides,
+    main_file_of,
+)
 
 _SECTIONS = frozenset(Settings.model_fields)
 
@@ -73,10 +79,31 @@ def check_settings(
     file: Path, environment: Mapping[str, str] | None = None
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
     """The settings if they are valid, and everything that is wrong with them. Never raises."""
+    return _check(file, drop_ins(file), environment)
+
+
+def check_drop_in(
+    file: Path, environment: Mapping[str, str] | None = None, *, main: Path | None = None
+) -> tuple[Path | None, tuple[SettingsProblem, ...]]:
+    """The main file that a drop-in was checked with, if any, and all problems. Never raises.
+
+    ``main`` defaults to the kvtierd.toml beside the ``conf.d`` that holds the file. Without a main file each value
+    is checked on its own: required keys and rules between keys depend on the other files.
+    """
+    main = main or main_file_of(file)
+    if main is not None:
+        others = [other for other in drop_ins(main) if other.name != file.name]
+        return main, _check(main, sorted([*others, file], key=lambda path: path.name), environment)[1]
+    return None, _check(file, [], {}, partial=True)[1]
+
+
+def _check(
+    file: Path, later_files: list[Path], environment: Mapping[str, str] | None, *, partial: bool = False
+) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
     merged = _Merged()
     problems = merged.add_file(file)
     if not problems:
-        for drop_in in drop_ins(file):
+        for drop_in in later_files:
             problems += merged.add_file(drop_in)
     environment = os.environ if environment is None else environment
     problems += _unknown_environment(environment)
@@ -85,7 +112,17 @@ def check_settings(
     try:
         return _validate(merged.values, environment), ()
     except ValidationError as error:
-        return None, tuple(_explain(detail, merged, environment) for detail in _deduplicate(error.errors()))
+        details = [d for d in _deduplicate(error.errors()) if not (partial and _depends_on_other_files(d))]
+        return None, tuple(_explain(detail, merged, environment) for detail in details)
+
+
+def _depends_on_other_files(detail: ErrorDetails) -> bool:
+    path = _key_path(detail["loc"])
+    if detail["type"] == "missing":
+        # Engines are merged by name; other lists are replaced whole.
+        return path[-1] != "name" if path[0] == "engine" else not any(isinstance(p, int) for p in path)
+    field, _ = _field_at(path)
+    return detail["type"] == "value_error" and (field is None or _model_of(field) is not None)
 
 
 def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:

@@ -239,9 +239,7 @@ class Settings(Section):
 
     node: NodeSettings = Field(NodeSettings(), description="name, address and hardware of this host")
     paths: PathsSettings = Field(PathsSettings(), description="directories that kvtierd writes to")
-    pool: PoolSettings = Field(
-        PoolSettings(dram=0), description="this host's share of the pool"
-    )
+    pool: PoolSettings = Field(PoolSettings(dram=0), description="this host's share of the pool")
     meta: MetaSettings = Field(MetaSettings(), description="the MetaService and the pool holders")
     cluster: ClusterSettings = Field(ClusterSettings(), description="hosts that share the pool")
     engine: tuple[EngineSettings, ...] = Field((), description="inference engines")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -18,6 +19,13 @@ def drop_ins(file: Path) -> list[Path]:
         return sorted(p for p in directory.iterdir() if p.suffix == ".toml" and not p.name.startswith("."))
     except OSError:
         return []
+
+
+def main_file_of(drop_in: Path) -> Path | None:
+    """The kvtierd.toml beside the ``conf.d`` that holds this file, if there is one."""
+    directory = drop_in.absolute().parent
+    main = directory.parent / "kvtierd.toml"
+    return main if directory.name == DROP_IN_DIRECTORY and os.access(main, os.F_OK) else None
 
 
 def has_overrides(environment: Mapping[str, str]) -> bool:
