@@ -111,6 +111,19 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
         raise source.not_utf8(error, 1) from None
 
 
+def encoding_hint(data: bytes, path: Path) -> str:
+    """How to convert a file that the caller has read itself; empty if it is UTF-8."""
+    source = _Source(path)
+    try:
+        source.check_is_text(data[:_HEAD_BYTES])
+        data.decode()
+    except TextFileError as error:
+        return error.hint
+    except UnicodeDecodeError as error:
+        return source.not_utf8(error, 1).hint
+    return ""
+
+
 def read_json(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> Any:
     """The file's JSON document; see ``parse_json``."""
     return parse_json(read_text(path, max_bytes=max_bytes), path)
@@ -229,12 +242,14 @@ def _valid_parts(
 ) -> Iterator[tuple[int, bytes]]:
     try:
         chunk.decode()
+        source.has_utf8 = source.has_utf8 or _has_utf8(chunk[:_HEAD_BYTES])
     except UnicodeDecodeError:
         good: list[bytes] = []
         for number, line in enumerate(io.BytesIO(chunk), first):
             try:
                 line.decode()
                 good.append(line)
+                source.has_utf8 = source.has_utf8 or _has_utf8(line)
             except UnicodeDecodeError as error:
                 if good:
                     yield first, b"".join(good)
@@ -289,6 +304,7 @@ class _Source:
     def __init__(self, path: Path, progress: Progress | None = None) -> None:
         self._path, self._progress = path, progress
         self._compression = ""
+        self.has_utf8 = False
 
     def blocks(self) -> Iterator[bytes]:
         blocks = self._stored_blocks()
@@ -298,7 +314,8 @@ class _Source:
             blocks, head = self._decompress(itertools.chain([head], blocks)), b""
             while len(head) < _HEAD_BYTES and (more := next(blocks, b"")):
                 head += more
-        self._check_is_text(head[:_HEAD_BYTES])
+        self.check_is_text(head[:_HEAD_BYTES])
+        self.has_utf8 = head.startswith(_BOM)
         yield head
         yield from blocks
 
@@ -309,6 +326,9 @@ class _Source:
         why = f"byte {error.start - start + 1} of the line is 0x{data[error.start]:02x}"
         encoding = _likely_encoding(data[start : error.start + _HEAD_BYTES])
         hint = f"if its encoding is {encoding}, convert it: {self._iconv(f'-f {encoding}')}"
+        if self.has_utf8 or _has_utf8(data[: error.start]):  # converting it all would garble the rest
+            why += ", although other text in the file is UTF-8"
+            hint = f"correct that line, or drop the invalid bytes: {self._iconv('-c -f UTF-8')}"
         return TextFileError(self._path, "encoding", "is not UTF-8 text", line=line, why=why, hint=hint)
 
     def _iconv(self, options: str) -> str:
@@ -375,7 +395,7 @@ class _Source:
                 self._path, "missing-package", problem, hint=install_hint("workload")
             ) from None
 
-    def _check_is_text(self, head: bytes) -> None:
+    def check_is_text(self, head: bytes) -> None:
         path = self._path
         if head.startswith(_LFS):
             raise TextFileError(
@@ -405,10 +425,17 @@ class _Source:
             raise TextFileError(path, "encoding", "is not UTF-8 text but binary data", hint=hint)
 
 
+def _has_utf8(valid: bytes) -> bool:
+    """Whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
+    pattern = rb"(?:[\xe2-\xef][\x80-\xbf]{2}){2}|[a-z]\xc3[\x80-\xbf][a-z]"
+    return not valid.isascii() and re.search(pattern, valid) is not None
+
+
 def _likely_encoding(sample: bytes) -> str:
     """The encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
     runs = re.findall(rb"[\x80-\xff]+", sample)
-    paired = sum(len(run) > 1 for run in runs) * 2 > len(runs)
+    in_words = len(re.findall(rb"[A-Za-z][\xdf-\xff]{2}[a-z]", sample))
+    paired = (sum(len(run) > 1 for run in runs) - in_words) * 2 > len(runs)
     for encoding in ("GB18030", "WINDOWS-1252") if paired else ("WINDOWS-1252", "GB18030"):
         with contextlib.suppress(UnicodeDecodeError):
             codecs.getincrementaldecoder(encoding)().decode(sample)

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
     from kvtierd.decide.simulate import Replay
 
-MAX_FILE_BYTES = 256 * 1024 * 1024
 policy_app = typer.Typer(
     help="Show, reset or simulate the policy for automatic actions.",
     no_args_is_help=True,
@@ -205,15 +204,12 @@ def simulate(
     reason, numbers}]; kept_back {rule: {why: snapshots}}.
     """
     from kvtierd.decide.simulate import replay, snapshots_of
+    from kvtierd.text_files import errors_as, read_lines
 
-    try:
-        if file.stat().st_size > MAX_FILE_BYTES:
-            raise UsageError(f"{file} is larger than {format_size(MAX_FILE_BYTES)}")
-        lines = file.read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
-    policy = load(settings).policy
-    played = replay(snapshots_of(lines), policy)
+    with errors_as(UsageError):
+        lines = (line.decode() for _, line in read_lines(file))
+        first = next(lines, "")  # a wrong FILE is reported before wrong settings
+        played = replay(snapshots_of(chain([first], lines)), load(settings).policy)
     if as_json:
         print_json(
             {

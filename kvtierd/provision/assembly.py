@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import sys
@@ -24,6 +23,7 @@ from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import UNIT_PATH, Emulation, Toolchain
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import EngineSettings, MetaSettings, Settings
+from kvtierd.text_files import TextFileError, read_json
 
 if TYPE_CHECKING:
     from kvtierd.host.engine_profiles import Installation
@@ -177,21 +177,24 @@ def read_inventory(path: Path) -> Inventory:
     Raises:
         KvtierError: it cannot be read or is no inventory.
     """
+    record = "record an inventory with: kvtierctl inventory --json > FILE"
     try:
-        with path.open("rb") as stream:
-            data = stream.read(MAX_INVENTORY_BYTES + 1)
-        if len(data) > MAX_INVENTORY_BYTES:
-            raise ValueError("it is too large for an inventory")
-        return Inventory.from_stored(json.loads(data))
-    except OSError as error:
-        raise KvtierError(f"{path} cannot be read: {error.strerror}", code="inventory.unreadable") from None
+        return Inventory.from_stored(read_json(path, max_bytes=MAX_INVENTORY_BYTES))
+    except TextFileError as error:
+        if error.kind in {"missing", "unreadable"}:
+            raise KvtierError(error.message, hint=error.hint, code="inventory.unreadable") from None
+        why = f"{error.message}: {error.why}".removesuffix(": ")
+        hint = f"{error.hint}; or {record}" if error.kind == "not-json" else error.hint
+        raise KvtierError(
+            f"{path} is not an inventory", why=why, hint=hint, code="inventory.invalid"
+        ) from None
     except ValueError as error:
         raise KvtierError(
             f"{path} is not an inventory",
             why=str(error).splitlines()[0]
             if len(str(error).splitlines()) == 1
             else "; ".join(str(error).splitlines()[1:3]),
-            hint="record one with: kvtierctl inventory --json > FILE",
+            hint=record,
             code="inventory.invalid",
         ) from None
 

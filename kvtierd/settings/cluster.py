@@ -132,7 +132,9 @@ class ClusterSettings(Section):
         if len(set(names)) != len(names):
             raise ValueError("two peers have the same name")
         if self.mode == "standalone" and self.peers:
-            raise ValueError('peers are given but mode is "standalone"; write mode = "static"')
+            raise ValueError(
+                f'peers are given but mode is "standalone"; write mode = "static" and master = "{self.master or names[0]}"'
+            )
         if self.mode != "standalone" and not self.peers:
             raise ValueError(f"mode {self.mode} needs peers")
         if self.mode == "static" and (self.master is None or self.master not in names):
@@ -144,7 +146,7 @@ class ClusterSettings(Section):
         if self.mode == "lease" and len(self.voters) not in {3, 5}:
             raise ValueError(_why_not_voters(self.voters))
         if self.mode == "etcd" and not self.etcd.endpoints:
-            raise ValueError("mode etcd needs etcd = { endpoints = [...] }")
+            raise ValueError('mode etcd needs etcd = { endpoints = ["10.0.0.9:2379"] }, with your addresses')
         if self.mode != "lease" and any(p.witness for p in self.peers):
             raise ValueError("a witness only votes, which is for mode lease")
         return self
@@ -155,7 +157,8 @@ def _why_not_voters(voters: tuple[str, ...]) -> str:
     if len(voters) < 3:
         return (
             f"mode lease needs 3 or 5 voters ({listed}): two that lose sight of each other cannot know which of them"
-            ' still serves; for two hosts write mode = "static", or add a third machine with witness = true'
+            ' still serves; for two hosts write mode = "static" and name a master,'
+            " or add a third machine with witness = true"
         )
     return (
         f"mode lease needs 3 or 5 voters, not {len(voters)} ({listed}): write voter = false for the others;"

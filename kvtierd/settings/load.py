@@ -9,9 +9,8 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import os
-import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +19,13 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
 from kvtierd.errors import SettingsError
+from kvtierd.secret_text import mask_named_values
+from kvtierd.settings.draft import Draft, SyntaxFault
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
+from kvtierd.settings.rewrite import Rewrite, without_paste_marks
+from kvtierd.settings.schema import field_at, model_of, type_at
 from kvtierd.settings.sources import (
     MAX_FILE_BYTES,
     RESERVED_ENVIRONMENT,
@@ -30,8 +33,16 @@ from kvtierd.settings.sources import (
     has_overrides,
     main_file_of,
 )
+from kvtierd.text_files import TextFileError, read_text
 
 _SECTIONS = frozenset(Settings.model_fields)
+_FILE_CODES = {"missing": "missing-file", "too-large": "too-large", "encoding": "not-utf8"}
+_SYNTAX_HINTS = {
+    "overwrite": "this key is set above as well: keep one of the two",
+    "twice": "this table begins above as well: move its keys there",
+    "Unclosed array": "a comma or the closing ] of a list is missing, on this line or above it",
+    "": "the file must be TOML: one key = value per line, text in quotes, tables in [brackets]",
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,20 +111,80 @@ def check_drop_in(
 def _check(
     file: Path, later_files: list[Path], environment: Mapping[str, str] | None, *, partial: bool = False
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
-    merged = _Merged()
-    problems = merged.add_file(file)
-    if not problems:
-        for drop_in in later_files:
-            problems += merged.add_file(drop_in)
+    """Corrections serve the hints only: settings that needed one are never returned."""
     environment = os.environ if environment is None else environment
-    problems += _unknown_environment(environment)
-    if problems:
-        return None, tuple(problems)
+    drafts: dict[str, Draft] = {}
+    problems: list[SettingsProblem] = []
+    for path in (file, *later_files):
+        draft, found = _read(path)
+        problems += found
+        if draft is not None:
+            drafts[str(path)] = draft
+        elif path == file:
+            break
+    unknown = _unknown_environment(environment)
+    if unknown or len(drafts) < len({file, *later_files}):
+        return None, (*problems, *unknown)
+
+    settings, invalid = _check_values(drafts, environment, partial=partial)
+    # A line that is still wrong after its correction gets the advice for its value instead.
+    wrong = {(p.file, p.line) for p in invalid if _is_about_its_line(p)}
+    problems = [p for p in problems if (p.file, p.line) not in wrong]
+    corrected = {
+        (name, line) for name, line in wrong if name in drafts and line and drafts[name].correct(line)
+    }
+    if corrected:
+        corrected -= {(p.file, p.line) for p in _check_values(drafts, environment, partial=partial)[1]}
+    for problem in invalid:
+        if problem.line and (problem.file, problem.line) in corrected:
+            hint = _rewrite_hint(drafts[problem.file].rewrites[problem.line])
+            problems.append(dataclasses.replace(problem, hint=hint))
+        else:
+            problems.append(problem)
+    return None if problems else settings, tuple(dict.fromkeys(problems))
+
+
+def _is_about_its_line(problem: SettingsProblem) -> bool:
+    """False for a problem of a whole table, which is reported at the table's header."""
+    field, _ = field_at(tuple(part for part in (problem.key or "").split(".") if not part.isdigit()))
+    return problem.code == "invalid-value" and field is not None and model_of(field) is None
+
+
+def _check_values(
+    drafts: Mapping[str, Draft], environment: Mapping[str, str], *, partial: bool
+) -> tuple[Settings | None, list[SettingsProblem]]:
+    merged = _Merged()
+    for name, draft in drafts.items():
+        merged.add_file(name, draft.text)
+    settings, details = None, list(_paste_marks(merged.values, ()))
     try:
-        return _validate(merged.values, environment), ()
+        settings = _validate(merged.values, environment)
     except ValidationError as error:
-        details = [d for d in _deduplicate(error.errors()) if not (partial and _depends_on_other_files(d))]
-        return None, tuple(_explain(detail, merged, environment) for detail in details)
+        for detail in error.errors():
+            if not (partial and _depends_on_other_files(detail)):
+                details += _per_dotted_key(detail)
+    return settings, [_explain(detail, merged, environment) for detail in _deduplicate(details)]
+
+
+def _per_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
+    """TOML reads unquoted ``ock.mmc.a`` and ``ock.mmc.b`` as one table ``ock``; each line needs its own hint."""
+    loc, table = detail["loc"], detail["input"]
+    if isinstance(table, dict) and table and _entry_path(loc) != _key_path(loc):
+        for key, value in table.items():
+            yield from _per_dotted_key({**detail, "loc": (*loc, key), "input": value})
+    else:
+        yield detail
+
+
+def _paste_marks(value: object, path: KeyPath) -> Iterator[ErrorDetails]:
+    """Names that look right and name nothing. Free text is exempt, and so are the directories that kvtierd creates."""
+    if isinstance(value, dict | list) and type_at(path) is not object:
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            if key not in {"args", "env", "paths"}:
+                yield from _paste_marks(inner, (*path, key))
+    elif isinstance(value, str) and without_paste_marks(value) != value and type_at(path) is str:
+        message = "the text includes curly quotes or an invisible character"
+        yield ErrorDetails(type="value_error", loc=path, msg=message, input=value)
 
 
 def _depends_on_other_files(detail: ErrorDetails) -> bool:
@@ -121,8 +192,8 @@ def _depends_on_other_files(detail: ErrorDetails) -> bool:
     if detail["type"] == "missing":
         # Engines are merged by name; other lists are replaced whole.
         return path[-1] != "name" if path[0] == "engine" else not any(isinstance(p, int) for p in path)
-    field, _ = _field_at(path)
-    return detail["type"] == "value_error" and (field is None or _model_of(field) is not None)
+    field, _ = field_at(path)
+    return detail["type"] == "value_error" and (field is None or model_of(field) is not None)
 
 
 def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:
@@ -152,19 +223,9 @@ class _Merged:
         self._origin: dict[KeyPath, tuple[str, int | None]] = {}
         self._files: list[str] = []
 
-    def add_file(self, file: Path) -> list[SettingsProblem]:
-        name = str(file)
+    def add_file(self, name: str, text: str) -> None:
         self._files.append(name)
-        text, problem = _read(file)
-        if problem:
-            return [problem]
-        try:
-            values = tomllib.loads(text)
-        except tomllib.TOMLDecodeError as error:
-            return [_syntax_problem(name, text, error)]
-        lines = key_lines(text)
-        self._merge((), self.values, values, name, lines, ())
-        return []
+        self._merge((), self.values, tomllib.loads(text + "\n"), name, key_lines(text), ())
 
     def origin(self, path: KeyPath) -> tuple[str, int | None]:
         """File and line of a key, or of the nearest parent that was written."""
@@ -212,49 +273,35 @@ class _Merged:
                 self._merge(("engine", position), into[position], engine, file, lines, ("engine", index))
 
 
-def _read(file: Path) -> tuple[str, SettingsProblem | None]:
-    def problem(code: str, message: str, hint: str) -> SettingsProblem:
-        return SettingsProblem(str(file), None, None, code, message, hint)
-
+def _read(file: Path) -> tuple[Draft | None, list[SettingsProblem]]:
+    """The file with its syntax corrected, if that is possible, and a problem for each line that needed it."""
+    name = str(file)
     try:
-        with file.open("rb") as stream:
-            data = stream.read(MAX_FILE_BYTES + 1)
-    except FileNotFoundError:
-        return "", problem(
-            "missing-file", "the file does not exist", "examples are in examples/ and in kvtierd.toml(5)"
-        )
-    except OSError as error:
-        return "", problem(
-            "unreadable-file", f"cannot be read: {error.strerror}", "check the path and its permissions"
-        )
-    if len(data) > MAX_FILE_BYTES:
-        return "", problem(
-            "too-large", f"is larger than {MAX_FILE_BYTES} bytes", "this is not a settings file"
-        )
-    try:
-        return data.decode("utf-8-sig").replace("\r\n", "\n"), None
-    except UnicodeDecodeError as error:
-        line = data[: error.start].count(b"\n") + 1
-        return "", SettingsProblem(
-            str(file),
-            line,
-            None,
-            "not-utf8",
-            "contains bytes that are not UTF-8",
-            "save the file as UTF-8 text",
-        )
+        text = read_text(file, max_bytes=MAX_FILE_BYTES)
+    except TextFileError as error:
+        code, message, hint = _FILE_CODES.get(error.kind, "unreadable-file"), error.problem, error.hint
+        if error.kind == "missing":
+            message, hint = "the file does not exist", "examples are in examples/ and in kvtierd.toml(5)"
+        return None, [SettingsProblem(name, error.line, None, code, message, hint)]
+    draft, problems = Draft(text), []
+    for fault in draft.correct_syntax():
+        hint = _rewrite_hint(draft.rewrites.get(fault.line, Rewrite(None, "")))
+        hint = hint or next(advice for word, advice in _SYNTAX_HINTS.items() if word in fault.message)
+        problems.append(SettingsProblem(name, fault.line, None, "syntax", fault.message, hint))
+    for line, table in draft.correct_headers().items():
+        hint = _rewrite_hint(draft.rewrites[line])
+        problems.append(SettingsProblem(name, line, table, "invalid-value", "wrong brackets", hint))
+    return None if problems and isinstance(draft.parse(), SyntaxFault) else draft, problems
 
 
-def _syntax_problem(file: str, text: str, error: tomllib.TOMLDecodeError) -> SettingsProblem:
-    match = re.search(r"\(at line (\d+), column (\d+)\)", str(error))
-    line = int(match[1]) if match else text.count("\n") + 1
-    message = re.sub(r"\s*\(at .*\)$", "", str(error))
-    hint = "the file must be TOML: text values stand in quotes, tables in [brackets]"
-    lines = text.splitlines()
-    if 0 < line <= len(lines) and "=" in lines[line - 1] and "Invalid value" in message:
-        key, value = (part.strip() for part in lines[line - 1].split("=", 1))
-        hint = f'write text in quotes: {key} = "{value}"'
-    return SettingsProblem(file, line, None, "syntax", message, hint)
+def _rewrite_hint(rewrite: Rewrite) -> str:
+    if rewrite.line is None:
+        return rewrite.reason
+    if mask_named_values(rewrite.line) != rewrite.line:  # problems reach logs and events
+        advice = "the corrected line is not shown because it holds a secret"
+    else:
+        advice = f"write: {rewrite.line}" if rewrite.line else "remove the line"
+    return f"{rewrite.reason}; {advice}" if rewrite.reason else advice
 
 
 def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem]:
@@ -277,10 +324,16 @@ def _deduplicate(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Keeps the first error of each key, since a union reports one per member."""
     seen: dict[tuple[str | int, ...], ErrorDetails] = {}
     for detail in errors:
-        path = _key_path(detail["loc"])
+        path = _entry_path(detail["loc"])
         if path not in seen:
             seen[path] = detail
     return list(seen.values())
+
+
+def _entry_path(loc: tuple[str | int, ...]) -> KeyPath:
+    """As ``_key_path``, with the entry of a table of free keys such as ``env``."""
+    path = _key_path(loc)
+    return loc if type_at(path) is dict else path
 
 
 def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
@@ -293,38 +346,15 @@ def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
         path.append(part)
         if isinstance(part, str) and model is not None:
             field = model.model_fields.get(part)
-            model = _model_of(field) if field else None
+            model = model_of(field) if field else None
         # an index keeps the element's model
     return tuple(path)
 
 
-def _model_of(field: FieldInfo) -> type[BaseModel] | None:
-    annotation = field.annotation
-    candidates = [annotation, *getattr(annotation, "__args__", ())]
-    for candidate in candidates:
-        if isinstance(candidate, type) and issubclass(candidate, BaseModel):
-            return candidate
-    return None
-
-
-def _field_at(path: KeyPath) -> tuple[FieldInfo | None, type[BaseModel] | None]:
-    """The field at a path, and the model that should have the path's last key."""
-    model: type[BaseModel] | None = Settings
-    parent: type[BaseModel] | None = Settings
-    field: FieldInfo | None = None
-    for part in path:
-        if isinstance(part, int):
-            continue
-        parent = model
-        field = model.model_fields.get(part) if model else None
-        model = _model_of(field) if field else None
-    return field, parent
-
-
 def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, str]) -> SettingsProblem:
     path = _key_path(detail["loc"])
-    field, parent = _field_at(path)
-    file, line = merged.origin(path)
+    field, parent = field_at(path)
+    file, line = merged.origin(_entry_path(detail["loc"]))
     variable = "KVTIERD_" + "__".join(str(p) for p in path).upper()
     if variable in environment:
         file, line = f"environment variable {variable}", None
@@ -340,6 +370,11 @@ def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, st
         message = detail["msg"].removeprefix("Value error, ")
     elif kind in {"literal_error", "enum"}:
         message = f"{_shown(detail)} is not allowed; allowed: {detail.get('ctx', {}).get('expected', '')}"
+    elif kind == "tuple_type" and field is not None and model_of(field) is not None:
+        message = "must be a list of tables"
+        hint = f"begin each with the line [[{key}]], and give its name with the key name below that"
+    elif _entry_path(detail["loc"]) != path:
+        message, hint = f"the value of {detail['loc'][len(path)]!r} must be text", "put it in quotes"
     elif kind.endswith(("_type", "_parsing")):
         message = f"{_shown(detail)} is not right here: {_plain(detail)}"
     else:
@@ -357,7 +392,8 @@ def _hint_for(field: FieldInfo | None, path: KeyPath) -> str:
         return ""
     parts = [field.description] if field.description else []
     if field.examples:
-        examples = " or ".join(f"{path[-1]} = {_toml(e)}" for e in field.examples[:2])
+        name = next(part for part in reversed(path) if isinstance(part, str))
+        examples = " or ".join(f"{name} = {_toml(e)}" for e in field.examples[:2])
         parts.append(f"for example: {examples}")
     return "; ".join(parts)
 
@@ -370,7 +406,7 @@ def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
     sections = [
         f"[{section}]"
         for section, field in Settings.model_fields.items()
-        if (model := _model_of(field)) is not None and key in model.model_fields
+        if (model := model_of(field)) is not None and key in model.model_fields
     ]
     if sections:
         return f"{key!r} belongs into {' or '.join(sections)}"
@@ -396,7 +432,9 @@ def _toml(value: object) -> str:
 
 def _plain(detail: ErrorDetails) -> str:
     """pydantic's sentence without its opening "Input should be"."""
-    text = detail["msg"]
+    if detail["type"] in {"dict_type", "model_type"}:
+        return "must be a table"
+    text = detail["msg"].replace("a valid tuple", "a list")
     return (
         "must be" + text.removeprefix("Input should be")
         if text.startswith("Input should be")

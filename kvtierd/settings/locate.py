@@ -22,11 +22,23 @@ def key_lines(text: str) -> dict[Path, int]:
     Array tables count: the second ``[[engine]]`` is ``("engine", 1)``. Keys inside inline tables are found at the
     line of the key that holds them.
     """
+    return _scan(text.split("\n"))[0]
+
+
+def context_after(text_lines: list[str]) -> tuple[Path, bool] | None:
+    """Where a following line belongs: ``(table, False)``, ``(open list, True)``, or ``None`` inside a string."""
+    lines, table, scan = _scan(text_lines)
+    if scan.in_string:
+        return None
+    return (next(reversed(lines)), True) if scan.open else (table, False)
+
+
+def _scan(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScan]:
     lines: dict[Path, int] = {}
     counts: dict[Path, int] = {}
     table: Path = ()
     scan = _ValueScan()
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in enumerate(text_lines, 1):
         if scan.open:
             scan.feed(line)
             continue
@@ -46,7 +58,7 @@ def key_lines(text: str) -> dict[Path, int]:
             path = (*table, *_split(key[1]))
             lines.setdefault(path, number)
             scan.feed(line[key.end() :])
-    return lines
+    return lines, table, scan
 
 
 def line_of(lines: dict[Path, int], path: Path) -> int | None:
@@ -80,12 +92,16 @@ class _ValueScan:
 
     @property
     def open(self) -> bool:
-        return self._depth > 0 or len(self._quote) == 3
+        return self._depth > 0 or self.in_string
+
+    @property
+    def in_string(self) -> bool:
+        return len(self._quote) == 3
 
     def feed(self, text: str) -> None:
         position = 0
         while position < len(text):
-            rest = text[position:]
+            rest = text[position : position + 3]
             if self._quote:
                 if rest.startswith(self._quote):
                     position += len(self._quote)

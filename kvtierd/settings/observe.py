@@ -61,6 +61,7 @@ class ObserveSettings(Section):
         if not loopback and self.tls is None:
             raise ValueError(
                 f"exporter {self.exporter} would show this node to anybody in the network; "
-                "write tls = { ca, cert, key } as well, or an address on loopback"
+                'write tls = { ca = "/path/ca.pem", cert = "/path/cert.pem", key = "/path/key.pem" }'
+                " as well, or an address on loopback"
             )
         return self

@@ -35,6 +35,8 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
             return None
         section = ""
         for line in lines:
+            if "\0" in line:  # UTF-16 or compressed: the key could be there unseen
+                return None
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
                 if _resembles(section, "pool"):  # the one section that all settings have
@@ -44,6 +46,9 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
                     value = "".join(forms)
                     if _resembles(key, "runtime") and (value.startswith("/") or _resembles(section, "paths")):
                         found = value or "."
+                key = line.partition("=")[0].partition("#")[0]
+                if not key.isascii() and "runtime" in key and section != "meta":
+                    found = "."  # a full-width sign or an invisible character hides the value
     found = environment.get("KVTIERD_PATHS__RUNTIME") or found
     return Path(found) if found.startswith("/") else None
 

@@ -12,6 +12,7 @@ from kvtierd.errors import PluginError
 from kvtierd.hookspecs import ENTRY_POINT_GROUP
 from kvtierd.plugins import load_plugins
 from kvtierd.testing.subject import Subject
+from kvtierd.text_files import TextFileError, read_lines, read_text
 
 if TYPE_CHECKING:
     import pytest
@@ -57,20 +58,16 @@ def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
     found = load_plugins(entries)
     try:
         driver = found.driver(options.name)
-        metrics = tuple(p.read_text(encoding="utf-8") for p in options.metrics_files)
-        lines = tuple(
-            line
-            for p in options.output_files
-            for line in p.read_text(encoding="utf-8", errors="replace").splitlines()
-        )
+        metrics = tuple(read_text(p) for p in options.metrics_files)
+        lines = tuple(line.decode() for p in options.output_files for _, line in read_lines(p))
         args = {}
         for path in options.args_files:
-            args.update(tomllib.loads(path.read_text(encoding="utf-8")))
+            args.update(tomllib.loads(read_text(path)))
     except tomllib.TOMLDecodeError as error:
         return None, f"{path} is not TOML: {error}"
     except PluginError as error:
         broken = [f"{p.name}: {p.problem}" for p in found.plugins if p.problem]
         return None, "; ".join([error.message, *broken])
-    except (OSError, UnicodeDecodeError) as error:
+    except TextFileError as error:
         return None, str(error)
     return Subject(driver, metrics, lines, args), ""

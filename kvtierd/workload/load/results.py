@@ -13,6 +13,7 @@ from typing import IO, Any, Final
 
 from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.files import write_atomic
+from kvtierd.text_files import TextFileError, errors_as, read_json, read_lines
 from kvtierd.workload.load.measure import RequestRecord
 
 KIND: Final = "kvtierd-bench-run"
@@ -123,28 +124,27 @@ def read_result(directory: Path) -> dict[str, Any]:
         WorkloadError: ``report.no-run``: there is none, or it is damaged.
     """
     path = directory / RESULT
+    hint = "name the directory that was given to kvtierctl bench run --output"
     try:
-        with path.open("rb") as stream:
-            value = json.loads(stream.read(MAX_RESULT_BYTES))
-        if not isinstance(value, dict) or value.get("kind") != KIND:
-            raise ValueError("it is not the result of a run")
-    except (OSError, ValueError) as error:
-        raise WorkloadError(
-            f"{path} cannot be read: {getattr(error, 'strerror', None) or error}",
-            hint="name the directory that was given to kvtierctl bench run --output",
-            code="report.no-run",
-        ) from error
+        value = read_json(path, max_bytes=MAX_RESULT_BYTES)
+    except TextFileError as error:
+        hint = hint if error.kind in {"missing", "unreadable"} else error.hint
+        raise WorkloadError(error.message, why=error.why, hint=hint, code="report.no-run") from None
+    if not isinstance(value, dict) or value.get("kind") != KIND:
+        raise WorkloadError(f"{path} is not the result of a run", hint=hint, code="report.no-run")
     return value
 
 
 def read_requests(directory: Path) -> list[RequestRecord]:
-    """Reads requests.jsonl, skipping a truncated line; a missing file gives an empty list."""
+    """Reads requests.jsonl, skipping a truncated line; a missing file gives an empty list.
+
+    Raises:
+        WorkloadError: ``report.no-run``: it cannot be read as UTF-8 text.
+    """
+    path = directory / REQUESTS
     records: list[RequestRecord] = []
-    try:
-        with (directory / REQUESTS).open(encoding="utf-8", errors="replace") as stream:
-            for line in stream:
-                with contextlib.suppress(ValueError, TypeError, AttributeError):
-                    records.append(RequestRecord.from_dict(json.loads(line)))
-    except FileNotFoundError:
-        pass
+    with errors_as(WorkloadError, "report.no-run"):
+        for _, line in read_lines(path) if path.exists() else ():
+            with contextlib.suppress(ValueError, TypeError, AttributeError):
+                records.append(RequestRecord.from_dict(json.loads(line)))
     return records

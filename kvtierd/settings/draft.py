@@ -1,0 +1,92 @@
+"""The text of one settings file with suggested corrections applied, so that they are checked before they are shown."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import tomllib
+from typing import Any, Final
+
+from kvtierd.settings.locate import context_after, key_lines
+from kvtierd.settings.rewrite import Rewrite, rewrite_line
+from kvtierd.settings.schema import type_at
+
+MAX_REPARSED_CHARS: Final = 1_000_000
+"""Each correction parses the file again; this bounds the work."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SyntaxFault:
+    """A line (from 1) that is not TOML, with the parser's message."""
+
+    line: int
+    message: str
+
+
+class Draft:
+    """``rewrites`` holds the suggestions by line number. Corrections never move a line."""
+
+    def __init__(self, text: str) -> None:
+        self._lines = text.split("\n")
+        self._attempts_left = 1 + MAX_REPARSED_CHARS // (len(text) + 1)
+        self.rewrites: dict[int, Rewrite] = {}
+
+    @property
+    def text(self) -> str:
+        return "\n".join(self._lines)
+
+    def parse(self) -> dict[str, Any] | SyntaxFault:
+        try:
+            return tomllib.loads(self.text + "\n")
+        except (ValueError, RecursionError) as error:
+            place = re.search(r"\(at line (\d+), column \d+\)", str(error))
+            line = int(place[1]) if place else max(key_lines(self.text).values(), default=1)
+            return SyntaxFault(line, re.sub(r"\s*\(at .*\)$", "", str(error)))
+
+    def correct_syntax(self) -> list[SyntaxFault]:
+        """Corrects line after line. Returns their faults, up to the first that cannot be corrected."""
+        faults: list[SyntaxFault] = []
+        while isinstance(fault := self.parse(), SyntaxFault):
+            if headers := self.correct_headers():  # a second [engine] is a syntax error, the first is not
+                faults += [SyntaxFault(line, "wrong brackets") for line in headers]
+                continue
+            faults.append(fault)
+            if not self.correct(fault.line):
+                break
+        return sorted({fault.line: fault for fault in faults}.values(), key=lambda fault: fault.line)
+
+    def correct_headers(self) -> dict[int, str]:
+        """Corrects single brackets that must be double, and the reverse. Returns the tables by line."""
+        corrected = {}
+        for number, line in enumerate(self._lines, 1):
+            header = re.fullmatch(r"\s*(\[\[?)\s*([\w.]+)\s*\]+\s*(?:#.*)?", line)
+            if header and number not in self.rewrites:
+                path = tuple(header[2].split("."))
+                wrong = type_at((*path, 0) if header[1] == "[" else path) is dict
+                if wrong and self._replace(number):
+                    corrected[number] = header[2]
+        return corrected
+
+    def correct(self, number: int) -> bool:
+        """Applies the suggestion for this line if the file is then TOML up to and including it."""
+        if self._attempts_left <= 0 or number in self.rewrites:
+            return False
+        before, was_valid = self._lines[number - 1], not isinstance(self.parse(), SyntaxFault)
+        if not self._replace(number):
+            return False
+        after = self.parse()
+        if isinstance(after, SyntaxFault) and (was_valid or after.line <= number):
+            self._lines[number - 1], self.rewrites[number] = before, Rewrite(None, "")
+            return False
+        return True
+
+    def _replace(self, number: int) -> bool:
+        self._attempts_left -= 1
+        context = context_after(self._lines[: number - 1]) if self._attempts_left >= 0 else None
+        if context is None:
+            return False
+        rewrite = rewrite_line(self._lines[number - 1], context[0], in_list=context[1])
+        self.rewrites[number] = rewrite
+        if rewrite.line is not None:
+            self._lines[number - 1] = rewrite.line
+        return rewrite.line is not None

@@ -1,0 +1,67 @@
+"""Looks up keys in the settings model."""
+
+from __future__ import annotations
+
+import types
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from kvtierd.settings.locate import Path as KeyPath
+from kvtierd.settings.model import Settings
+
+
+def type_at(path: KeyPath) -> type:
+    """``dict``, ``list``, ``str``, ``int``, ``float`` or ``bool``; ``object`` for an unknown key or a free value.
+
+    The index of a list of tables may be left out, as in a table header.
+    """
+    found: Any = Settings
+    for part in path:
+        if get_origin(found) is tuple:
+            found = _plain_type(get_args(found)[0])
+            if isinstance(part, int):
+                continue
+        if get_origin(found) is dict:
+            found = _plain_type(get_args(found)[1])
+        elif part in getattr(found, "model_fields", {}):
+            found = _plain_type(found.model_fields[part].annotation)
+        else:
+            return object
+    if get_origin(found) is dict or hasattr(found, "model_fields"):
+        return dict
+    return list if get_origin(found) is tuple else object if found is Any else found
+
+
+def _plain_type(annotation: Any) -> Any:
+    origin, members = get_origin(annotation), get_args(annotation)
+    if origin in {Union, types.UnionType}:
+        return _plain_type([member for member in members if member is not types.NoneType][-1])
+    if origin is Annotated:
+        return _plain_type(members[0])
+    return type(members[0]) if origin is Literal else annotation
+
+
+def model_of(field: FieldInfo) -> type[BaseModel] | None:
+    """The model of a table, or of the tables in a list."""
+    annotation = field.annotation
+    candidates = [annotation, *getattr(annotation, "__args__", ())]
+    for candidate in candidates:
+        if isinstance(candidate, type) and issubclass(candidate, BaseModel):
+            return candidate
+    return None
+
+
+def field_at(path: KeyPath) -> tuple[FieldInfo | None, type[BaseModel] | None]:
+    """The field at a path, and the model that should have the path's last key."""
+    model: type[BaseModel] | None = Settings
+    parent: type[BaseModel] | None = Settings
+    field: FieldInfo | None = None
+    for part in path:
+        if isinstance(part, int):
+            continue
+        parent = model
+        field = model.model_fields.get(part) if model else None
+        model = model_of(field) if field else None
+    return field, parent
