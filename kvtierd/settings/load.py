@@ -254,6 +254,11 @@ class _Merged:
                 into[key] = {} if isinstance(value, dict) else value
                 if isinstance(value, dict):
                     self._merge(target, into[key], value, file, lines, source)
+                elif isinstance(value, list):  # replaced whole; this only records the lines of its tables
+                    for index, table in enumerate(value):
+                        if isinstance(table, dict):
+                            self._origin[*target, index] = (file, line_of(lines, (*source, index)))
+                            self._merge((*target, index), {}, table, file, lines, (*source, index))
 
     def _merge_engines(self, into: Any, new: list[Any], file: str, lines: dict[KeyPath, int]) -> None:
         if not isinstance(into, list):
@@ -283,7 +288,7 @@ def _read(file: Path) -> tuple[Draft | None, list[SettingsProblem]]:
         if error.kind == "missing":
             message, hint = "the file does not exist", "examples are in examples/ and in kvtierd.toml(5)"
         return None, [SettingsProblem(name, error.line, None, code, message, hint)]
-    draft, problems = Draft(text), []
+    draft, problems = Draft(text if "\n" in text else text.replace("\r", "\n")), []
     for fault in draft.correct_syntax():
         hint = _rewrite_hint(draft.rewrites.get(fault.line, Rewrite(None, "")))
         hint = hint or next(advice for word, advice in _SYNTAX_HINTS.items() if word in fault.message)

@@ -219,3 +219,7 @@ def test_a_garbled_runtime_directory_never_leads_to_the_default_daemon(tmp_path,
     (tmp_path / "conf.d/10.toml").write_text(f"[paths]\n{line}\n", encoding=encoding)
     (tmp_path / "kvtierd.toml").write_text(POOL)
     assert find_runtime_dir(tmp_path / "kvtierd.toml", {}) is None
+
+
+def test_lines_that_end_with_a_carriage_return_alone(check):
+    assert check(POOL.replace("\n", "\r"))[0].pool.dram == 1024**3
