@@ -63,7 +63,7 @@ def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ)
     if file is None:
         return environment.get(KEY_VARIABLE) or None
     try:
-        key = file.read_text(encoding="utf-8").strip()
+        key = file.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise WorkloadError(
             f"the key file {file} cannot be read: {type(error).__name__}", code="load.key"
