@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvtierd.cli.common import JsonOption, print_json
-from kvtierd.cli.size_tables import GB, show
-from kvtierd.errors import UsageError
+from kvtierd.cli.size_tables import GB, LEFT_OUT, show
+from kvtierd.errors import KvtierError, UsageError
 
 if TYPE_CHECKING:
     from kvtierd.workload.sizing.curve import HitCurve
@@ -49,6 +50,10 @@ def size(
         Path | None,
         typer.Option("--log", metavar="FILE", help="An engine's log, from its start.", rich_help_panel=_FROM),
     ] = None,
+    engine: Annotated[
+        str | None,
+        typer.Option("--engine", metavar="NAME", help="Prefix or pid of one engine in the log.", rich_help_panel=_FROM),
+    ] = None,
     config: Annotated[
         Path | None,
         typer.Option("--config", metavar="FILE", help="The model's config.json.", rich_help_panel=_FROM),
@@ -66,7 +71,8 @@ def size(
     ] = None,
     cards: Annotated[
         int | None,
-        typer.Option("--cards", min=1, max=4096, help="Cards of one engine; default: tp x pp.", rich_help_panel=_HOW),
+        typer.Option("--cards", min=1, max=4096,
+                     help="Cards of one engine; default: tp x pp, or the log's.", rich_help_panel=_HOW),
     ] = None,
     tp: Annotated[int, typer.Option("--tp", min=1, max=1024, help="Tensor parallel.", rich_help_panel=_HOW)] = 1,
     pp: Annotated[int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_HOW)] = 1,
@@ -79,7 +85,8 @@ def size(
     ] = None,
     block_size: Annotated[
         int | None,
-        typer.Option("--block-size", min=1, max=65536, help="Tokens per block; default 128.", rich_help_panel=_HOW),
+        typer.Option("--block-size", min=1, max=65536,
+                     help="Tokens per block; default: the log's, or 128.", rich_help_panel=_HOW),
     ] = None,
     requests: Annotated[
         int | None, typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND)
@@ -134,43 +141,99 @@ def size(
     for a number of requests, or the hit rate against its size for a trace.
 
     JSON: bytes_per_token, gb_per_1k_tokens (10^9), kv_tokens, kv_bytes (all cards of one engine), source, details;
-    sources (the same of each, with bytes_on_cards), disagreements, notes. With a demand: demand_tokens, pool_bytes (KV
+    sources (the same of each, with bytes_on_cards), engines (the same, with name, if a log has several), disagreements,
+    conditions, notes. With a demand: demand_tokens, pool_bytes (KV
     cache to hold), dram_bytes (of one host), dram_size_per_card, capacity_bytes (all hosts), hugepages (pages of
     hugepage_bytes), evict_high, evict_low, cards, nodes, series, settings (TOML). With a trace: curve (pool_bytes,
     hit_rate), knee, requests, blocks, distinct_blocks, max_hit_rate, all_bytes, prompt_tokens, block_tokens, form, unit,
-    sample_rate, error, expected_hit_rate (least, most), skipped. null is unknown.
+    sample_rate, error, expected_hit_rate (least, most), skipped. null is unknown. If a later step fails, the
+    results so far are printed, error describes the failure, and the exit code is not 0.
     """
     _check_use(trace, requests, input_tokens, output_tokens, plot)
-    engine_cards = cards or tp * pp
-    asked = _figures(log, config, metrics, bytes_per_token, gb_per_1k, cards, tp, pp, dp, dtype, block_size)
+    if engine is not None and log is None:
+        raise UsageError("--engine chooses an engine of a log", hint="add --log FILE")
+    given_cards = cards or (tp * pp if tp * pp > 1 else None)
+    asked: list[TokenFigure] = []
+    failure: KvtierError | None = None
+    try:
+        for found in _figures(
+            log,
+            engine,
+            config,
+            metrics,
+            bytes_per_token,
+            gb_per_1k,
+            given_cards,
+            tp,
+            pp,
+            dp,
+            dtype,
+            block_size,
+        ):
+            asked.append(found)  # noqa: PERF402 - keeps the figures before a source that fails
+    except KvtierError as error:
+        if not asked or isinstance(error, UsageError):
+            raise
+        failure = error
     answer: dict[str, Any] = {}
-    block_tokens = block_size or 128
     figure = _best(asked, answer)
     pool: PoolSize | None = None
     traced: tuple[HitRates, HitCurve, TraceFacts] | None = None
+    drawn: Path | None = None
+    engine_cards = given_cards or next((f.cards for f in asked if f.cards), 1)
     placing = {
         "cards": engine_cards * dp, "nodes": nodes, "series": series.value, "evict_high": evict_high, "evict_low": evict_low,
     }  # fmt: skip
-    if requests is not None or trace is not None:
+    if failure is None and (requests is not None or trace is not None):
         if figure is None or figure.bytes_per_token is None:
             raise UsageError(
                 "bytes per token are not known",
                 hint="add --log, --config, --bytes-per-token or --gb-per-1k",
             )
         per_token = figure.bytes_per_token
-        if requests is not None:
-            pool = _demanded(
-                requests, input_tokens or 0, output_tokens or 0, per_token, block_tokens, placing, answer
-            )
-        elif trace is not None:
-            traced = _traced(
-                trace, form, tokenizer, concurrent, sample, block_tokens, per_token, plot, answer
-            )
-            pool = _sized_by_trace(traced, per_token, share, placing, answer)
+        block_tokens = _block_tokens(block_size, asked, answer)
+        try:
+            if requests is not None:
+                pool = _demanded(
+                    requests, input_tokens or 0, output_tokens or 0, per_token, block_tokens, placing, answer
+                )
+            elif trace is not None:
+                traced = _traced(trace, form, tokenizer, concurrent, sample, block_tokens, per_token, answer)
+                try:
+                    pool = _sized_by_trace(traced, per_token, share, placing, answer)
+                finally:
+                    drawn = _draw(traced[0], trace, plot)
+        except KvtierError as error:
+            failure = error
+    if failure is not None and "pool_bytes" not in answer and not traced and asked[-1].source == "given":
+        raise failure  # nothing was computed
     if as_json:
-        print_json(answer)
+        print_json(answer if failure is None else {**answer, "error": failure.as_dict()})
+        if failure is not None:
+            raise typer.Exit(failure.exit_code)
         return
-    show(asked, figure, pool, traced, answer, plot)
+    show(asked, figure, pool, traced, answer, drawn)
+    if failure is not None:
+        raise failure
+
+
+def _block_tokens(given: int | None, asked: list[TokenFigure], answer: dict[str, Any]) -> int:
+    logged = next((figure.block_tokens for figure in asked if figure.block_tokens), None)
+    if logged and given is None:
+        answer["notes"].append(f"the engine's block size is {logged:,}, as the log says")
+    elif logged and given != logged:
+        answer["disagreements"].append(
+            f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
+        )
+    return given or logged or 128
+
+
+def _draw(rates: HitRates, trace: Path, plot: Path | None) -> Path | None:
+    if plot is not None:
+        from kvtierd.workload.sizing.plot import plot as draw
+
+        draw(rates, plot, title=f"{trace.name}: {rates.requests:,} requests")
+    return plot
 
 
 def _check_use(
@@ -197,6 +260,7 @@ def _check_use(
 
 def _figures(
     log: Path | None,
+    engine: str | None,
     config: Path | None,
     metrics: str | None,
     bytes_per_token: float | None,
@@ -207,7 +271,7 @@ def _figures(
     dp: int,
     dtype: str | None,
     block_size: int | None,
-) -> list[TokenFigure]:
+) -> Iterator[TokenFigure]:
     """Bytes per token according to each given source."""
     from kvtierd.workload.sizing.ask import read_config_figure, read_log_figure, read_metrics_figure
     from kvtierd.workload.sizing.figures import TokenFigure
@@ -215,7 +279,6 @@ def _figures(
 
     if bytes_per_token is not None and gb_per_1k is not None:
         raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
-    found: list[TokenFigure] = []
     given = (
         bytes_per_token
         if bytes_per_token is not None
@@ -224,28 +287,29 @@ def _figures(
         else gb_per_1k * GB / 1000
     )
     if given is not None:
-        found.append(TokenFigure("given", given, given, details="as given"))
+        yield TokenFigure("given", given, given, details="as given")
     if log is not None or metrics is not None:
         from kvtierd.plugins import load_plugins
 
-        if cards is None and tp * pp == 1 and log is not None:
-            raise UsageError(
-                "on how many cards the engine of the log runs is not known",
-                hint="add --cards N (the log's memory is that of one card), or --tp N",
-            )
         drivers = load_plugins().drivers
         if log is not None:
-            found.append(read_log_figure(log, drivers, cards=cards or tp * pp, block_tokens=block_size))
+            alone = given is None and config is None and metrics is None
+            logged = read_log_figure(
+                log, drivers, cards=cards, block_tokens=block_size, engine=engine, need_bytes=alone
+            )
+            yield logged
+            cards = logged.cards or cards
+            if cards and logged.stages and tp * pp == 1:
+                tp, pp = max(1, cards // logged.stages), logged.stages
         if metrics is not None:
-            found.append(read_metrics_figure(metrics, drivers, cards=cards or tp * pp, replicas=dp))
+            yield read_metrics_figure(metrics, drivers, cards=cards or 1, replicas=dp)
     if config is not None:
-        found.append(read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype))
-    if not found:
+        yield read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype)
+    if (given, log, metrics, config) == (None, None, None, None):
         raise UsageError(
             "nothing to size by",
             hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
         )
-    return found
 
 
 def _best(asked: list[TokenFigure], answer: dict[str, Any]) -> TokenFigure | None:
@@ -272,6 +336,8 @@ def _best(asked: list[TokenFigure], answer: dict[str, Any]) -> TokenFigure | Non
 
     answer.update(shown(best))
     answer["sources"] = [{**shown(f), "bytes_on_cards": number(f.bytes_on_cards)} for f in asked]
+    answer["engines"] = [{"name": name, **shown(own)} for f in asked for name, own in f.engines]
+    answer["conditions"] = [condition for f in asked for condition in f.conditions]
     answer["disagreements"] = disagreements(asked)
     answer["notes"] = list(dict.fromkeys(n for f in [*asked, best] for n in f.notes))
     return best if best.bytes_per_token is not None else None
@@ -292,6 +358,7 @@ def _demanded(
         requests=requests, input_tokens=input_tokens, output_tokens=output_tokens, bytes_per_token=per_token
     )
     tokens = requests * (input_tokens + output_tokens)
+    answer |= {"demand_tokens": tokens, "pool_bytes": wanted}
     pool = size_pool(
         wanted,
         **placing,
@@ -300,7 +367,6 @@ def _demanded(
             f"{tokens:,} tokens x {per_token:,.0f} bytes = {wanted / GB:,.2f} GB of KV cache, below evict_high"
         ],
     )
-    answer["demand_tokens"] = tokens
     if input_tokens <= block_tokens:
         answer["notes"].append(
             f"prompts of {input_tokens:,} tokens cannot hit: they fill no block of {block_tokens} before their last token,"
@@ -318,7 +384,6 @@ def _traced(
     sample: float | None,
     block_tokens: int,
     per_token: float,
-    plot: Path | None,
     answer: dict[str, Any],
 ) -> tuple[HitRates, HitCurve, TraceFacts]:
     from kvtierd.workload.dataset.records import Skips
@@ -351,7 +416,7 @@ def _traced(
         notes.append(
             f"{rates.rate:.3%} of the blocks were sampled; hit rates are within {100 * rates.error:.1f} points (95 %)"
         )
-    notes += [f"left out or changed: {line}" for line in skips.lines()]
+    notes += [f"{LEFT_OUT}{line}" for line in skips.lines()]
     answer |= {
         "curve": [dataclasses.asdict(point) for point in rates.points],
         "knee": dataclasses.asdict(rates.knee),
@@ -368,10 +433,6 @@ def _traced(
         "error": rates.error,
         "skipped": skips.as_dict(),
     }
-    if plot is not None:
-        from kvtierd.workload.sizing.plot import plot as draw
-
-        draw(rates, plot, title=f"{path.name}: {rates.requests:,} requests")
     return rates, curve, facts
 
 
@@ -388,10 +449,15 @@ def _sized_by_trace(
 
     rates, curve, facts = traced
     if not rates.max_hit_rate:
-        answer["notes"].append("no block comes twice: no pool of any size would have a hit")
+        answer["notes"].append(
+            f"no block comes twice in the {rates.requests:,} requests that were read; what was left out may have hits"
+            if answer["skipped"]
+            else "no block comes twice: no pool of any size would have a hit"
+        )
         return None
     block_bytes = facts.block_tokens * per_token
     wanted = size_for(curve, share) * block_bytes
+    answer["pool_bytes"] = round(wanted)
     pool = size_pool(
         round(wanted),
         **placing,

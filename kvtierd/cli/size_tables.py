@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from kvtierd.workload.sizing.trace import TraceFacts
 
 GB = 1000**3
+LEFT_OUT = "left out or changed: "
 _SHOWN_SHARES = (0.25, 0.5, 0.75, 0.9, 0.95, 1.0)
 
 
@@ -32,6 +33,9 @@ def show(
 
     console = Console()
     console.print(_sources(asked))
+    left_out = [note for note in answer["notes"] if note.startswith(LEFT_OUT)]
+    for line in answer["conditions"]:
+        console.print(styled(("CONDITION", "bold yellow"), f"  {line}"))
     for line in answer["disagreements"]:
         console.print(styled(("THEY DISAGREE", "bold yellow"), f"  {line}"))
     if figure is not None and len(asked) > 1:
@@ -39,15 +43,22 @@ def show(
     if traced is not None:
         console.print()
         console.print(_trace_line(traced))
-        console.print(_curve(traced, figure))
+        for line in left_out:
+            console.print(styled((line, "yellow")))
+        if traced[0].max_hit_rate:
+            console.print(_curve(traced, figure))
     if pool is not None:
         console.print()
         console.print(_pool(pool, answer))
         console.print()
         console.print("settings (kvtierctl plan checks them against this host):")
         print_text(*pool.settings.splitlines())
+    elif "pool_bytes" in answer:
+        console.print()
+        console.print(f"pool must hold  {answer['pool_bytes'] / GB:,.2f} GB of KV cache")
     for note in answer["notes"]:
-        console.print(f"note  {note}")
+        if note not in left_out and note not in answer["conditions"]:
+            console.print(f"note  {note}")
     if plot is not None:
         console.print(f"drawn: {plot}")
 
@@ -55,18 +66,19 @@ def show(
 def _sources(asked: list[TokenFigure]) -> Any:
     from rich import box
     from rich.table import Table
+    from rich.text import Text
 
     from kvtierd.workload.sizing.figures import per_1k
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
-    table.add_column("SOURCE")
+    table.add_column("SOURCE", overflow="fold")
     table.add_column("BYTES/TOKEN", justify="right")
     table.add_column("PER 1,000 TOKENS")
     table.add_column("FROM", overflow="fold")
-    for figure in asked:
+    for name, figure in (row for f in asked for row in f.engines or [(f.source, f)]):
         known = figure.bytes_per_token
         table.add_row(
-            figure.source,
+            Text(name),
             "unknown" if known is None else f"{known:,.0f}",
             "unknown" if known is None else per_1k(known),
             figure.details,

@@ -3,26 +3,41 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+import dataclasses
+import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
 from kvtierd.http_get import HttpError, http_get
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.workload.dataset.records import Skips, read_lines
+from kvtierd.text_files import TextFileError, errors_as, read_chunks, read_text
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config, parse_config
-from kvtierd.workload.sizing.from_engine import engine_log, figure_of_metrics
+from kvtierd.workload.sizing.from_engine import EngineLog, figure_of_metrics
+from kvtierd.workload.sizing.log_figure import unknown_cards
 
 _MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
 _MAX_METRICS_BYTES: Final = 32 * 1024 * 1024
 _SCRAPE_SECONDS: Final = 5.0
-_MAX_LINE_BYTES: Final = 64 * 1024
+_MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+_LOG_CODES: Final = {
+    "encoding": "dataset.encoding",
+    "damaged": "dataset.damaged",
+    "lfs-pointer": "dataset.lfs-pointer",
+    "missing-package": "workload.missing-package",
+}
 
 
 def read_log_figure(
-    path: Path, drivers: Mapping[str, EngineDriver], *, cards: int, block_tokens: int | None
+    path: Path,
+    drivers: Mapping[str, EngineDriver],
+    *,
+    cards: int | None,
+    block_tokens: int | None,
+    engine: str | None = None,
+    need_bytes: bool = True,
 ) -> TokenFigure:
     """From an engine's log, plain or compressed.
 
@@ -30,12 +45,25 @@ def read_log_figure(
         WorkloadError: as :meth:`EngineLog.figure`; ``dataset.unreadable``, ``dataset.encoding`` for a binary file,
             ``dataset.damaged``.
     """
+    if cards is None and not os.access(path, os.R_OK):
+        raise unknown_cards()
+    log, bad_lines = EngineLog(drivers), 0
+    first: TextFileError | None = None
 
-    def lines() -> Iterator[str]:
-        for _, line in read_lines(path, Skips()):
-            yield line[:_MAX_LINE_BYTES].decode("utf-8", "replace")
+    def skip(error: TextFileError) -> None:
+        nonlocal first, bad_lines
+        first, bad_lines = first or error, bad_lines + 1
 
-    return engine_log(lines(), drivers).figure(cards=cards, block_tokens=block_tokens)
+    with errors_as(WorkloadError, "dataset.unreadable", _LOG_CODES):
+        for _, chunk in read_chunks(path, max_line_bytes=_MAX_LINE_BYTES, on_bad_line=skip):
+            log.add(chunk.decode())
+    skipped = f"lines left out: {bad_lines:,}; {first.message}: {first.hint}" if first else ""
+    try:
+        figure = log.figure(cards=cards, block_tokens=block_tokens, engine=engine, need_bytes=need_bytes)
+    except WorkloadError as error:
+        why = "; ".join(filter(None, (error.why, skipped)))
+        raise WorkloadError(error.message, why=why, hint=error.hint, code=error.stable_code) from None
+    return dataclasses.replace(figure, notes=(*figure.notes, skipped)) if skipped else figure
 
 
 def read_config_figure(path: Path, *, spread: Parallelism, dtype: str | None) -> TokenFigure:
@@ -62,7 +90,8 @@ def read_metrics_figure(
     if "://" in where:
         text = asyncio.run(_scrape(where))
     else:
-        text = _content(Path(where), _MAX_METRICS_BYTES).decode("utf-8", "replace")
+        with errors_as(WorkloadError, "sizing.unreadable"):
+            text = read_text(Path(where), max_bytes=_MAX_METRICS_BYTES)
     return figure_of_metrics(text, drivers, cards=cards, replicas=replicas)
 
 

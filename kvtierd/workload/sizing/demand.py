@@ -25,6 +25,7 @@ from kvtierd.settings.policy import PolicySettings
 MAX_HIGH: Final = 99  # MemCache from 1.1 on refuses 100
 _TIGHT_LOW: Final = 90
 _MAX_HOLDERS: Final = 16
+_MAX_SUGGESTED_NODES: Final = 64
 _MAX_BYTES: Final = 1 << 60
 
 
@@ -126,9 +127,7 @@ def size_pool(
         refusal = remarks.refusals[0]
         raise WorkloadError(
             f"no such pool can be planned: {refusal.message}",
-            hint="spread it over more cards (--cards) or hosts (--nodes)"
-            if plan.placement == "engine"
-            else "spread it over more hosts (--nodes)",
+            hint=_spread_hint(kv_bytes, cards, nodes, series, high, low, on_cards=plan.placement == "engine"),
             code="sizing.pool",
         )
     if evict_high is None and evict_low is None and high < MAX_HIGH:
@@ -156,6 +155,16 @@ def size_pool(
         settings=_snippet(settings, why),
         notes=tuple(note for note in notes if note),
     )
+
+
+def _spread_hint(
+    kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int, *, on_cards: bool
+) -> str:
+    hint = f"spread it over more {'cards (--cards) or ' if on_cards else ''}hosts (--nodes)"
+    for more in range(nodes + 1, _MAX_SUGGESTED_NODES + 1):
+        if not _sized(kv_bytes, cards, more, series, high, low)[3].refusals:
+            return f"{hint}: it can be planned with --nodes {more}"
+    return hint
 
 
 def _thresholds(high: int | None, low: int | None) -> tuple[int, int]:

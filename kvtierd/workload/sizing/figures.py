@@ -25,6 +25,10 @@ class TokenFigure:
     ``kv_tokens`` and ``kv_bytes`` are the capacity of one engine's cache over all its cards. ``bytes_on_cards`` is
     the size of one token including its copies on other cards, ``bytes_per_token`` that of one copy. ``None`` is
     unknown: metrics may give only ``kv_tokens``.
+
+    ``conditions`` are those of the notes without which the figure misleads; ``conflicts`` are contradictions within the
+    source or with the options. A log also gives ``cards``, pipeline ``stages``, ``block_tokens`` and, if it has several,
+    the figures of all ``engines`` by name.
     """
 
     source: Source
@@ -34,6 +38,12 @@ class TokenFigure:
     kv_bytes: int | None = None
     details: str = ""
     notes: tuple[str, ...] = ()
+    conditions: tuple[str, ...] = ()
+    conflicts: tuple[str, ...] = ()
+    cards: int | None = None
+    stages: int | None = None
+    block_tokens: int | None = None
+    engines: tuple[tuple[str, TokenFigure], ...] = ()
 
     @property
     def gb_per_1k_tokens(self) -> float | None:
@@ -48,7 +58,7 @@ def per_1k(bytes_per_token: float) -> str:
 
 def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
     """Where two sources differ by more than 5 %: bytes that the cards hold per token, or capacity in tokens."""
-    messages: list[str] = []
+    messages = [conflict for figure in figures for conflict in figure.conflicts]
     for one, other in itertools.combinations(figures, 2):
         if _differ(one.bytes_on_cards, other.bytes_on_cards):
             assert one.bytes_on_cards is not None

@@ -1,244 +1,226 @@
-"""Computes bytes per token from an engine's log or metrics, as parsed by the engine drivers. No I/O.
-
-Every worker and data-parallel replica logs its own lines, and a log may span several starts. Lines are therefore
-grouped by process, only the last start counts, and an engine's figure is the minimum over its workers (as in vLLM).
-"""
+"""Computes bytes per token from an engine's log or metrics, as parsed by the engine drivers. No I/O."""
 
 from __future__ import annotations
 
+import collections
 import dataclasses
-import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvtierd.errors import WorkloadError
+from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
+from kvtierd.plan.engine_start import StartFacts
 from kvtierd.quantities import format_size
 from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure
+from kvtierd.workload.sizing.log_figure import NO_MEMORY_HINT, StartFigure
+from kvtierd.workload.sizing.log_lines import JOURNAL_BYTES, LineWriter, lines_with, plain_lines, writer_of
+from kvtierd.workload.sizing.log_starts import LoggedStart, StartLine, group_starts, join_hosts
 
-# Who wrote a line: "(Worker_DP1_TP0 pid=7)", "(VllmWorker rank=3 pid=7)"; SGLang's "[2026-07-01 15:19:55 DP0 TP3]".
-_VLLM_PROCESS: Final = re.compile(r"\((\w+(?: rank=\d+)?) pid=\s*\d+\)")
-_SGLANG_RANK: Final = re.compile(r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d((?: [A-Z]+\d+)+)\]")
-_REPLICA: Final = re.compile(r"DP(\d+)")
-_NO_MEMORY_HINT: Final = (
-    "npu-smi info shows what holds the card; end it, raise --gpu-memory-utilization, or use more cards"
-)
-
-
-@dataclasses.dataclass(slots=True)
-class _LoggedSizes:
-    """The values that one process logged since its last start. ``pools`` are (bytes, tokens)."""
-
-    memory_bytes: int | None = None
-    pools: list[tuple[int, int]] = dataclasses.field(default_factory=list)
-    tokens: int | None = None
-    by_concurrency: int | None = None
-    blocks: int | None = None
-
-    @property
-    def has_memory(self) -> bool:
-        return self.memory_bytes is not None or bool(self.pools)
-
-    @property
-    def has_capacity(self) -> bool:
-        return self.tokens is not None or self.by_concurrency is not None or self.blocks is not None
+MAX_START_LINES: Final = 20_000
+_MAX_LISTED: Final = 16
+_NO_SIZES: Final = EngineObservation()
+_NO_FACTS: Final = StartFacts()
 
 
 class EngineLog:
-    """Collects KV cache sizes from a log, line by line.
+    """Collects the start-up lines of the engines in a log.
 
     Args:
-        drivers: Those whose ``read_line`` may know the lines. One that raises is not asked again.
+        drivers: Those that may know the lines. One that raises is not asked again. Unless all have ``start_markers``,
+            every line is parsed.
     """
 
     def __init__(self, drivers: Mapping[str, EngineDriver]) -> None:
         self._drivers = dict(drivers)
-        self._engines: dict[str, dict[str, _LoggedSizes]] = {}
-        self.starts = 1
+        self._markers = {JOURNAL_BYTES}.union(*(getattr(d, "start_markers", ()) for d in drivers.values()))
+        self._reads_all = not all(hasattr(driver, "start_markers") for driver in drivers.values())
+        self._kept: collections.deque[StartLine] = collections.deque(maxlen=MAX_START_LINES)
+        self._found = 0
         self.lines = 0
 
-    def add(self, line: str) -> None:
-        """One line, or several that a progress bar's carriage returns have joined."""
-        self.lines += 1
-        for part in line.split("\r"):
-            observed = self._read(part)
-            if observed is not None:
-                self._take(part, observed)
+    def add(self, text: str) -> None:
+        """One or more whole lines."""
+        text = text.replace("\xa0", " ")
+        if "\r" in text:  # JSON records with old line ends; other carriage returns keep their line's prefix
+            text = text.replace("}\r{", "}\n{")
+        self.lines += text.count("\n") + (not text.endswith("\n"))
+        for line in text.split("\n") if self._reads_all else lines_with(text, self._markers):
+            for plain in plain_lines(line):
+                self._read(plain)
 
-    def _read(self, line: str) -> EngineObservation | None:
+    def _read(self, text: str) -> None:
         for name, driver in list(self._drivers.items()):
             try:
-                observed = driver.read_line(line)
+                if hasattr(driver, "start_markers") and not any(m in text for m in driver.start_markers):
+                    continue
+                sizes = driver.read_line(text)
+                facts = driver.read_start(text) if hasattr(driver, "read_start") else None
             except Exception:  # noqa: BLE001 - plugin code: anything may come out of it
                 del self._drivers[name]
                 continue
-            if observed is not None and (
-                observed.kv_memory_bytes is not None
-                or observed.kv_tokens is not None
-                or observed.kv_tokens_by_concurrency is not None
-                or observed.kv_blocks is not None
-            ):
-                return observed
-        return None
+            if sizes is None and facts is None:
+                continue
+            line = StartLine(self._found, LineWriter(), sizes or _NO_SIZES, facts or _NO_FACTS)
+            if facts or line.has_memory or line.has_capacity:
+                self._kept.append(dataclasses.replace(line, writer=writer_of(text)))
+                self._found += 1
+                return
 
-    def _take(self, line: str, observed: EngineObservation) -> None:
-        writer = _VLLM_PROCESS.search(line) or _SGLANG_RANK.search(line)
-        name = writer[1].strip() if writer else ""
-        replica = _REPLICA.search(name)
-        engine = self._engines.setdefault(replica[1] if replica else "", {})
-        process = engine.setdefault(name, _LoggedSizes())
-        if observed.kv_memory_bytes is not None:
-            # Memory again after the capacity is known: the engine was started again.
-            others = any(p.has_capacity and not p.has_memory for p in engine.values())
-            if process.has_memory and (process.has_capacity or others):
-                engine.clear()
-                process = engine.setdefault(name, _LoggedSizes())
-                self.starts += 1
-            if observed.kv_pool_tokens is not None:
-                process.pools.append((observed.kv_memory_bytes, observed.kv_pool_tokens))
-            else:
-                process.memory_bytes = observed.kv_memory_bytes
-        if observed.kv_tokens is not None:
-            process.tokens = _least(process.tokens, observed.kv_tokens)
-        if observed.kv_tokens_by_concurrency is not None:
-            process.by_concurrency = _least(process.by_concurrency, observed.kv_tokens_by_concurrency)
-        if observed.kv_blocks is not None:
-            process.blocks = _least(process.blocks, observed.kv_blocks)
-
-    def figure(self, *, cards: int, block_tokens: int | None = None) -> TokenFigure:
-        """The figure of the last start.
+    def figure(
+        self,
+        *,
+        cards: int | None,
+        block_tokens: int | None = None,
+        engine: str | None = None,
+        need_bytes: bool = True,
+    ) -> TokenFigure:
+        """The figure of the last start; of several engines, the largest.
 
         Args:
-            cards: Cards of one engine (tensor times pipeline parallel; not data parallel).
+            cards: Cards of one engine (tensor times pipeline parallel), for a log that does not state them.
             block_tokens: The engine's block size, for a log that counts blocks.
+            engine: The prefix, a part of it, or a pid of the engine to read.
+            need_bytes: Whether a log without a memory size is an error.
 
         Raises:
             WorkloadError: ``sizing.log-no-lines``, ``sizing.log-no-memory``, ``sizing.log-no-room``, ``sizing.no-memory``,
                 ``sizing.log-blocks``.
+            UsageError: The cards are not known, or there is no such engine.
         """
-        found = [self._one(engine, cards, block_tokens) for engine in self._filled()]
-        figures = [figure for figure in found if figure is not None]
-        if not figures:
-            raise self._no_figure_error()
-        least = min(figures, key=lambda figure: figure.kv_tokens or 0)
-        notes = list(least.notes)
-        if len(figures) > 1:
-            notes.append(
-                f"the log has {len(figures)} data-parallel engines: the one with the least room counts, and --cards is"
-                " the cards of one of them"
-            )
-        if self.starts > 1:
-            notes.append(f"the log has {self.starts} starts: the last one counts")
-        return dataclasses.replace(least, notes=tuple(notes))
-
-    def _filled(self) -> list[dict[str, _LoggedSizes]]:
-        """The processes by replica. Lines without a replica number apply to every replica that lacks such a line."""
-        unnamed = self._engines.get("", {})
-        named = [engine for key, engine in self._engines.items() if key]
-        if not named:
-            return [unnamed]
-        filled = []
-        for engine in named:
-            more = {
-                name: process
-                for name, process in unnamed.items()
-                if (process.has_memory and not any(p.has_memory for p in engine.values()))
-                or (process.has_capacity and not any(p.has_capacity for p in engine.values()))
-            }
-            filled.append({**more, **engine})
-        return filled
-
-    def _one(
-        self, engine: dict[str, _LoggedSizes], cards: int, block_tokens: int | None
-    ) -> TokenFigure | None:
-        processes = engine.values()
-        memory = [p.memory_bytes for p in processes if p.memory_bytes is not None]
-        pools = [p.pools for p in processes if p.pools]
-        if any(size <= 0 for size in memory):
-            raise WorkloadError(
-                f"the log says that no memory is left for the KV cache ({format_bytes(min(memory))})",
-                why="another process holds the card, or the share of memory for the engine is too small",
-                hint=_NO_MEMORY_HINT,
-                code="sizing.no-memory",
-            )
-        tokens = min((p.tokens for p in processes if p.tokens is not None), default=None)
-        by_concurrency = min(
-            (p.by_concurrency for p in processes if p.by_concurrency is not None), default=None
-        )
-        blocks = min((p.blocks for p in processes if p.blocks is not None), default=None)
-        notes: list[str] = []
-        if tokens is None and by_concurrency is None and blocks is not None:
-            if block_tokens is None:
-                raise WorkloadError(
-                    f"the log counts the KV cache in blocks ({blocks:,}), and not how many tokens a block has",
-                    hint="name the engine's block size: --block-size 128 on Ascend, 16 in old vLLM",
-                    code="sizing.log-blocks",
-                )
-            tokens = blocks * block_tokens
-            notes.append(f"{blocks:,} blocks of {block_tokens} tokens")
-        capacity = tokens if tokens is not None else by_concurrency
-        if tokens and by_concurrency and abs(by_concurrency - tokens) > DISAGREEMENT * tokens:
-            notes.append(
-                f"a hybrid model: the log says {tokens:,} tokens, but {by_concurrency:,} by its maximum concurrency, which"
-                " counts"
-            )
-            capacity = by_concurrency
-        if capacity is not None and capacity <= 0:
-            raise WorkloadError(
-                "the log says that the KV cache has room for 0 tokens",
-                hint=_NO_MEMORY_HINT,
-                code="sizing.no-memory",
-            )
-        if capacity is None or not (memory or pools):
-            return None
-        if pools:
-            per_card = min(pools, key=lambda several: sum(size for size, _ in several))
-            if any(size <= 0 or held <= 0 for size, held in per_card):
-                raise WorkloadError(
-                    "the log names a KV pool without room", hint=_NO_MEMORY_HINT, code="sizing.no-memory"
-                )
-            card_bytes = sum(size for size, _ in per_card)
-            on_cards = cards * sum(size / held for size, held in per_card)
-            if len(per_card) > 1:
+        figures: list[tuple[str, TokenFigure]] = []
+        failures: list[tuple[str, WorkloadError]] = []
+        notes = []
+        if self._found > len(self._kept):
+            notes.append(f"only the last {len(self._kept):,} of {self._found:,} start-up lines were read")
+        for source, starts in self._sources(engine).items():
+            current, remark = _current(starts)
+            if remark:
+                notes.append(f"{source or 'the log'} has {remark}")
+            for start in current:
+                name = source if source and len(current) == 1 else _name(source, start, starts)
+                try:
+                    figures.append((name, _of_start(start, cards, block_tokens, need_bytes=need_bytes)))
+                except WorkloadError as error:
+                    failures.append((name, error))
+            if len(current) > 1 and any(start.guessed for start in current):
                 notes.append(
-                    f"{len(per_card)} pools on each card ({', '.join(f'{held:,} tokens' for _, held in per_card)}): a token"
-                    " counts in each of them"
+                    "engines started at the same time, and workers were matched to them by the nearest pid;"
+                    " the log of one engine alone is more reliable"
                 )
-        else:
-            card_bytes = min(memory)
-            on_cards = cards * card_bytes / capacity
-        return TokenFigure(
-            source="log",
-            bytes_per_token=on_cards,
-            bytes_on_cards=on_cards,
-            kv_tokens=capacity,
-            kv_bytes=card_bytes * cards,
-            details=f"{cards} x {format_size(card_bytes)} / {capacity:,} tokens",
-            notes=tuple(notes),
-        )
+        if not figures:
+            name, first = failures[0]
+            if len(failures) == 1:
+                raise first
+            raise WorkloadError(
+                f"{name}: {first.message}",
+                why=f"no engine's lines are complete: {', '.join(name for name, _ in failures[:_MAX_LISTED])}",
+                hint=first.hint,
+                code=first.stable_code,
+            )
+        notes += [f"{name} is left out: {error.message}" for name, error in failures]
+        best = _largest(figures)
+        return dataclasses.replace(best, notes=(*best.notes, *notes))
 
-    def _no_figure_error(self) -> WorkloadError:
-        processes = [p for engine in self._engines.values() for p in engine.values()]
-        if any(p.has_capacity for p in processes):
-            return WorkloadError(
-                "the log says how many tokens the KV cache holds, but not how much memory it has",
-                hint='look for "Available KV cache memory" or "Available memory" (vLLM), "KV Cache is allocated" (SGLang):'
-                " logged at level INFO; or use --config",
-                code="sizing.log-no-memory",
+    def _sources(self, engine: str | None) -> dict[str, list[LoggedStart]]:
+        lines: dict[str, list[StartLine]] = {}
+        for line in self._kept:
+            lines.setdefault(line.writer.source, []).append(line)
+        sources = {source: starts for source, own in lines.items() if (starts := group_starts(own))}
+        if not sources:
+            raise WorkloadError(
+                f"none of the log's {self.lines:,} lines says how large the KV cache is",
+                why="it is no log of an engine's start that is known, or only a later part of one",
+                hint="give the engine's output from its start (level INFO); kvtierctl logs ENGINE shows it; or use --config",
+                code="sizing.log-no-lines",
             )
-        if processes:
-            return WorkloadError(
-                "the log says how much memory the KV cache has, but not how many tokens it holds",
-                why="the engine has not come so far, or the log is cut off",
-                hint='look for "KV cache size: ... tokens" (vLLM), "max_total_num_tokens=" (SGLang); or use --config',
-                code="sizing.log-no-room",
+        join_hosts(sources)
+        if engine is None:
+            return sources
+        if engine in sources:
+            return {engine: sources[engine]}
+        chosen = {
+            source: own
+            for source, starts in sources.items()
+            if (own := [s for s in starts if engine == _name(source, s, starts) or engine in map(str, s.ids)])
+        } or {source: starts for source, starts in sources.items() if engine in source}
+        if not chosen:
+            names = [
+                _name(source, s, starts) for source, starts in sources.items() for s in starts[-_MAX_LISTED:]
+            ]
+            raise UsageError(
+                f"the log has no engine {engine!r}",
+                hint=f"give --engine one of: {', '.join(dict.fromkeys(names[-_MAX_LISTED:]))}",
             )
-        return WorkloadError(
-            f"none of the log's {self.lines:,} lines says how large the KV cache is",
-            why="it is no log of an engine's start that is known, or only a later part of one",
-            hint="give the engine's output from its start (level INFO); kvtierctl logs ENGINE shows it; or use --config",
-            code="sizing.log-no-lines",
+        return chosen
+
+
+def _name(source: str, start: LoggedStart, starts: list[LoggedStart]) -> str:
+    """The source, and a pid that the other recent starts do not have."""
+    pids = start.ids.difference(*(s.ids for s in starts[-_MAX_LISTED:] if s is not start)) or start.ids
+    return f"{source} pid {min(pids)}".strip() if pids else source or "unnamed"
+
+
+def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
+    """The last start that came to an end, with those that overlap it; and a remark on the others."""
+    ended = [
+        start
+        for start in starts
+        if start.with_capacity or any(line.has_memory and line.sizes.fatal for line in start.lines)
+    ] or starts
+    current = [
+        start
+        for start in ended
+        if any(
+            line.order >= ended[-1].lines[0].order
+            for line in start.lines
+            if line.has_memory or line.has_capacity
         )
+    ]
+    if len(current) == len(starts):
+        return current, ""
+    remark = f"{len(starts)} starts: the last {'one' if ended[-1] is starts[-1] else 'complete one'} counts"
+    others = [str(min(pids)) for s in ended if s not in current and (pids := s.pids - ended[-1].pids)]
+    if others:
+        remark += f"; --engine PID chooses another ({', '.join(dict.fromkeys(others[-_MAX_LISTED:]))})"
+    return current, remark
+
+
+def _of_start(
+    start: LoggedStart, cards: int | None, block_tokens: int | None, *, need_bytes: bool
+) -> TokenFigure:
+    replicas = start.replicas()
+    with_capacity = [lines for lines in replicas if any(line.has_capacity for line in lines)]
+    figures = [StartFigure(lines).compute(cards, block_tokens) for lines in with_capacity or replicas]
+    least = min(figures, key=lambda figure: (figure.bytes_per_token is None, figure.kv_tokens or 0))
+    if least.bytes_per_token is None and need_bytes:
+        raise WorkloadError(
+            "the log says how many tokens the KV cache holds, but not how much memory it has",
+            why="older versions of vLLM do not log it, or the workers' lines are missing",
+            hint='add --config MODEL_DIR; or look for "Available KV cache memory" or "Available memory" (vLLM),'
+            ' "KV Cache is allocated" (SGLang), logged at level INFO',
+            code="sizing.log-no-memory",
+        )
+    if len(replicas) == 1:
+        return least
+    note = (
+        f"the log has {len(replicas)} data-parallel engines: the one with the least room counts, and --cards is"
+        " the cards of one of them"
+    )
+    return dataclasses.replace(least, notes=(*least.notes, note))
+
+
+def _largest(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
+    name, best = max(figures, key=lambda item: round(item[1].bytes_per_token or 0))
+    if len(figures) == 1:
+        return best
+    remark = f"the log has {len(figures)} engines"
+    choice = f"{name} counts; --engine NAME chooses another"
+    best = dataclasses.replace(best, engines=tuple(figures))
+    sizes = [figure.bytes_per_token for _, figure in figures if figure.bytes_per_token]
+    if sizes and max(sizes) > (1 + DISAGREEMENT) * min(sizes):
+        conflict = f"{remark} with {min(sizes):,.0f} to {max(sizes):,.0f} bytes per token: {choice}"
+        return dataclasses.replace(best, conflicts=(*best.conflicts, conflict))
+    return dataclasses.replace(best, notes=(*best.notes, f"{remark}: {choice}"))
 
 
 def figure_of_metrics(
@@ -272,7 +254,7 @@ def figure_of_metrics(
         if memory is not None and memory <= 0:
             raise WorkloadError(
                 "the engine's metrics say that its KV cache has no memory",
-                hint=_NO_MEMORY_HINT,
+                hint=NO_MEMORY_HINT,
                 code="sizing.no-memory",
             )
         on_cards = None if memory is None else memory * cards / tokens
@@ -299,17 +281,8 @@ def figure_of_metrics(
     )
 
 
-def format_bytes(size: int) -> str:
-    """A size that may be negative."""
-    return f"-{format_size(-size)}" if size < 0 else format_size(size)
-
-
 def engine_log(lines: Iterable[str], drivers: Mapping[str, EngineDriver]) -> EngineLog:
     log = EngineLog(drivers)
     for line in lines:
         log.add(line)
     return log
-
-
-def _least(one: int | None, other: int) -> int:
-    return other if one is None else min(one, other)

@@ -129,6 +129,8 @@ class RefengineDriver:
             progress=_count(sums, _GENERATED),
         )
 
+    start_markers = ()  # it logs no cache sizes
+
     def read_line(self, line: str) -> EngineObservation | None:
         """Parses the vLLM-style hit-rate line and fatal error messages."""
         if FATAL_PREFIX in line:

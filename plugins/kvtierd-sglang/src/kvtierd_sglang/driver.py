@@ -22,6 +22,7 @@ from kvtierd.plan.engine import (
     Tier,
     TierTokens,
 )
+from kvtierd.plan.engine_start import StartFacts
 from kvtierd.plan.environment import is_hash_seed
 from kvtierd.plan.model import (
     FileSpec,
@@ -32,7 +33,7 @@ from kvtierd.plan.model import (
     RestartPolicy,
     StopPolicy,
 )
-from kvtierd_sglang import http_api, lines, metrics
+from kvtierd_sglang import http_api, lines, metrics, start_lines
 from kvtierd_sglang.flags import Options, arguments_of, read_options
 from kvtierd_sglang.sizing import ranks_of, size_l2, version_of
 from kvtierd_sglang.storage import (
@@ -398,6 +399,11 @@ class SglangDriver:
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return metrics.observe(metrics_text)
+
+    start_markers = start_lines.MARKERS
+
+    def read_start(self, line: str) -> StartFacts | None:
+        return start_lines.read_start(line)
 
     def read_line(self, line: str) -> EngineObservation | None:
         return lines.read_line(line)

@@ -38,10 +38,12 @@ _BLOCKS: Final = re.compile(rf"# (?!CPU )\w+ blocks: {_COUNT}(?=,|\s*$)")
 _MEMORY_BYTES: Final = re.compile(r"Available memory: (-?\d+),(?: total memory: \d|\s*$)")
 _MEMORY: Final = (
     re.compile(rf"Available KV cache memory: {_DECIMAL} ?{_UNIT}"),
-    re.compile(rf"reserved {_DECIMAL} ?{_UNIT} for KV Cache as specified"),
+    re.compile(rf"reserved {_DECIMAL} ?{_UNIT} (?:memory )?for KV Cache as specified"),
+    re.compile(rf"reserved for KV Cache is {_DECIMAL} ?{_UNIT}"),
+    re.compile(rf" kv_cache_size={_DECIMAL} ?{_UNIT}"),
     re.compile(rf"enlarge total available memory to {_DECIMAL} ?{_UNIT}"),
 )
-_MEMORY_CPU: Final = re.compile(rf"Explicitly set \({_DECIMAL}/{_DECIMAL}\) {_UNIT} for KV cache")
+_MEMORY_CPU: Final = re.compile(rf"(?:Explicitly|Auto) set \({_DECIMAL}/{_DECIMAL}\) {_UNIT} for KV cache")
 _ENGINE: Final = re.compile(r"Engine (\d{1,6}): ")
 _AGGREGATED: Final = re.compile(r"\b\d{1,6} Engines Aggregated: ()")
 # Each starts with a literal, which is fast to search. A patched build adds a hyphen after some labels.
@@ -120,6 +122,7 @@ def may_match(line: str) -> bool:
         or "Error: " in line
         or "oncurrency for " in line
         or "vailable memory" in line
+        or "kv_cache_size=" in line
         or "Failed to get " in line
     )
 

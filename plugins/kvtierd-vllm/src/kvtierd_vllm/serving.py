@@ -15,8 +15,9 @@ from kvtierd.plan.engine import (
     Tier,
     TierTokens,
 )
+from kvtierd.plan.engine_start import StartFacts
 from kvtierd.plan.model import HttpProbe, Readiness, RestartPolicy, StopPolicy
-from kvtierd_vllm import lines
+from kvtierd_vllm import lines, start_lines
 from kvtierd_vllm.arguments import by_name, count_of
 from kvtierd_vllm.metrics import read_metrics
 
@@ -58,6 +59,11 @@ class VllmServer:
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return read_metrics(metrics_text)
+
+    start_markers = start_lines.MARKERS
+
+    def read_start(self, line: str) -> StartFacts | None:
+        return start_lines.read_start(line)
 
     def read_line(self, line: str) -> EngineObservation | None:
         """One line of the log. ``failed_loads`` is how many this line reports, not a total.
@@ -149,7 +155,7 @@ def read_text(text: str) -> EngineObservation | None:
     size = memory_bytes = record = failed = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
         size = lines.kv_size(text)
-    if "vailable " in text or "for KV " in text:
+    if "vailable " in text or "for KV " in text or "kv_cache_size=" in text:
         memory_bytes = lines.kv_memory_bytes(text)
     if "cache hit rate" in text or "KV cache usage: " in text:
         record = lines.stats(text)

@@ -1,0 +1,37 @@
+"""What a driver's optional ``read_start`` tells ``kvtierctl size`` about an engine's start."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Literal
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class StartFacts:
+    """The configuration that one log line states. ``None`` is unknown; later lines override earlier ones.
+
+    Attributes:
+        begins: The line is logged once per start, by the server or by each of its data-parallel engines.
+        cards: Cards of one data-parallel engine.
+        stages: Pipeline stages.
+        replicas: Data-parallel engines.
+        block_tokens: The unit of prefix cache hits.
+        max_request_tokens: The longest request that the engine accepts.
+        used_memory_ratio: The share of the logged KV memory that the cache really takes.
+        hybrid: What shows that the cache of a request is not proportional to its tokens.
+        condition: Any other limit of "memory divided by tokens", as a sentence.
+    """
+
+    begins: Literal["server", "engine"] | None = None
+    cards: int | None = None
+    stages: int | None = None
+    replicas: int | None = None
+    block_tokens: int | None = None
+    max_request_tokens: int | None = None
+    used_memory_ratio: float | None = None
+    hybrid: str | None = None
+    condition: str | None = None
+
+    def updated(self, later: StartFacts) -> StartFacts:
+        known = {name: value for name in self.__slots__ if (value := getattr(later, name)) is not None}
+        return dataclasses.replace(self, **known)

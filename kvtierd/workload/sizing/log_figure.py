@@ -1,0 +1,216 @@
+"""Computes bytes per token from the lines of one start of one engine. No I/O.
+
+The engine's capacity is that of its smallest worker, as in vLLM.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+import statistics
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from kvtierd.errors import UsageError, WorkloadError
+from kvtierd.plan.engine_start import StartFacts
+from kvtierd.quantities import format_size
+from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure
+from kvtierd.workload.sizing.log_lines import LineWriter
+from kvtierd.workload.sizing.log_starts import RANK, StartLine
+
+NO_MEMORY_HINT: Final = (
+    "npu-smi info shows what holds the card; end it, raise --gpu-memory-utilization, or use more cards"
+)
+_STAGE: Final = re.compile(r"PP\d+")
+
+
+def unknown_cards() -> UsageError:
+    return UsageError(
+        "on how many cards the engine of the log runs is not known",
+        hint="add --cards N (the log's memory is that of one card), or --tp N",
+    )
+
+
+class StartFigure:
+    """The computation for one engine, with the remarks that its steps collect."""
+
+    def __init__(self, lines: Sequence[StartLine]) -> None:
+        self._lines = lines
+        self._facts = functools.reduce(StartFacts.updated, (line.facts for line in lines))
+        self._notes: list[str] = []
+        self._conflicts: list[str] = []
+        self._conditions = list(dict.fromkeys(line.facts.condition for line in lines if line.facts.condition))
+        self._memory: dict[LineWriter, list[int]] = {}
+        self._pools: dict[LineWriter, list[tuple[int, int]]] = {}  # bytes, tokens
+        for line in lines:
+            size, tokens = line.sizes.kv_memory_bytes, line.sizes.kv_pool_tokens
+            if size is not None and tokens is not None:
+                self._pools.setdefault(line.writer, []).append((size, tokens))
+            elif size is not None:
+                self._memory.setdefault(line.writer, []).append(size)
+
+    def compute(self, given_cards: int | None, given_block_tokens: int | None) -> TokenFigure:
+        """The figure; without bytes if the engine logs no memory."""
+        card_bytes = self._card_bytes()
+        capacity = self._capacity(given_block_tokens)
+        cards, on_cards = self._facts.cards, None
+        details = f"{capacity:,} tokens" if capacity else "no memory size"
+        if capacity and (card_bytes or self._pools):
+            cards = self._cards(given_cards)
+            card_bytes, per_token = self._of_pools() if self._pools else (card_bytes, card_bytes / capacity)
+            on_cards = cards * per_token
+            details = f"{cards} x {format_size(card_bytes)} / {details}"
+            self._add_conditions()
+        return TokenFigure(
+            source="log",
+            bytes_per_token=on_cards,
+            bytes_on_cards=on_cards,
+            kv_tokens=capacity,
+            kv_bytes=card_bytes * cards if on_cards and cards else None,
+            details=details,
+            notes=(*self._notes, *self._conditions),
+            conditions=tuple(self._conditions),
+            conflicts=tuple(self._conflicts),
+            cards=cards,
+            stages=self._facts.stages,
+            block_tokens=self._facts.block_tokens,
+        )
+
+    def _card_bytes(self) -> int:
+        """The KV memory of the smallest worker; 0 if none is logged."""
+        workers = max(self._facts.cards or 1, sum(line.sizes.kv_tokens is not None for line in self._lines))
+        found = []
+        for writer, sizes in self._memory.items():
+            last = sizes[-workers:] if writer.name in {"", "main"} else sizes[-1:]
+            found += last
+            if max(last) > 1.25 * min(last):
+                self._conditions.append(
+                    "lines without a process name differ widely in memory and were read as workers of one engine;"
+                    " if they are of several engines, give the log of one"
+                )
+        if found and min(found) <= 0:
+            raise WorkloadError(
+                "the log says that no memory is left for the KV cache"
+                f" ({'-' if min(found) else ''}{format_size(-min(found))})",
+                why="another process holds the card, or the share of memory for the engine is too small",
+                hint=NO_MEMORY_HINT,
+                code="sizing.no-memory",
+            )
+        ratio = self._facts.used_memory_ratio
+        if ratio:
+            self._notes.append(
+                f"the number of blocks was overridden: {ratio:.1%} of the logged memory counts"
+            )
+        return round(min(found, default=0) * (ratio or 1))
+
+    def _capacity(self, given_block_tokens: int | None) -> int | None:
+        tokens = _least(line.sizes.kv_tokens for line in self._lines)
+        by_concurrency = _least(line.sizes.kv_tokens_by_concurrency for line in self._lines)
+        blocks = _least(line.sizes.kv_blocks for line in self._lines)
+        if 0 in {tokens, blocks} or (tokens is None and by_concurrency == 0):
+            raise WorkloadError(
+                "the log says that the KV cache has room for 0 tokens",
+                hint=NO_MEMORY_HINT,
+                code="sizing.no-memory",
+            )
+        if tokens is None and blocks:
+            if by_concurrency:  # rounded to two decimals, but exact enough to show the block size
+                size = 2 ** max(0, round(math.log2(by_concurrency / blocks)))
+                if abs(size * blocks - by_concurrency) > DISAGREEMENT * by_concurrency:
+                    return by_concurrency
+                self._facts = self._facts.updated(StartFacts(block_tokens=size))
+            block_tokens = self._facts.block_tokens or given_block_tokens
+            if block_tokens is None and not self._memory:
+                return None
+            if block_tokens is None:
+                raise WorkloadError(
+                    f"the log counts the KV cache in blocks ({blocks:,}), and not how many tokens a block has",
+                    hint="name the engine's block size: --block-size 128 on Ascend, 16 in old vLLM",
+                    code="sizing.log-blocks",
+                )
+            self._notes.append(f"{blocks:,} blocks of {block_tokens} tokens")
+            return blocks * block_tokens
+        if tokens and by_concurrency and abs(by_concurrency - tokens) > DISAGREEMENT * tokens:
+            self._notes.append(
+                f"a hybrid model: the log says {tokens:,} tokens, but {by_concurrency:,} by its maximum concurrency, which"
+                " counts"
+            )
+            self._facts = StartFacts(hybrid="layers of several kinds").updated(self._facts)
+            return by_concurrency
+        if tokens is None and by_concurrency is None:
+            raise WorkloadError(
+                "the log says how much memory the KV cache has, but not how many tokens it holds",
+                why="the engine has not come so far, or the log is cut off",
+                hint='look for "KV cache size: ... tokens" (vLLM), "max_total_num_tokens=" (SGLang); or use --config',
+                code="sizing.log-no-room",
+            )
+        return tokens or by_concurrency
+
+    def _cards(self, given: int | None) -> int:
+        """The logged configuration is certain. Workers are a lower bound, since not all of them may log here."""
+        writers = [*self._memory, *self._pools]
+        ranks = len({writer.name for writer in writers if RANK.search(writer.name)})
+        stated = max(line.facts.cards or 0 for line in self._lines)
+        if not stated and given is None:
+            raise unknown_cards()
+        cards = max(ranks, stated or given or 1)
+        workers = ranks or len(writers)
+        if given is not None and cards != given:
+            self._conflicts.append(
+                f"the log's engine has {cards} card{'s' * (cards > 1)}, not {given} as given:"
+                f" bytes per token are for {cards}"
+            )
+        elif not stated and (workers > cards or 1 < ranks < cards):
+            self._conflicts.append(
+                f"the log shows {workers} workers, but bytes per token are for --cards {cards}; if these are all"
+                f" workers of one engine, write --cards {workers}"
+            )
+        return cards
+
+    def _of_pools(self) -> tuple[int, float]:
+        """Bytes, and bytes per token, of one card: the mean over the pipeline stages."""
+        stages: dict[str, list[tuple[int, int]]] = {}
+        for writer, pools in sorted(self._pools.items(), key=lambda item: sum(size for size, _ in item[1])):
+            stages.setdefault("".join(_STAGE.findall(writer.name)), pools)
+        if any(min(pool) <= 0 for pools in stages.values() for pool in pools):
+            raise WorkloadError(
+                "the log names a KV pool without room", hint=NO_MEMORY_HINT, code="sizing.no-memory"
+            )
+        first = next(iter(stages.values()))
+        if len(first) > 1:
+            self._conditions.append(
+                f"{len(first)} pools on each card ({', '.join(f'{held:,} tokens' for _, held in first)}): a token"
+                " counts in each of them, which is too much for requests longer than a sliding window"
+            )
+        return (
+            round(statistics.fmean(sum(size for size, _ in pools) for pools in stages.values())),
+            statistics.fmean(sum(size / held for size, held in pools) for pools in stages.values()),
+        )
+
+    def _add_conditions(self) -> None:
+        facts = self._facts
+        length = (
+            f"max-model-len {facts.max_request_tokens:,}"
+            if facts.max_request_tokens
+            else "this max-model-len"
+        )
+        if facts.hybrid:
+            self._conditions.append(
+                f"the figure holds for {length} only: this model ({facts.hybrid}) has a fixed cost for each request,"
+                " so shorter requests cost more per token"
+            )
+        elif facts.max_request_tokens:
+            self._notes.append(
+                f"measured at {length}; with sliding-window, recurrent or compressed layers it holds for that length only"
+            )
+        seen = {stage for writer in (*self._memory, *self._pools) for stage in _STAGE.findall(writer.name)}
+        stages = max(facts.stages or 1, len(seen))
+        if stages > 1 and (self._memory or len(seen) < stages):
+            self._conditions.append(
+                f"the figure holds if the {stages} pipeline stages have equally many layers; for uneven stages use --config"
+            )
+
+
+def _least(values: Iterable[int | None]) -> int | None:
+    return min((value for value in values if value is not None), default=None)

@@ -1,0 +1,118 @@
+"""Finds lines in a log, takes off what log collectors wrap around them, and tells who wrote them. No I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+MAX_LINE_CHARACTERS: Final = 64 * 1024
+JOURNAL_BYTES: Final = '"MESSAGE":['
+"""``journalctl -o json`` writes a coloured line as an array of bytes, in which no marker can be found."""
+
+# Also as rsyslog and "cat -v" spell the escape character, and as it is left after pasting.
+_COLOUR: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|(?:#033|\^\[|\\x1b|\ufffd)?\[\d[\d;]{0,12}m")
+# "(Worker_DP1_TP0 pid=7)", "(VllmWorker rank=3 pid=7)", "(RayWorkerWrapper pid=7, ip=10.0.0.2)"
+_PROCESS: Final = re.compile(r"\(([^()]{1,120}?) pid=\s*(\d{1,10})(?:, ip=([^()]{1,45}))?\)")
+# "[2026-07-01 15:19:55 DP0 TP3]", "[15:19:55 TP3]", "[TP3]"
+_SGLANG: Final = re.compile(r"\[(?:[\d-]{10} )?(?:[\d:]{8}[.,\d]{0,7}|(?=[DTP]P\d))((?: ?[A-Z_]+\d+)*)\]")
+# What follows is a client's text, which may quote the log of any engine.
+_REQUEST: Final = re.compile(
+    r"(?:Received request |Request \S+ details: |Generated response |(?:Receive|Finish): (?:rid|obj)=).*"
+)
+_LEVEL: Final = re.compile(r"\b(?:DEBUG|INFO|WARNING|ERROR) \d\d-\d\d ")
+_REPLICA: Final = re.compile(r"(?:DP|EngineCore_)(\d+)")
+_JOURNAL: Final = re.compile(r"(?:^|\s)(?:([A-Za-z][\w.-]*) )?([\w./@-]+)\[(\d{1,10})\]: ")
+_COMPOSE_OR_KUBECTL: Final = re.compile(r"\s*([A-Za-z][\w.@-]+) +\| |\[(pod/[^\] ]+)\] ", re.ASCII)
+_NOT_A_NAME: Final = re.compile(
+    r"(?:[A-Z][a-z]{2} +\d+ |[\d/-]{5,10}[T ])?\d\d:\d\d:\d\d[\d.,:+Z-]*|\bstd(?:out|err)\b(?: [FP] )?"
+    r"|\[rank\d+\]:?|(?:^|(?<=[:\s]))\d+(?:\.\d+)?[:\s]|\b(?:DEBUG|INFO|WARNING|ERROR)\b"
+)
+# stern's "pod container", grep's "file:", pdsh's "host:", "[name]"
+_OTHER_PREFIX: Final = re.compile(r"\[?([\w./@-]+(?: [\w./@-]+){0,2})(?:\]:?|:| +\|)? *")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LineWriter:
+    """Who wrote a line. ``source`` is the container, pod or unit; ``parents`` are the pids that passed the line on."""
+
+    source: str = ""
+    name: str = ""
+    replica: str = ""
+    pid: int | None = None
+    address: str = ""
+    parents: frozenset[int] = frozenset()
+
+
+def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
+    """The lines that contain a marker, in order. Many times faster than a test of each line."""
+    spans = set()
+    for marker in markers:
+        end = 0
+        while (at := text.find(marker, end)) >= 0:
+            end = text.find("\n", at) + 1 or len(text)
+            spans.add((text.rfind("\n", 0, at) + 1, end))
+    return (text[start:end] for start, end in sorted(spans))
+
+
+def plain_lines(line: str) -> Iterator[str]:
+    """The text of a line without JSON wrapping, colours and quoted requests, split at a progress bar's carriage returns."""
+    prefix, text = _unwrapped(line)
+    for part in re.split(r"[\r\n]+", text):
+        if part:
+            plain = _COLOUR.sub("", part[:MAX_LINE_CHARACTERS])
+            if own := _COMPOSE_OR_KUBECTL.match(plain):
+                prefix, plain = own[0], plain[own.end() :]
+            yield prefix + _REQUEST.sub("", plain)
+
+
+def _unwrapped(line: str) -> tuple[str, str]:
+    """A prefix and the message of a JSON record of Docker, journald or a JSON log formatter."""
+    if not line.startswith("{"):
+        return "", line
+    try:
+        record = json.loads(line, strict=False)
+        message = record.get("log") or record.get("MESSAGE") or record.get("message")
+        if isinstance(message, list):
+            message = bytes(message).decode("utf-8", "backslashreplace")
+    except (ValueError, TypeError, RecursionError):
+        return "", line
+    if not isinstance(message, str):
+        return "", line
+    names = ("CONTAINER_NAME", "container_name", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT", "SYSLOG_IDENTIFIER")
+    name = next((record[key] for key in names if key in record), None)
+    return f"{record.get('_HOSTNAME', '')} {name}[{record.get('_PID', 0)}]: " if name else "", message
+
+
+def writer_of(line: str) -> LineWriter:
+    head = line[:1024]
+    processes, rank = list(_PROCESS.finditer(head)), _SGLANG.search(head)
+    header = rank or _LEVEL.search(head)
+    begin = min((found.start() for found in (*processes, header) if found), default=None)
+    pids = [int(process[2]) for process in processes]
+    source = ""
+    if found := _COMPOSE_OR_KUBECTL.match(head):
+        source = found[1] or found[2]
+    elif found := _JOURNAL.search(head[:begin]):
+        inner = _COMPOSE_OR_KUBECTL.match(head, found.end())
+        source = " ".join(filter(None, (found[1], (inner and inner[1]) or found[2])))
+        pids.insert(0, int(found[3]))
+    elif (
+        header
+        and begin
+        and head[begin - 1] in " \t:]"
+        and (found := _OTHER_PREFIX.fullmatch(_NOT_A_NAME.sub("", head[:begin]).strip()))
+    ):
+        source = found[1]
+    names = [process[1] for process in processes] + ([rank[1].strip()] if rank and rank[1] else [])
+    replica = _REPLICA.search(" ".join(names))
+    return LineWriter(
+        source=source,
+        name=names[-1] if names else "",
+        replica=replica[1] if replica else "",
+        pid=pids[-1] if pids else None,
+        address=(processes[-1][3] or "") if processes else "",
+        parents=frozenset(pids) - frozenset(pids[-1:]),
+    )

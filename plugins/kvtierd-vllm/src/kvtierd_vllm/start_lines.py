@@ -1,0 +1,86 @@
+"""Parses the configuration that vLLM and vLLM Ascend log while they start. No I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvtierd.plan.engine_start import StartFacts
+
+# Each costs one pass over the log, and none may occur in the lines that a serving engine repeats.
+MARKERS: Final = (
+    "KV cache size", "KV cache m", "for KV ", "vailable memory", "kv_cache_size=", " blocks: ", "Maximum concurrency",
+    "args: ", "with config: ", "lock size", "Overriding num_gpu", "Resolved architecture", "logical KV budget",
+    "mamba page size",
+)  # fmt: skip
+
+_BLOCK: Final = re.compile(
+    r"(?:[Ss]etting (?:\w+ ){0,3}block size to|[Ff]orcing kv cache block size to|[Bb]lock size (?:is|must be) set to"
+    r"|kv lcm block sizes) ([1-9]\d{0,5})\b"
+)
+_LENGTH: Final = re.compile(r"Maximum concurrency for (\d[\d,]{0,14}) tokens")
+_OVERRIDE: Final = re.compile(r"num_gpu_blocks=([1-9]\d{0,11}) with num_gpu_blocks_override=([1-9]\d{0,11})")
+_MODEL: Final = re.compile(r"(?:\bmodel(?:=|': )'|Resolved architecture: )([^'\s]{1,300})")
+_HYBRID_SIGNS: Final = {
+    "mamba page size": "recurrent layers",
+    "padding layers, may waste": "layers of several kinds",
+    "kv lcm block sizes": "several KV cache groups",
+}
+# Before vLLM logged its cache groups, only the name of these models showed their kind.
+_HYBRID_MODEL: Final = re.compile(r"deepseek[-_]?v4|gpt[-_]?oss|qwen3[-_]?next|qwen3[._]5", re.IGNORECASE)
+_INDEXER_MODEL: Final = re.compile(r"glm[-_]?(?:5|moedsa)", re.IGNORECASE)
+_INDEXERS: Final = (
+    "layers of this model may share indexers: the figure is what this engine version reserves, and the pool may store"
+    " less; compare with --config"
+)
+_OFFLOADED: Final = (
+    "the engine offloads part of its KV cache, so the logged memory and tokens may not belong together; compare with"
+    " --config"
+)
+
+
+def read_start(text: str) -> StartFacts | None:
+    """What a line without colour codes says about the engine's configuration."""
+    found = _model(text)
+    server = "non-default args: " in text or "args: Namespace(" in text
+    if server or ("LLM engine " in text and "with config: " in text):
+        tensor, stages = _setting(text, "tensor_parallel_size"), _setting(text, "pipeline_parallel_size")
+        context = _setting(text, "prefill_context_parallel_size") or 1
+        return found.updated(
+            StartFacts(
+                begins="server" if server else "engine",
+                cards=(tensor or 1) * (stages or 1) * context if tensor or stages else None,
+                stages=stages or (1 if tensor else None),
+                replicas=_setting(text, "data_parallel_size"),
+                block_tokens=_setting(text, "block_size") if server else None,
+                max_request_tokens=_setting(text, "max_model_len" if server else "max_seq_len"),
+            )
+        )
+    block, length, override = _BLOCK.search(text), _LENGTH.search(text), _OVERRIDE.search(text)
+    offloaded = "logical KV budget" in text or "Sparse KV offload" in text or "+ host KV cache size" in text
+    found = found.updated(
+        StartFacts(
+            block_tokens=int(block[1]) if block else None,
+            max_request_tokens=int(length[1].replace(",", "")) if length else None,
+            used_memory_ratio=int(override[2]) / int(override[1]) if override else None,
+            hybrid=next((kind for sign, kind in _HYBRID_SIGNS.items() if sign in text), None),
+            condition=_OFFLOADED if offloaded else None,
+        )
+    )
+    return None if found == StartFacts() else found
+
+
+def _model(text: str) -> StartFacts:
+    name = found[1] if (found := _MODEL.search(text)) else ""
+    hybrid = _HYBRID_MODEL.search(name)
+    return StartFacts(
+        hybrid=hybrid[0] if hybrid else None, condition=_INDEXERS if _INDEXER_MODEL.search(name) else None
+    )
+
+
+def _setting(text: str, name: str) -> int | None:
+    """A number at the top level of the logged arguments; nested configurations use the same names."""
+    for found in re.finditer(rf"\b{name}(?:=|': )([1-9]\d{{0,9}})(?=[,)}}]|\s*$)", text):
+        if text.count("{", 0, found.start()) - text.count("}", 0, found.start()) <= ("args: {" in text):
+            return int(found[1])
+    return None
