@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.figures import TokenFigure, best_of, disagreements
-from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config, parse_config
+from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
 
 # Fields as in the published configurations; only those that matter.
 QWEN3_32B = {
@@ -84,7 +83,7 @@ JAMBA = {
         ({**QWEN3_32B, "num_key_value_heads": 1}, 2 * 64 * 128 * 2, "MQA"),
         (
             {"model_type": "gpt2", "n_layer": 12, "n_head": 12, "n_embd": 768, "torch_dtype": "float32"},
-            2 * 12 * 12 * 64 * 4,
+            2 * 12 * 12 * 64 * 2,  # engines serve a float32 model in 16 bits
             "MHA",
         ),
         (
@@ -135,8 +134,8 @@ JAMBA = {
                 "torch_dtype": "bfloat16",
                 "text_config": {**QWEN3_32B, "model_type": "qwen2_5_vl_text", "torch_dtype": None},
             },
-            None,
-            "",
+            2 * 64 * 8 * 128 * 2,
+            "GQA",
         ),
         (
             {
@@ -150,13 +149,11 @@ JAMBA = {
     ],
     ids=lambda value: value.get("model_type") if isinstance(value, dict) else None,
 )
-def test_each_kind_of_attention(config: dict[str, Any], bytes_per_token: int | None, says: str) -> None:
-    if bytes_per_token is None:
-        with pytest.raises(WorkloadError, match="data type"):
-            figure_of_config(config)
-        return
+def test_each_kind_of_attention(config: dict[str, Any], bytes_per_token: int, says: str) -> None:
     found = figure_of_config(config)
-    assert found.bytes_per_token == bytes_per_token
+    assert found.bytes_on_cards == bytes_per_token
+    assert (found.state_bytes > 0) == ("hybrid" in says)
+    assert found.bytes_per_token == bytes_per_token + found.state_bytes / (found.block_tokens or 1)
     assert says in found.details
     assert found.source == "config"
 
@@ -229,13 +226,13 @@ def test_cards_that_hold_the_same_are_counted_once_for_the_pool() -> None:
             "sizing.model-unknown",
         ),
         ({"model_type": "gemma3", "layer_types": ["full_attention"]}, "sizing.model-field"),
-        ({"model_type": "qwen3_next"}, "sizing.model-field"),
-        ({"model_type": "jamba"}, "sizing.model-field"),
+        ({"model_type": "granitemoehybrid"}, "sizing.model-field"),
+        ({"model_type": "jamba", "attn_layer_period": None}, "sizing.model-field"),
         ({"model_type": "jamba", "attn_layer_period": 8, "attn_layer_offset": 8}, "sizing.model-field"),
         ({"model_type": "nemotron_h", "hybrid_override_pattern": "MM"}, "sizing.model-field"),
         ({"model_type": "minimax", "attn_type_list": [2] * 64}, "sizing.model-field"),
         ({"model_type": "kimi_linear", "kv_lora_rank": 1, "qk_rope_head_dim": 1}, "sizing.model-field"),
-        ({"model_type": "deepseek_v3"}, "sizing.model-field"),
+        ({"model_type": "kimi_k2"}, "sizing.model-field"),
         ({"num_hidden_layers": None}, "sizing.model-field"),
         ({"num_hidden_layers": 0}, "sizing.model-field"),
         ({"num_hidden_layers": -3}, "sizing.model-field"),
@@ -244,7 +241,10 @@ def test_cards_that_hold_the_same_are_counted_once_for_the_pool() -> None:
         ({"num_key_value_heads": 7}, "sizing.model-field"),
         ({"num_key_value_heads": 128}, "sizing.model-field"),
         ({"head_dim": None, "hidden_size": 5121}, "sizing.model-field"),
-        ({"torch_dtype": None}, "sizing.dtype"),
+        ({"model_type": "llava", "text_config": {"model_type": "novel"}}, "sizing.model-unknown"),
+        ({"model_type": "glm_moe_dsa", "indexer_types": ["full"]}, "sizing.model-field"),
+        ({"model_type": "glm_moe_dsa", "indexer_types": ["half"] * 64}, "sizing.model-field"),
+        ({"layer_types": ["mamba", "attention"] * 32}, "sizing.model-field"),
         ({"torch_dtype": "complex64"}, "sizing.dtype"),
         ({"quantization_config": {"kv_cache_quant_algo": "NVFP2"}}, "sizing.dtype"),
         ({"quantization_config": {"kv_cache_scheme": {"num_bits": 3}}}, "sizing.dtype"),
@@ -271,13 +271,6 @@ def test_cards_and_types_that_do_not_fit(spread: Parallelism, dtype: str | None,
     assert error.value.stable_code == code
 
 
-@pytest.mark.parametrize("text", ["", "{", "[1]", "null", "[" * 100_000, b"\xff\xfe\x00"])
-def test_files_that_are_no_configuration(text: str | bytes) -> None:
-    with pytest.raises(WorkloadError) as error:
-        parse_config(text, "config.json")
-    assert error.value.stable_code == "sizing.config"
-
-
 def test_sources_that_agree_and_that_do_not() -> None:
     config = figure_of_config(QWEN3_32B, spread=Parallelism(4))
     log = TokenFigure("log", 262_312.0, 262_312.0, kv_tokens=150_800)
@@ -301,7 +294,3 @@ def test_a_log_of_cards_that_hold_copies_counts_one_of_them() -> None:
     assert best is not None
     assert (best.source, best.bytes_per_token) == ("log", 70_300)
     assert "one copy" in best.notes[-1]
-
-
-def test_the_configuration_survives_json() -> None:
-    assert figure_of_config(parse_config(json.dumps(QWEN3_32B), "x")).bytes_per_token == 262_144

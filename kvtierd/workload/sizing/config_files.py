@@ -1,0 +1,67 @@
+"""Reads a model's config.json and the quantisation files beside it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any, Final
+
+from kvtierd.errors import WorkloadError
+from kvtierd.text_files import errors_as, read_json
+from kvtierd.workload.sizing.figures import TokenFigure
+from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
+
+_MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
+_MAX_QUANTISATION_BYTES: Final = 256 * 1024 * 1024  # a line for each tensor of each expert
+_QUANTISATION_FILES: Final = ("quant_model_description*.json", "hf_quant_config.json")
+_CODES: Final = dict.fromkeys(("missing", "unreadable", "too-large"), "sizing.unreadable")
+
+
+def read_config_figure(
+    path: Path, *, spread: Parallelism, dtype: str | None, block_tokens: int | None = None
+) -> TokenFigure:
+    """From a model's config.json, or the directory that has it.
+
+    Raises:
+        WorkloadError: as ``figure_of_config``; ``sizing.unreadable``, ``sizing.config``.
+    """
+    file = path
+    with contextlib.suppress(OSError):  # reading reports it
+        file = path / "config.json" if path.is_dir() else path
+    notes: list[str] = []
+    config = _read_object(file, _MAX_CONFIG_BYTES, notes)
+    beside = {
+        found.name: _read_object(found, _MAX_QUANTISATION_BYTES, notes)
+        for pattern in (_QUANTISATION_FILES if (dtype or "auto").lower() == "auto" else ())
+        for found in sorted(file.parent.glob(pattern))[:1]
+    }
+    figure = figure_of_config(
+        config, spread=spread, dtype=dtype, quantisation_files=beside, block_tokens=block_tokens
+    )
+    return dataclasses.replace(figure, notes=(*figure.notes, *notes))
+
+
+def _read_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
+    """Engines take plain UTF-8 JSON only. A copy in another form is sized all the same, with a note."""
+    document, loadable = None, True
+    with contextlib.suppress(OSError, ValueError, RecursionError):  # read_json says what is wrong
+        if path.is_file() and path.stat().st_size <= max_bytes:
+            loadable, content = False, path.read_bytes()
+            document = json.loads(content)  # UTF-16 too, which is unambiguous in JSON
+            loadable = json.detect_encoding(content) == "utf-8"
+    if document is None:
+        with errors_as(WorkloadError, "sizing.config", _CODES):
+            document = read_json(path, max_bytes=max_bytes)
+    if not isinstance(document, dict):
+        raise WorkloadError(
+            f"{path} is not a model's configuration: it is not a JSON object",
+            hint="give the file as it came with the model",
+            code="sizing.config",
+        )
+    if not loadable:
+        notes.append(
+            f"an engine cannot load {path.name} as it is: it needs the JSON alone, in UTF-8 without a BOM"
+        )
+    return document

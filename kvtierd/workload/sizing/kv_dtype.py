@@ -1,0 +1,105 @@
+"""The data type of a model's KV cache: as given, as its quantisation says, or that of the model. No I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvtierd.errors import WorkloadError
+from kvtierd.workload.sizing.model_config import TextModel
+
+ELEMENT_BYTES: Final = {
+    "bf16": 2.0,
+    "fp16": 2.0,
+    "fp32": 4.0,
+    "fp8": 1.0,
+    "int8": 1.0,
+    "fp4": 0.5,
+    "int4": 0.5,
+}
+_NAMES: Final = {
+    **{name: name for name in ELEMENT_BYTES},
+    "bfloat16": "bf16",
+    "float16": "fp16",
+    "half": "fp16",
+    "float32": "fp32",
+    "float": "fp32",
+    **dict.fromkeys(("fp8_e4m3", "fp8_e5m2", "fp8_ds_mla", "float8_e4m3fn", "hif8", "mxfp8"), "fp8"),
+    **dict.fromkeys(("c8", "faquant", "fakquant"), "int8"),
+    "c4": "int4",
+    "nvfp4": "fp4",
+}
+# compressed-tensors, ModelOpt, and three of msModelSlim
+_FIELDS: Final = ("kv_cache_scheme", "kv_cache_quant_algo", "kv_cache_type", "kv_quant_type", "fa_quant_type")
+_LAYER: Final = re.compile(r"(?:model\.|language_model\.|thinker\.)*layers\.(\d{1,6})\.")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CacheDtype:
+    """The cache's type, as a key of ``ELEMENT_BYTES``, and the layers that differ."""
+
+    name: str
+    note: str = ""
+    unquantised_layers: frozenset[int] = frozenset()
+
+    def of_layer(self, index: int) -> str:
+        """The type in one layer."""
+        return "bf16" if index in self.unquantised_layers else self.name
+
+
+def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping[str, Any]]) -> CacheDtype:
+    """``files`` are the quantisation files by name.
+
+    Raises:
+        WorkloadError: ``sizing.dtype``.
+    """
+    if given is not None and given.lower() != "auto":
+        return CacheDtype(_known(given, "--dtype"))
+    for source, whole in {
+        "the configuration": model.get("quantization_config", "compression_config"),
+        **files,
+    }.items():
+        if not isinstance(whole, dict):
+            continue
+        settings = whole | whole["quantization"] if isinstance(whole.get("quantization"), dict) else whole
+        for field in _FIELDS:
+            value = settings.get(field)
+            if isinstance(value, dict):
+                value = f"{'fp' if value.get('type') == 'float' else 'int'}{value.get('num_bits')}"
+            if value and str(value).strip().lower() not in {"", "none", "null", "float", "auto"}:
+                note = (
+                    f"{source} says that the KV cache is quantised ({field}: {value}); --dtype overrides it"
+                )
+                return CacheDtype(
+                    _known(value, f"{field} of {source}"), note, _layers_without_scale(settings)
+                )
+    written = model.get("dtype", "torch_dtype")
+    name = None if written is None else _known(written, "the model's dtype")
+    if name is None or name == "fp32":
+        note = f"the model's dtype is {name or 'not given'}: engines then use 16 bits by default; --dtype overrides it"
+        return CacheDtype("bf16", note)
+    return CacheDtype(name)
+
+
+def _known(value: object, what: str) -> str:
+    name = _NAMES.get(str(value).strip().lower().removeprefix("torch."))
+    if name is None:
+        raise WorkloadError(
+            f"{what} is {value!r:.60}, which is not a known KV cache data type",
+            hint=f"give --dtype with one of {', '.join(ELEMENT_BYTES)}",
+            code="sizing.dtype",
+        )
+    return name
+
+
+def _layers_without_scale(description: Mapping[str, Any]) -> frozenset[int]:
+    """msModelSlim lists every tensor; a layer that it left unquantised has weights but no scale for its cache."""
+    listed, scaled = set(), set()
+    for tensor in description:
+        if match := _LAYER.match(tensor):
+            listed.add(int(match[1]))
+            if tensor.endswith(("kv_cache_scale", "fa_k.scale")):
+                scaled.add(int(match[1]))
+    return frozenset(listed - scaled if scaled else ())
