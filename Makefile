@@ -18,7 +18,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions bench bench-load bench-engines bench-hangs lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -110,6 +110,10 @@ proto: setup  ## regenerate the gRPC code from proto/
 
 docs-checks: setup  ## write docs/checks.md anew from doctor's checks
 	$(BIN)/python -m kvtierd.doctor.page > docs/checks.md
+
+model-classes: setup  ## record the defaults of transformers' model classes, for kvtierctl size --config
+	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py
+	HF_HUB_OFFLINE=1 $(VLLM_PYTHON) tests/engines/record_model_classes.py
 
 engine-versions: setup  ## versions of the engines, and which have no profile; RECORD=missing or RECORD=vllm==0.35.0 records them and says what changed
 	$(if $(RECORD),$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py)
