@@ -218,14 +218,15 @@ def size(
 
 
 def _block_tokens(given: int | None, asked: list[TokenFigure], answer: dict[str, Any]) -> int:
-    logged = next((figure.block_tokens for figure in asked if figure.block_tokens), None)
+    logged = next((figure.block_tokens for figure in asked if figure.source == "log"), None)
     if logged and given is None:
         answer["notes"].append(f"the engine's block size is {logged:,}, as the log says")
     elif logged and given != logged:
         answer["disagreements"].append(
             f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
         )
-    return given or logged or 128
+    hybrid = next((figure.block_tokens for figure in asked if figure.state_bytes), None)
+    return hybrid or given or logged or 128
 
 
 def _draw(rates: HitRates, trace: Path, plot: Path | None) -> Path | None:
@@ -273,7 +274,8 @@ def _figures(
     block_size: int | None,
 ) -> Iterator[TokenFigure]:
     """Bytes per token according to each given source."""
-    from kvtierd.workload.sizing.ask import read_config_figure, read_log_figure, read_metrics_figure
+    from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
+    from kvtierd.workload.sizing.config_files import read_config_figure
     from kvtierd.workload.sizing.figures import TokenFigure
     from kvtierd.workload.sizing.from_config import Parallelism
 
@@ -298,13 +300,14 @@ def _figures(
                 log, drivers, cards=cards, block_tokens=block_size, engine=engine, need_bytes=alone
             )
             yield logged
+            block_size = block_size or logged.block_tokens
             cards = logged.cards or cards
             if cards and logged.stages and tp * pp == 1:
                 tp, pp = max(1, cards // logged.stages), logged.stages
         if metrics is not None:
             yield read_metrics_figure(metrics, drivers, cards=cards or 1, replicas=dp)
     if config is not None:
-        yield read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype)
+        yield read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype, block_tokens=block_size)
     if (given, log, metrics, config) == (None, None, None, None):
         raise UsageError(
             "nothing to size by",

@@ -1,4 +1,4 @@
-"""Reads the sources of bytes per token: an engine's log, a model's config.json, or an engine's metrics."""
+"""Reads the sources of bytes per token: an engine's log or its metrics."""
 
 from __future__ import annotations
 
@@ -14,11 +14,9 @@ from kvtierd.http_get import HttpError, http_get
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.text_files import TextFileError, errors_as, read_chunks, read_text
 from kvtierd.workload.sizing.figures import TokenFigure
-from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config, parse_config
 from kvtierd.workload.sizing.from_engine import EngineLog, figure_of_metrics
 from kvtierd.workload.sizing.log_figure import unknown_cards
 
-_MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
 _MAX_METRICS_BYTES: Final = 32 * 1024 * 1024
 _SCRAPE_SECONDS: Final = 5.0
 _MAX_LINE_BYTES: Final = 16 * 1024 * 1024
@@ -66,18 +64,6 @@ def read_log_figure(
     return dataclasses.replace(figure, notes=(*figure.notes, skipped)) if skipped else figure
 
 
-def read_config_figure(path: Path, *, spread: Parallelism, dtype: str | None) -> TokenFigure:
-    """From a model's config.json, or the directory that has it.
-
-    Raises:
-        WorkloadError: as ``parse_config`` and ``figure_of_config``; ``sizing.unreadable``.
-    """
-    file = path / "config.json" if path.is_dir() else path
-    return figure_of_config(
-        parse_config(_content(file, _MAX_CONFIG_BYTES), str(file)), spread=spread, dtype=dtype
-    )
-
-
 def read_metrics_figure(
     where: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int
 ) -> TokenFigure:
@@ -115,25 +101,6 @@ async def _scrape(url: str) -> str:
             code="sizing.metrics",
         )
     return answer.body.decode("utf-8", "replace")
-
-
-def _content(path: Path, max_bytes: int) -> bytes:
-    try:
-        with path.open("rb") as file:
-            content = file.read(max_bytes + 1)
-    except OSError as error:
-        raise WorkloadError(
-            f"cannot read {path}: {error.strerror}",
-            hint="ls -l shows what is there",
-            code="sizing.unreadable",
-        ) from None
-    if len(content) > max_bytes:
-        raise WorkloadError(
-            f"{path} is larger than {max_bytes:,} bytes",
-            hint="name the model's config.json, or one scrape of an engine's /metrics",
-            code="sizing.unreadable",
-        )
-    return content
 
 
 def number(value: float | None) -> Any:

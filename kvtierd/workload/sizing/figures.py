@@ -44,6 +44,7 @@ class TokenFigure:
     stages: int | None = None
     block_tokens: int | None = None
     engines: tuple[tuple[str, TokenFigure], ...] = ()
+    state_bytes: int = 0  # recurrent state per block: part of bytes_per_token, not of bytes_on_cards
 
     @property
     def gb_per_1k_tokens(self) -> float | None:
@@ -98,6 +99,8 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
     best = known[0]
     config = next((figure for figure in known if figure.source == "config"), None)
     if best.source in {"log", "metrics"} and config is not None and best.bytes_on_cards is not None:
+        if config.state_bytes:  # an engine's figure lacks the states that the pool keeps
+            return config
         assert config.bytes_per_token is not None
         assert config.bytes_on_cards is not None
         copies = config.bytes_on_cards / config.bytes_per_token
