@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 DAEMON_SECONDS = 1.5
 _WORDS = {"ok": "ok", "note": "note", "unknown": "?", "warn": "WARN", "fail": "FAIL"}
-_COUNTED = {"ok": "ok", "note": "notes", "unknown": "unknown", "warn": "warnings", "fail": "failed"}
+_COUNTED = {"ok": "ok", "note": "note{s}", "unknown": "unknown", "warn": "warning{s}", "fail": "failed"}
 _STYLES = {"ok": "green", "note": "", "unknown": "", "warn": "yellow", "fail": "bold red"}
 
 
@@ -138,6 +138,10 @@ def _show_known_issues(as_json: bool) -> None:
     console.print(f"{len(issues)} known issues")
 
 
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun.format(s='' if number == 1 else 's')}"
+
+
 def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -> None:
     from rich.padding import Padding
 
@@ -156,9 +160,10 @@ def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -
             about = one.as_dict()
             console.print(Padding(f"why: {about['why']}", (0, 0, 0, 5), expand=False))
             console.print(Padding(f"do:  {about['fix']}", (0, 0, 0, 5), expand=False))
-            console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5), expand=False))
+            if not one.from_plugin:
+                console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5), expand=False))
     counts = Counter(one.severity for one in examined)
-    summary = ", ".join(f"{counts[s]} {_COUNTED[s]}" for s in reversed(SEVERITIES) if counts[s])
-    console.print(f"{len(examined)} checks: {summary}")
+    summary = ", ".join(_count(counts[s], _COUNTED[s]) for s in reversed(SEVERITIES) if counts[s])
+    console.print(f"{_count(len(examined), 'check{s}')}: {summary}")
     if not hints and counts.total() > counts["ok"] + counts["note"]:
         console.print("kvtierctl doctor --fix-hints says why each matters and how to fix it")

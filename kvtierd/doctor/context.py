@@ -13,6 +13,7 @@ from typing import Any
 
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
 from kvtierd.doctor.recorded import DirectoryRunner
+from kvtierd.doctor.shell_words import command_words
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView
@@ -91,7 +92,7 @@ def build_context(
         settings_file=settings_file,
         settings_problems=problems,
         confs=confs,
-        engine_argv=engine_argv,
+        engine_argv=command_words(engine_argv),
         daemon=daemon,
         plan=None if settings is None else plan,
         now_unix=time.time() if now_unix is None else now_unix,

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.checks import CannotTellError, CheckContext
+from kvtierd.doctor.docker_lines import DockerLine, read_docker_line
 from kvtierd.doctor.processes import host_processes
 from kvtierd.host.interpreters import probe_interpreter
 from kvtierd.plan.inventory import MemcacheInstall
@@ -52,6 +53,7 @@ class EngineLine:
         source: "plan", "given" or "running".
         words: Its options as they were given.
         container: The container it runs in, "" for the host: unix sockets are not shared between them.
+        docker: The ``docker run`` in front of a command given to doctor.
     """
 
     who: str
@@ -65,6 +67,7 @@ class EngineLine:
     memcache: str | None = None
     words: tuple[str, ...] = ()
     container: str = ""
+    docker: DockerLine | None = None
 
     def number(self, name: str, default: int) -> int:
         """An option that is a whole number; the default where it is something else (the engine refuses that itself)."""
@@ -112,6 +115,12 @@ class EngineLine:
             if connector.get("kv_connector") in STORES and _extra(connector).get("backend") == "memcache":
                 return _extra(connector)
         return None
+
+    @property
+    def transfers_kv(self) -> bool:
+        """Whether it is told to exchange KV with a pool or another engine."""
+        names = (TRANSFER, "hicache-storage-backend", "disaggregation-mode")
+        return any(flag.startswith(names) for flag in self.flags)
 
     @property
     def uses_memcache(self) -> bool:
@@ -181,6 +190,9 @@ async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
+    if line.source == "given" and (docker := read_docker_line(context.engine_argv)):
+        # What is installed on the host says nothing about the image.
+        return dataclasses.replace(line, python=None, versions=docker.versions, docker=docker)
     python = line.python
     if python is None or "/" not in python:
         program = python or line.kind

@@ -31,11 +31,15 @@ class FileFacts(NamedTuple):
 
 async def file_facts(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
     """Kind, mode and owner of what is at a path; ``None`` when nothing is there. Raises ``CannotTellError``."""
-    if not present(context.view, path):
+    exists = present(context.view, path)
+    if not exists and context.view.live:
         return None
     words = ("stat", "-L") if follow else ("stat",)
     result = await context.run(*words, "-c", "%a %U %G %F", path)
     match = re.fullmatch(r"([0-7]{1,5}) (\S+) (\S+) (.+)", result.stdout.strip())
+    # A recorded host loses its empty directories in git and in many copies; the recorded stat still shows them.
+    if not exists and not (match and match[4] == "directory"):
+        return None
     if not result.ok or not match:
         raise CannotTellError(result.describe() or f"stat said {result.stdout[:80]!r} of {path}")
     return FileFacts(match[4], int(match[1], 8), match[2], match[3])

@@ -27,8 +27,14 @@ HEAD = """# What doctor checks
 `--fix-hints` explains why each finding matters and what to do; `--json` has both for every check. `--only` selects a check
 or a group (the part before the dot). `--root DIR` checks a recorded host, with command output from `DIR/.commands`.
 
+The command may be a `docker run` line, even one for just a shell. From a file: `kvtierctl doctor -- "$(cat run.sh)"`.
+Variables in it are not expanded, and the image is not opened: the engine's version comes from its tag.
+
+A `--conf` file counts as that of a standalone pool process, one per host, if another one for the same MetaService has
+`dram.size = 0GB`, or if its name contains `standalone`.
+
 kvtierd also runs a check before it starts a unit of a kind listed under "Blocks". While the check fails, the unit is not
-started and `kvtierctl status` shows why. Running units are not affected. [Plugins](plugins.md) can add checks.
+started and `kvtierctl status` shows why. Running units are not affected. [Plugins](plugin-checks.md) can add checks.
 
 | Check | Subject | Expected | Blocks |
 |---|---|---|---|

@@ -19,12 +19,14 @@ from kvtierd.checks import (
     absent,
     unknown,
 )
+from kvtierd.doctor.registry import built_in
 from kvtierd.errors import PluginError
 from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.redact import redact
 
 ALL_SECONDS: Final = 9.0
 PAGE: Final = "docs/checks.md"
+PLUGIN_PAGE: Final = "docs/plugin-checks.md"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,6 +40,11 @@ class CheckResult:
     def severity(self) -> Severity:
         return self.outcome.severity
 
+    @property
+    def from_plugin(self) -> bool:
+        """Whether a plugin added the check, which then has no row in docs/checks.md."""
+        return all(check.id != self.check.id for check in built_in())
+
     def as_dict(self) -> dict[str, Any]:
         """The documented JSON: id, group, severity, title, found, why, fix, doc."""
         return {
@@ -48,7 +55,7 @@ class CheckResult:
             "found": self.outcome.found,
             "why": self.check.why,
             "fix": self.outcome.fix or self.check.fix,
-            "doc": f"{PAGE}#{anchor(self.check.id)}",
+            "doc": PLUGIN_PAGE if self.from_plugin else f"{PAGE}#{anchor(self.check.id)}",
         }
 
 

@@ -79,6 +79,12 @@ def parse_mtu(text: str) -> int | None:
     return int(match[1]) if match else None
 
 
+def parse_tls(text: str) -> bool | None:
+    """``hccn_tool -i N -tls -g``: whether TLS is on, from ``tls switch[1]``."""
+    match = re.search(r"\btls switch\s*\[\s*([01])\s*\]", text, flags=re.IGNORECASE)
+    return match[1] == "1" if match else None
+
+
 def parse_ports(text: str) -> tuple[CardPort, ...]:
     """The ports among the tables of ``hccn_tool -g -dev_info -i N``, found by their header; empty without one."""
     header: list[str] = []

@@ -265,19 +265,22 @@ async def port(context: CheckContext) -> Outcome:
     metrics = await context.look("--conf files", lambda: _metrics_ports(context))
     found: list[Outcome] = []
     for line in lines:
-        detail = f"{line.who}: port {line.port}"
-        if line.source == "given" and line.port in ours:
-            found.append(fail(f"{detail} is planned for {ours[line.port]}"))
-        if line.port in metrics:
-            found.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[line.port]}"))
-        if line.source == "given" and line.port in listening:
+        number = line.docker.host_port(line.port) if line.docker else line.port
+        if number is None:
+            continue
+        detail = f"{line.who}: port {number}"
+        if line.source == "given" and number in ours:
+            found.append(fail(f"{detail} is planned for {ours[number]}"))
+        if number in metrics:
+            found.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[number]}"))
+        if line.source == "given" and number in listening:
             found.append(fail(f"{detail} is taken"))
         if (
             line.source == "given"
             and plan is None
             and not metrics
             and line.uses_memcache
-            and line.port == METRICS_DEFAULT
+            and number == METRICS_DEFAULT
         ):
             found.append(warn(f"{detail} is also the default of the MetaService's HTTP service"))
     return worst(found, ", ".join(f"{line.who}: {line.port}" for line in lines))

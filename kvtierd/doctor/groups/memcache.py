@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from urllib.parse import urlsplit
 
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
+from kvtierd.doctor.engine_lines import read_line
 from kvtierd.doctor.host_files import (
     file_facts,
     local_path,
@@ -16,6 +22,7 @@ from kvtierd.doctor.host_files import (
     resolved,
     shown,
 )
+from kvtierd.doctor.known_issues import read_version
 from kvtierd.doctor.memcache_files import (
     ConfFile,
     check_file,
@@ -30,11 +37,11 @@ from kvtierd.doctor.memcache_files import (
 from kvtierd.doctor.processes import Process, host_processes, user_processes
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.mmc_conf.rules import DRAM, METRICS_URL
+from kvtierd.mmc_conf.rules import DRAM, META_URL, METRICS_URL
 from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.values import LOG_PATH
-from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.provision.assembly import interpreter_users
 from kvtierd.quantities import format_size
 from kvtierd.settings.cluster import TlsSettings
@@ -44,6 +51,7 @@ LOCK = "/tmp/mmc_meta_service.lock"
 OWN_LOG, FABRIC_LOG = "/var/log/memcache_hybrid", "/var/log/memfabric_hybrid"
 TLS = "ock.mmc.tls"
 MIN_KEY_BITS = 3072
+_REQUIRES = "import sys, importlib.metadata as m; print(*m.requires(sys.argv[1]) or (), sep='\\n')"
 _META_WORDS = re.compile(
     r"\bMetaService\.main\b|mmc_meta_service$|start_meta_service(?:\.py)?$|[/.]run_meta(?:\.py)?$"
 )
@@ -52,30 +60,55 @@ _META_WORDS = re.compile(
 @GROUP.check(
     "wheels",
     title="MemCache packages",
-    why="The two are built together. With different versions the MetaService may start and the first engine that joins fails,"
+    why="The two are built together. With mismatched versions the MetaService may start and the first engine that joins fails,"
     " or crashes in native code.",
-    fix="PYTHON -m pip install memcache-hybrid==VERSION memfabric-hybrid==VERSION, the same version for both, on every node",
+    fix="PYTHON -m pip install memcache-hybrid==VERSION on every node; pip picks a matching memfabric-hybrid",
 )
 async def wheels(context: CheckContext) -> Outcome:
-    """memcache-hybrid and memfabric-hybrid are installed in the same version."""
+    """memfabric-hybrid is in the version range that the installed memcache-hybrid requires."""
     installs = (await context.inventory()).memcache
     if not installs:
         return absent("no interpreter on this host is known to have MemCache")
-    found = []
-    for install in installs:
-        place = install.python or install.home
-        if install.problem:
-            make = note if context.settings is None else fail
-            found.append(make(install.problem))
-        elif install.memcache_version != install.memfabric_version:
-            found.append(
-                fail(
-                    f"{place}: memcache-hybrid {install.memcache_version}, memfabric-hybrid {install.memfabric_version}",
-                    f"{place} -m pip install memfabric-hybrid=={install.memcache_version}",
-                )
-            )
+    found = await asyncio.gather(*(_check_install(context, install) for install in installs))
     good = ", ".join(dict.fromkeys(f"{i.memcache_version} in {i.python or i.home}" for i in installs))
     return worst(found, good)
+
+
+async def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
+    if install.problem:
+        return (note if context.settings is None else fail)(install.problem)
+    detail = (
+        f"{install.python or install.home}: memcache-hybrid {install.memcache_version},"
+        f" memfabric-hybrid {install.memfabric_version}"
+    )
+    cache, fabric = (read_version(v or "") for v in (install.memcache_version, install.memfabric_version))
+    allowed = await _memfabric_range(context, install.python) if install.python else None
+    wanted = allowed or f"=={install.memcache_version}"
+    fix = f"install MemFabric's run package {install.memcache_version}"
+    if install.python:
+        fix = f"{install.python} -m pip install 'memfabric-hybrid{wanted}'"
+    if allowed and fabric:
+        fits = allowed.contains(fabric, prereleases=True)
+        return ok(detail) if fits else fail(f"{detail}, which must be {allowed}", fix)
+    if install.memcache_version == install.memfabric_version:
+        return ok(detail)
+    if cache and fabric and cache.release[:2] == fabric.release[:2]:
+        return note(f"{detail}: the same minor version, and the required range is not known", fix)
+    return fail(detail, fix)
+
+
+async def _memfabric_range(context: CheckContext, python: str) -> SpecifierSet | None:
+    """The unconditional requirement on MemFabric in the metadata of this interpreter's MemCache."""
+    users = interpreter_users(context.settings) if context.settings is not None else {}
+    result = await context.run(python, "-I", "-c", _REQUIRES, "memcache_hybrid", user=users.get(python))
+    for line in result.stdout.splitlines():
+        try:
+            required = Requirement(line)
+        except InvalidRequirement:
+            continue
+        if canonicalize_name(required.name) == "memfabric-hybrid" and required.marker is None:
+            return required.specifier
+    return None
 
 
 @GROUP.check(
@@ -128,29 +161,49 @@ async def confs(context: CheckContext) -> Outcome:
     title="Pool memory per rank",
     why="dram.size is per rank, not per host: 640GB on a host with 16 dies requests ten terabytes. Hugepages run out,"
     " or the kernel kills the engine.",
-    fix="divide the host's budget by its dies: 640 GB on 16 dies is dram.size = 40GB; kvtierd does so from [pool] dram",
+    fix="divide the host's budget by its dies: 640 GB on 16 dies is dram.size = 40GB; kvtierd does so from [pool] dram."
+    " If the file is for a standalone pool process, also pass the engines' file (dram.size = 0GB) with --conf",
 )
 async def per_rank(context: CheckContext) -> Outcome:
-    """``dram.size`` of a ``--conf`` file, times the number of dies, fits in host memory."""
+    """``dram.size`` of the ``--conf`` files fits in host memory: once per die, or once for a standalone pool process."""
     files = [conf for conf in named_confs(context) if conf.kind == "local"]
     if not files:
         return absent("no hand-written mmc-local.conf is given")
     inventory = await context.inventory()
-    read = await context.look(
-        "memcache.per-rank", lambda: [(conf, values(conf).get(DRAM, "")) for conf in files]
-    )
+    read = await context.look("memcache.per-rank", lambda: {conf: values(conf) for conf in files})
+    found, sizes = [], {}
+    for conf, entries in read.items():
+        try:
+            if text := entries.get(DRAM):
+                sizes[conf] = parse_mmc_size(text)
+        except ValueError:
+            found.append(unknown(f"{conf.place}: dram.size {entries[DRAM]!r} is not a valid size"))
+    engine = read_line(context.engine_argv, "", "given")
+    engine_conf = engine.env.get("MMC_LOCAL_CONFIG_PATH") if engine else None
     ranks = max(1, len(inventory.npus))
-    found = [_rank_outcome(conf.place, size, ranks, inventory) for conf, size in read]
-    return worst(found, "; ".join(o.found for o in found if o.severity == "ok") or "no size is set")
+    for conf, size in sizes.items():
+        same_pool = [
+            other_size
+            for other, other_size in sizes.items()
+            if read[other].get(META_URL) == read[conf].get(META_URL) and "standalone" not in other.path.name
+        ]
+        # No key marks a standalone process. It shows in engines that contribute nothing, or else in the file's name.
+        standalone = 0 in same_pool or "standalone" in conf.path.name
+        if size and standalone and engine_conf not in {conf.place, str(conf.path)}:
+            engine_bytes = min(same_pool, default=0)
+            total, detail = size + engine_bytes * ranks, f"{format_size(size)} once (standalone pool process)"
+            if engine_bytes:
+                detail += f" + {format_size(engine_bytes)} x {ranks} rank(s) = {format_size(total)}"
+            fix = "lower dram.size; beside a standalone pool process, engines have dram.size = 0GB"
+        else:
+            total, fix = size * ranks, ""
+            detail = f"{format_size(size)} x {ranks} rank(s) = {format_size(total)}"
+        found.append(_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
+    return worst(found, "; ".join(o.found for o in found) or "no size is set")
 
 
-def _rank_outcome(place: str, text: str, ranks: int, inventory: Inventory) -> Outcome:
-    try:
-        size = parse_mmc_size(text) if text else 0
-    except ValueError:
-        return unknown(f"{place}: dram.size {text!r} is not a valid size")
-    total, memory = size * ranks, inventory.memory_total_bytes
-    detail = f"{place}: {format_size(size)} x {ranks} rank(s) = {format_size(total)}"
+def _fits_memory(detail: str, total: int, inventory: Inventory) -> Outcome:
+    memory = inventory.memory_total_bytes
     if total > memory:
         return fail(f"{detail}, and the host has {format_size(memory)}")
     if total > inventory.memory_available_bytes + sum(
@@ -204,19 +257,28 @@ async def env_confs(context: CheckContext) -> Outcome:
     blocks=("meta",),
 )
 async def one_meta(context: CheckContext) -> Outcome:
-    """No other MetaService runs, and no other user owns the lock file."""
+    """No other MetaService runs, and its lock file is neither a directory nor another user's."""
     found = user_processes(await host_processes(context, required=False))
     foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
+    running = ok("none runs")
     if foreign:
         detail = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
-        make = fail if any(_shares_lock(context, p) for p in foreign) else note
-        return make(f"a MetaService that is not kvtierd's runs: {detail}")
-    if any(_is_meta(p) for p in found):
+        detail = f"a MetaService that is not kvtierd's runs: {detail}"
+        if any(_shares_lock(context, p) for p in foreign):
+            return fail(detail)
+        running = note(detail)
+    elif any(_is_meta(p) for p in found):
         return ok("only kvtierd's MetaService is running")
     facts = await file_facts(context, LOCK)
     user = (context.settings.meta.user if context.settings else None) or "root"
-    if facts is None:
-        return ok("none runs")
+    if facts is not None and facts.kind in {"directory", "socket"}:
+        detail = f"{LOCK} is a {facts.kind}: a MetaService on the host exits with 'already running'"
+        fix = f"rm -r {LOCK}"
+        if not _has_private_lock(context):
+            return fail(detail, fix)
+        return worst([running, note(f"{detail}; kvtierd's has a lock file of its own", fix)], "")
+    if facts is None or foreign:
+        return running
     if facts.is_link or user not in {facts.user, "root"}:
         return warn(
             f"none runs, but {LOCK} is owned by {facts.user} ({facts.kind}), and the MetaService will run as {user}",
@@ -225,10 +287,14 @@ async def one_meta(context: CheckContext) -> Outcome:
     return ok(f"none runs; {LOCK} is left over and does no harm")
 
 
+def _has_private_lock(context: CheckContext) -> bool:
+    settings = context.settings
+    return settings is not None and (settings.meta.runner == "docker" or settings.node.series == "emulated")
+
+
 def _shares_lock(context: CheckContext, process: Process) -> bool:
     """Whether kvtierd's MetaService would share its lock file: both on the host, neither in a container or the emulation."""
-    settings = context.settings
-    if settings is None or settings.meta.runner == "docker" or settings.node.series == "emulated":
+    if context.settings is None or _has_private_lock(context):
         return False
     try:
         theirs = local_path(context.view, f"/proc/{process.pid}/ns").joinpath("mnt").readlink()
@@ -238,9 +304,9 @@ def _shares_lock(context: CheckContext, process: Process) -> bool:
 
 
 def _is_meta(process: Process) -> bool:
-    return any(_META_WORDS.search(word) for word in process.argv[1:4]) or bool(
-        _META_WORDS.search(process.program)
-    )
+    """Arguments count only for Python: grep or an editor may name the same words."""
+    arguments = process.argv[1:4] if process.program.startswith("python") else ()
+    return any(_META_WORDS.search(word) for word in (process.program, *arguments))
 
 
 def _is_ours(context: CheckContext, process: Process) -> bool:

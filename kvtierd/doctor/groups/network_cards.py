@@ -29,14 +29,14 @@ from kvtierd.host.view import CommandResult
 from kvtierd.plan.device_files import driver_number
 from kvtierd.plan.series import detect_series
 
-__all__ = ["GROUP"]
+__all__ = ["GROUP", "roce_unused"]
 
 _TOOL_HOME: Final = "/usr/local/Ascend/driver/tools/hccn_tool"
 BUSY_PAUSES_SECONDS: Final = (0.05, 0.1, 0.2, 0.4)
 _NOT_TRIED: Final = {"init", "uninit", "thread wait"}
 
 
-async def _unused(context: CheckContext) -> str:
+async def roce_unused(context: CheckContext) -> str:
     """Why the cards' RoCE ports do not matter here; empty when they do, or may."""
     if reason := no_npus(context):
         return reason
@@ -122,7 +122,7 @@ async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResu
 )
 async def hccn_conf(context: CheckContext) -> Outcome:
     """/etc/hccn.conf gives every card a unique address."""
-    if reason := await _unused(context):
+    if reason := await roce_unused(context):
         return absent(reason)
     try:
         cards = await _conf(context)
@@ -149,7 +149,7 @@ async def hccn_conf(context: CheckContext) -> Outcome:
 )
 async def hccn_subnet(context: CheckContext) -> Outcome:
     """The addresses in hccn.conf are in one subnet."""
-    if reason := await _unused(context):
+    if reason := await roce_unused(context):
         return absent(reason)
     cards = await _conf_or_none(context)
     if not cards:
@@ -171,7 +171,7 @@ async def hccn_subnet(context: CheckContext) -> Outcome:
 )
 async def hccn_device(context: CheckContext) -> Outcome:
     """The addresses that hccn_tool reports match hccn.conf."""
-    if reason := await _unused(context):
+    if reason := await roce_unused(context):
         return absent(reason)
     cards = await _conf_or_none(context)
     answers = await _ask(context, "-ip", "-g")
@@ -211,7 +211,7 @@ async def hccn_link(context: CheckContext) -> Outcome:
     npus = (await context.inventory()).npus
     if npus and detect_series(npus).series == "A5":
         return await _ports_of_950(context)
-    if reason := await _unused(context):
+    if reason := await roce_unused(context):
         return absent(reason)
     answers = await _ask(context, "-link", "-g")
     found = []
@@ -247,7 +247,7 @@ async def _ports_of_950(context: CheckContext) -> Outcome:
 )
 async def hccn_health(context: CheckContext) -> Outcome:
     """Each card can ping its netdetect address. At most a warning: that address may be wrong."""
-    if reason := await _unused(context):
+    if reason := await roce_unused(context):
         return absent(reason)
     answers = await _ask(context, "-net_health", "-g")
     found = []
@@ -263,6 +263,39 @@ async def hccn_health(context: CheckContext) -> Outcome:
 
 
 @GROUP.check(
+    "hccn-tls",
+    title="Card TLS switches",
+    why="A card with TLS on cannot connect to one with TLS off. This holds across hosts too: compare this check's"
+    " result on all of them.",
+    fix="use one setting on every card of every host: hccn_tool -i N -tls -s enable 0 (or 1)",
+    unless=no_npus,
+)
+async def hccn_tls(context: CheckContext) -> Outcome:
+    """TLS is on for all cards of an A2 or A3 host, or off for all."""
+    unused, npus = await roce_unused(context), (await context.inventory()).npus
+    if unused and not (npus and detect_series(npus).series in {"300I-A2", "800I-A2", "A3"}):
+        return absent(unused)
+    answers = await _ask(context, "-tls", "-g")
+    if all("no certificate found" in (a.stdout + a.stderr).lower() for a in answers.values()):
+        return ok("no card has a certificate")
+    states = {device: hccn.parse_tls(answer.stdout) for device, answer in answers.items()}
+    on, off = ([str(d) for d, state in states.items() if state is wanted] for wanted in (True, False))
+    if on and off:
+        fewer, switch = (on, 0) if len(on) <= len(off) else (off, 1)
+        # Where the pool does not use the cards' ports, HCCL still may.
+        return (warn if unused else fail)(
+            f"TLS is on for device {', '.join(on)} and off for device {', '.join(off)}",
+            f"for i in {' '.join(fewer)}; do hccn_tool -i $i -tls -s enable {switch}; done",
+        )
+    found = [
+        unknown(f"device {device}: {answers[device].describe() or 'hccn_tool names no TLS switch'}")
+        for device, state in states.items()
+        if state is None
+    ]
+    return worst(found, f"{'on' if on else 'off'} for every card")
+
+
+@GROUP.check(
     "mtu",
     title="Card and host MTU",
     why="Packets above the smaller MTU are dropped: small requests work, and the first large transfer hangs.",
@@ -270,18 +303,21 @@ async def hccn_health(context: CheckContext) -> Outcome:
 )
 async def mtu(context: CheckContext) -> Outcome:
     """All cards have the same MTU, and the host interface has at least that."""
-    if reason := await _unused(context):
+    if reason := await roce_unused(context):
         return absent(reason)
     sizes: dict[int, list[int]] = {}
+    unanswered = []
     for device, answer in (await _ask(context, "-mtu", "-g")).items():
         size = hccn.parse_mtu(answer.stdout)
         if size is not None:
             sizes.setdefault(size, []).append(device)
-    if not sizes:
-        raise CannotTellError("hccn_tool names no MTU")
+        else:
+            unanswered.append(unknown(f"device {device}: {answer.describe() or 'hccn_tool names no MTU'}"))
     if len(sizes) > 1:
         detail = "; ".join(f"{size}: device {', '.join(map(str, d))}" for size, d in sorted(sizes.items()))
         return warn(f"the cards' MTUs differ: {detail}")
+    if unanswered:
+        return worst(unanswered, "")
     size = next(iter(sizes))
     wanted = context.settings.node.nic if context.settings else None
     nics = [n for n in (await context.inventory()).nics if n.up and n.name != "lo"]

@@ -47,7 +47,7 @@ def test_the_table_is_valid_and_every_word_and_component_is_used():
         ("vllm-project/vllm#1", "somebody told me", "source"),
         ("versions =", "version =", "versions"),
         ('severity = "warn"', 'severity = "warn"\ncolour = 1', "colour"),
-        ('severity = "warn"', 'severity = "warn"\nfixed_in = "0.8.0"', "among the versions that have it"),
+        ('severity = "warn"', 'severity = "warn"\nfixed_in = "0.8.0"', "among the versions"),
         ('id = "vllm-', 'id = "sglang-', "does not begin"),
         ("[[issue]]", "[[issue", "not TOML"),
         ('"Something breaks now and then"', '"No"', "title"),

@@ -1,9 +1,10 @@
 """Checks that hang, fail or answer nonsense cost themselves only."""
 
 import asyncio
-import time
+import threading
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.checks import (
     CannotTellError,
@@ -19,9 +20,10 @@ from kvtierd.checks import (
     warn,
     worst,
 )
+from kvtierd.cli.doctor import _show
 from kvtierd.doctor.recorded import DirectoryRunner, recording_name
 from kvtierd.doctor.registry import built_in, chosen
-from kvtierd.doctor.run import anchor, examine
+from kvtierd.doctor.run import CheckResult, anchor, examine
 from kvtierd.errors import HostError, UsageError
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
@@ -47,12 +49,28 @@ def raises(error):
     return examine
 
 
+async def passes(_):
+    return ok("fine")
+
+
 async def hangs_awaiting(_):
     await asyncio.Event().wait()
 
 
-def hangs_in_a_thread(_):
-    time.sleep(30)
+@pytest.mark.parametrize("where", ["examine", "unless"])
+async def test_a_blocked_thread_costs_only_its_check(tmp_path, where):
+    release, group = threading.Event(), Group("a")
+
+    def blocks(_):
+        release.wait(30)
+
+    unless, function = (blocks, passes) if where == "unless" else (None, blocks)
+    group.check("b", title="t", why="w", fix="f", unless=unless)(function)
+    try:
+        results = await examine(context_of(tmp_path), [*group.checks, check(passes, "a.c")], all_seconds=0.01)
+    finally:
+        release.set()
+    assert [r.outcome for r in results] == [unknown(Mentions("no answer")), ok("fine")]
 
 
 @pytest.mark.parametrize(
@@ -60,17 +78,15 @@ def hangs_in_a_thread(_):
     [
         (lambda _: fail("bad"), "fail", "bad"),
         (raises(CannotTellError("no file")), "unknown", "no file"),
-        (raises(KeyError("x")), "unknown", "the check itself failed: KeyError"),
-        (raises(SystemExit(3)), "unknown", "the check itself failed: RuntimeError: SystemExit"),
+        (raises(KeyError("x")), "unknown", "KeyError"),
+        (raises(SystemExit(3)), "unknown", "RuntimeError: SystemExit"),
         (lambda _: "text", "unknown", "answered str"),
         (lambda _: None, "unknown", "answered NoneType"),
-        (hangs_awaiting, "unknown", "no answer within"),
-        (hangs_in_a_thread, "unknown", "no answer within"),
     ],
 )
 async def test_whatever_a_check_does_is_an_outcome(tmp_path, function, severity, found):
     well = check(lambda _: ok("fine"), "a.well")
-    one, other = await examine(context_of(tmp_path), [check(function), well], all_seconds=0.5)
+    one, other = await examine(context_of(tmp_path), [check(function), well])
     assert one.severity == severity
     assert found in one.outcome.found
     assert other.outcome == ok("fine")
@@ -83,8 +99,7 @@ async def test_whatever_a_check_does_is_an_outcome(tmp_path, function, severity,
         (lambda _: "no such card", absent("no such card")),
         (lambda _: "", ok("looked")),
         (raises(CannotTellError("no file")), unknown("no file")),
-        (raises(KeyError("x")), unknown("the check itself failed: KeyError: 'x'")),
-        (hangs_in_a_thread, unknown("no answer within 0 s")),
+        (raises(KeyError("x")), unknown(Mentions("KeyError"))),
     ],
 )
 async def test_a_check_is_not_asked_where_it_does_not_apply(tmp_path, plain, unless, outcome):
@@ -98,7 +113,7 @@ async def test_a_check_is_not_asked_where_it_does_not_apply(tmp_path, plain, unl
         return looks(context)
 
     group.check("b", title="t", why="w", fix="f", unless=unless)(looks if plain else looks_awaiting)
-    (one,) = await examine(context_of(tmp_path), group.checks, all_seconds=0.4)
+    (one,) = await examine(context_of(tmp_path), group.checks)
     assert one.outcome == outcome
     assert bool(asked) == (outcome == ok("looked"))
 
@@ -109,15 +124,17 @@ async def test_findings_have_no_secrets(tmp_path):
     assert one.outcome == fail("--api-key *** --port 8000", "remove VAULT_PASS=***")
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_all_checks_together_stay_within_the_time(tmp_path):
-    started = time.monotonic()
+    started = asyncio.get_running_loop().time()
     results = await examine(
         context_of(tmp_path), [check(hangs_awaiting, f"a.b{n}") for n in range(20)], all_seconds=0.5
     )
-    assert time.monotonic() - started < 3
-    assert {r.severity for r in results} == {"unknown"}
+    assert asyncio.get_running_loop().time() - started == pytest.approx(0.5, abs=0.05)
+    assert [r.outcome for r in results] == [unknown(Mentions("no answer"))] * 20
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_what_many_checks_ask_is_asked_once_and_a_late_one_does_not_spoil_it(tmp_path):
     asked = []
 
@@ -149,7 +166,7 @@ async def test_an_inventory_that_cannot_be_had_is_unknown(tmp_path):
         return ok(str(await p.inventory()))
 
     (one,) = await examine(context_of(tmp_path, none), [check(asks)])
-    assert one.outcome == unknown("there is no inventory: no /proc")
+    assert one.outcome == unknown(Mentions("inventory", "no /proc"))
 
 
 def test_the_worst_of_many():
@@ -164,9 +181,18 @@ def test_the_documented_json(tmp_path):
     (one,) = asyncio.run(examine(context_of(tmp_path), [check(lambda _: warn("w", "do this"))]))
     assert one.as_dict() == {
         "id": "a.b", "group": "a", "severity": "warn", "title": "title", "found": "w", "why": "why", "fix": "do this",
-        "doc": "docs/checks.md#ab",
+        "doc": "docs/plugin-checks.md",
     }  # fmt: skip
     assert anchor("hugepages.enough") == "hugepagesenough"
+
+
+@pytest.mark.parametrize(("count", "summary"), [(1, "1 check: 1 note"), (2, "2 checks: 2 notes")])
+def test_the_summary_counts_and_only_built_in_checks_link_to_a_row(capsys, count, summary):
+    results = [CheckResult(one, note("n")) for one in (built_in()[0], check(passes))]
+    _show(results[:count], everything=False, hints=True)
+    lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
+    assert lines[-1] == summary
+    assert [line for line in lines if "see:" in line] == [f"see: docs/checks.md#{anchor(built_in()[0].id)}"]
 
 
 def test_choosing_by_group_and_id():

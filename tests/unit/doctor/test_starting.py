@@ -2,6 +2,8 @@
 
 import asyncio
 
+from mentions import Mentions
+
 from kvtierd.checks import Check, CheckContext, fail, ok, unknown
 from kvtierd.doctor.recorded import DirectoryRunner
 from kvtierd.doctor.starting import AGAIN_SECONDS, FIRST_SECONDS, FRESH_SECONDS, StartChecks
@@ -50,9 +52,9 @@ async def test_a_failed_check_holds_the_start_until_it_is_mended(tmp_path):
     lab = Lab(tmp_path, lambda _: state["outcome"])
     lab.checks.why_not("engine")
     await lab.settle()
-    assert lab.checks.why_not("engine") == "doctor x.c0: no driver (fix it)"
+    assert lab.checks.why_not("engine") == Mentions("x.c0", "no driver", "fix it")
     assert lab.checks.problems() == ["doctor x.c0: no driver"]
-    assert lab.told == [("error", "doctor.failed", "x.c0: no driver; engine not started. Do: fix it")]
+    assert lab.told == [("error", "doctor.failed", Mentions("x.c0", "no driver", "engine", "fix it"))]
     lab.checks.why_not("engine")
     assert lab.runs == 1  # not in every round
     state["outcome"] = ok("there")

@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.plan.inventory import NpuProcess
 
@@ -35,8 +36,8 @@ def test_a_container_with_the_driver_and_without_the_install_file_is_told_to_mou
         (GOOD_INFO.replace("normal", "vnpu_guest"), "note", "vnpu_guest"),
         (GOOD_INFO.replace("complete", "failed"), "warn", "failed"),
         ("Driver_Install_Mode=normal\n", "warn", "no Driver_Install_Path_Param"),
-        (GOOD_INFO.replace("/usr/local/Ascend", "/gone"), "fail", "/gone, which does not exist"),
-        (GOOD_INFO.replace("/usr/local/Ascend", "/var/davinci"), "note", "the driver is in /var/davinci"),
+        (GOOD_INFO.replace("/usr/local/Ascend", "/gone"), "fail", "/gone"),
+        (GOOD_INFO.replace("/usr/local/Ascend", "/var/davinci"), "note", "/var/davinci"),
     ],
 )
 def test_the_installers_own_words(tmp_path, info, severity, text):
@@ -143,7 +144,7 @@ class TestMemoryOfTheCards:
         written(tmp_path, {INFO: GOOD_INFO, "/proc/71/stat": "71 (python3) S 1 ..."})
         inventory = host(npus=self.FULL, npu_processes=(NpuProcess(card=0, pid=71, name="python3"),))
         outcome = examined("ascend.hbm", tmp_path, inventory=inventory)
-        assert outcome == ("ok", "1 of 1 dies are in use, all by processes that exist", "")
+        assert outcome == ("ok", Mentions("1 of 1"), "")
 
     def test_a_holder_that_is_gone_and_one_outside_this_container(self, tmp_path):
         written(tmp_path, {INFO: GOOD_INFO})

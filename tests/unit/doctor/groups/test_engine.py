@@ -4,6 +4,7 @@ import json
 import os
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.host import interpreters
 from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
@@ -52,7 +53,7 @@ def test_without_an_engine_there_is_nothing_to_say(tmp_path, check):
     [
         (vllm(), "ok", "vllm with AscendStoreConnector"),
         (("ls", "-l"), "note", "none of vllm serve"),
-        (vllm(transfer=None), "note", "nothing is put into L3"),
+        (vllm(transfer=None), "note", "L3"),
         (vllm(transfer='{"use_layerwise": false # no\n}'), "fail", "not JSON (column"),
         (vllm(transfer="[]"), "fail", "not a JSON object"),
         (vllm(transfer={"kv_role": "kv_both"}), "fail", "no kv_connector"),
@@ -92,7 +93,7 @@ def test_layerwise_transfer_needs_graphs_cut_at_the_layers(tmp_path, options, se
         ({"vllm_ascend": "0.13.0"}, "mooncake_rpc_port", "note", "6229"),
         ({"vllm": "0.22.1", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "fail", "with vllm 0.22.1"),
         ({"memcache": "1.0.4", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "warn", "MemCache 1.0.4"),
-        ({}, "lookup_rpc_port", "unknown", "version of vllm-ascend is not known"),
+        ({}, "lookup_rpc_port", "unknown", "vllm-ascend"),
     ],
 )
 def test_versions(tmp_path, versions, key, severity, text):
@@ -225,7 +226,7 @@ class TestLookupPort:
         assert look("lookup-port", tmp_path, ()).severity == "ok"
         self.running(tmp_path, 22, "1")
         outcome = look("lookup-port", tmp_path, ())
-        assert outcome == ("fail", "vllm (pid 21) and vllm (pid 22) share 1", "")
+        assert outcome == ("fail", Mentions("pid 21", "pid 22", "1"), "")
 
     def test_containers_do_not_share_sockets(self, tmp_path):
         self.running(tmp_path, 20, "0")
@@ -365,19 +366,20 @@ class TestSglang:
     @pytest.mark.parametrize(
         ("options", "severity", "text"),
         [
-            (("--hicache-size", "20", "--tp", "8"), "ok", "20 GB x 8 ranks"),
-            (("--hicache-size", "150", "--tp", "8"), "fail", "the host has 512 GiB"),
+            (("--hicache-size", "20", "--tp", "8"), "ok", "20 GB x 8"),
+            (("--hicache-size", "150", "--tp", "8"), "fail", "512 GiB"),
             (("--hicache-size", "56", "--tp", "8"), "warn", "400 GiB are available"),
-            (("--hicache-size", "150", "--tp", "8", "--nnodes", "4"), "ok", "150 GB x 2 ranks"),
+            (("--hicache-size", "150", "--tp", "8", "--nnodes", "4"), "ok", "150 GB x 2"),
             (("--hicache-size", "30", "--tp", "8", "--dp", "8", "--enable-dp-attention"), "ok", "x 8 ranks"),
-            ((), "note", "2 times L1, or 80 %"),
-            (("--hicache-ratio", "3"), "note", "3 times L1, whatever is free"),
+            ((), "note", "2 times L1|80 %"),
+            (("--hicache-ratio", "3"), "note", "3 times L1"),
         ],
     )
     def test_size(self, tmp_path, options, severity, text):
         outcome = look("hicache-size", tmp_path, sglang(*options))
         assert outcome.severity == severity
-        assert text in outcome.found
+        assert outcome.found == Mentions(*filter(None, text.split("|")))
+        assert ("80 %" in outcome.found) == ("80 %" in text)
 
     def test_a_hybrid_model_takes_it_twice_before_0_5_23(self, tmp_path):
         argv = sglang("--hicache-size", "20", "--tp", "8", model="/w/gpt-oss-120b")

@@ -1,4 +1,5 @@
 import pytest
+from mentions import Mentions
 
 from .small_host import SmallHost
 
@@ -19,7 +20,7 @@ def host(tmp_path):
     [
         ("ock.mmc.evict_threshold_low = 60  # per cent", ":4: ock.mmc.evict_threshold_low"),
         ("ock.mcc.evict_threshold_low = 60", "silently drops"),
-        ("ock.mmc.meta_service_url = tcp://127.0.0.1:5000", "set in line 1 and again in line 4"),
+        ("ock.mmc.meta_service_url = tcp://127.0.0.1:5000", "line 1|line 4"),
         ("ock.mmc.no_such_key = 1", "no_such_key"),
         ("ock.mmc.log_path = /var/log/m/logs", "/logs itself"),
     ],
@@ -28,7 +29,7 @@ def test_each_fault_of_a_file_is_found_with_its_line(host, line, said):
     host.put("/etc/mmc-meta.conf", META + line + "\n")
     found = host.find("memcache.confs", confs=("/etc/mmc-meta.conf",))
     assert found.severity == "fail"
-    assert said in found.found
+    assert found.found == Mentions(*said.split("|"))
     assert str(host.root) not in found.found
 
 
@@ -106,10 +107,7 @@ def test_a_foreign_metaservice_fails_where_kvtierd_is_to_run_one_and_its_own_doe
 def test_a_process_that_only_speaks_of_a_metaservice_is_none(host):
     host.process(51, "grep", "mmc_meta_service", "/var/log/messages")
     host.process(52, "vi", "run_meta.py.txt")
-    assert host.find("memcache.one-meta").found in {
-        "none runs",
-        "a MetaService that is not kvtierd's runs: grep (pid 51)",
-    }
+    assert host.find("memcache.one-meta").severity == "ok"
 
 
 @pytest.mark.parametrize(

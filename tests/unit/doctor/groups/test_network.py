@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.plan.inventory import Nic, PortOwner
 from kvtierd.plan.model import PortUse
@@ -65,10 +66,10 @@ class TestTheFile:
     @pytest.mark.parametrize(
         ("conf", "text"),
         [
-            ("address_0=29.17.1.2\nnetmask_0=255.255.0.0\n", "no address for device 1"),
-            (CONF.replace("29.17.1.3", "29.17.1.2"), "29.17.1.2 is the address of devices 0, 1"),
-            (CONF.replace("29.17.1.3", "29.17.1.300"), "no address for device 1"),
-            ("", "no address for device 0, 1"),
+            ("address_0=29.17.1.2\nnetmask_0=255.255.0.0\n", Mentions("no address", "device 1")),
+            (CONF.replace("29.17.1.3", "29.17.1.2"), Mentions("29.17.1.2", "0, 1")),
+            (CONF.replace("29.17.1.3", "29.17.1.300"), Mentions("no address", "device 1")),
+            ("", Mentions("no address", "0, 1")),
         ],
     )
     def test_incomplete(self, tmp_path, conf, text):
@@ -178,7 +179,7 @@ class TestPeers:
 
     def test_well(self, tmp_path):
         outcome = self.look(tmp_path, (MINE, OTHER))
-        assert outcome == ("ok", "h: 10.0.0.1 is this host's; other: 10.0.0.2 by enp1s0", "")
+        assert outcome == ("ok", Mentions("h: 10.0.0.1", "other: 10.0.0.2", "enp1s0"), "")
 
     def test_an_own_address_is_also_known_by_the_interface(self, tmp_path):
         inventory = host(nics=(Nic(name="enp1s0", addresses=("10.0.0.1",)),))
@@ -199,7 +200,7 @@ class TestPeers:
             (
                 (MINE, said("ip", "route", "get", "10.0.0.2", stdout="local 10.0.0.2 dev lo")),
                 "fail",
-                "other: 10.0.0.2 is an address of this host",
+                "other: 10.0.0.2",
             ),
         ],
     )

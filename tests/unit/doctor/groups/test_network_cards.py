@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from mentions import Mentions
 
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import network_cards
@@ -56,3 +57,22 @@ def test_a_tool_that_stays_busy_is_no_fault_of_the_cards(tmp_path):
     outcome = examined("network.hccn-device", tmp_path, inventory=WITH_GAP, commands=answers)
     assert outcome.severity == "unknown"
     assert "busy" in outcome.found
+
+
+@pytest.mark.parametrize(
+    ("check", "outputs", "severity", "fix"),
+    [
+        ("hccn-tls", ("tls switch[1]", "tls switch[1]"), "ok", ()),
+        ("hccn-tls", ("tls switch[0](0:disable, 1:enable)", "tls switch[1]"), "fail", ("in 2;", "enable 0")),
+        ("hccn-tls", ("No certificate found",) * 2, "ok", ()),
+        ("hccn-tls", ("tls switch[0]", "hccn_tool is busy"), "unknown", ()),
+        ("mtu", ("mtu:8192", "hccn_tool is busy"), "unknown", ()),
+    ],
+)
+def test_all_cards_must_answer_and_agree(tmp_path, check, outputs, severity, fix):
+    answers = [
+        said("hccn_tool", "-i", n, f"-{check[-3:]}", "-g", stdout=text)
+        for n, text in zip("02", outputs, strict=True)
+    ]
+    outcome = examined(f"network.{check}", tmp_path, inventory=WITH_GAP, commands=answers)
+    assert (outcome.severity, outcome.fix) == (severity, Mentions(*fix))

@@ -1,4 +1,5 @@
 import pytest
+from mentions import Mentions
 
 from kvtierd.doctor.groups.security import secret_flags
 
@@ -48,7 +49,7 @@ def test_the_secret_itself_is_never_shown(host):
     host.process(7, "vllm", "serve", "--api-key", "hush-hush")
     found = host.find("security.secrets", engine=("sglang", "--admin-api-key=hush-too"))
     assert found.severity == "warn"
-    assert "vllm (pid 7) has --api-key" in found.found
+    assert found.found == Mentions("pid 7", "--api-key")
     assert "hush" not in found.found
 
 

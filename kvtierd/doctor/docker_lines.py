@@ -1,0 +1,124 @@
+"""Parses ``docker run`` command lines, including podman's, nerdctl's and those in kvtierd's plan. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Sequence
+from pathlib import PurePosixPath
+from typing import Final
+
+DEFAULT_SHM_BYTES: Final = 64 * 1024**2
+SHM: Final = "/dev/shm"  # noqa: S108 - a mount point
+
+_PROGRAMS: Final = frozenset({"docker", "podman", "nerdctl", "isula", "kvtierd.engines.docker_run"})
+_ALIASES: Final = {"v": "volume", "e": "env", "p": "publish", "net": "network"}
+_SWITCH: Final = re.compile(
+    r"-[ditPq]+(=\w+)?|--(detach|disable-content-trust|env-host|init|interactive|no-healthcheck|no-hosts"
+    r"|oom-kill-disable|privileged|publish-all|quiet|read-only|replace|rmi?|sig-proxy|tty|use-api-socket)"
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DockerLine:
+    """The options in front of the image, as (long name, value) in their order, and the image."""
+
+    options: tuple[tuple[str, str], ...]
+    image: str
+
+    def values(self, name: str) -> list[str]:
+        """All values of an option."""
+        return [value for option, value in self.options if option == name]
+
+    def value(self, name: str) -> str:
+        """The last value of an option; empty without it."""
+        return next(reversed(self.values(name)), "")
+
+    @property
+    def network(self) -> str:
+        """The name or mode of its network."""
+        text = self.value("network") or "bridge"
+        return _fields(text).get("name", text)
+
+    @property
+    def has_npus(self) -> bool:
+        """Whether it gets Ascend devices: by file, from Ascend's container runtime, or as a privileged container."""
+        text = " ".join(f"{name}={value}" for name, value in self.options)
+        if re.search(r"/dev/davinci|ASCEND_VISIBLE_DEVICES|runtime=ascend", text):
+            return True
+        return self.value("privileged") == "true" and "ascend" in f"{text} {self.image}".lower()
+
+    @property
+    def versions(self) -> dict[str, str]:
+        """The engine's version, where the tag of its official image states it."""
+        match = re.search(
+            r"(?:^|/)(vllm-ascend|vllm|sglang)(?:-openai)?:v?(\d+\.\d+\.\d+(?:rc\d+)?)", self.image
+        )
+        return {match[1]: match[2]} if match else {}
+
+    def binds(self, path: str) -> bool:
+        """Whether this path in the container, or a directory above it, is mounted from the host."""
+        volumes = [volume.split(":") for volume in self.values("volume")]
+        targets = [v[1] for v in volumes if len(v) > 1 and v[0].startswith(("/", ".", "~", "$"))]
+        targets += [_target(m) for m in map(_fields, self.values("mount")) if m.get("type") == "bind"]
+        return any(PurePosixPath(path).is_relative_to(target) for target in targets if target)
+
+    def shm_bytes(self) -> int | None:
+        """The size of /dev/shm; ``None`` if the host determines it. Raises ``ValueError`` for an invalid size."""
+        if self.value("ipc") == "host" or self.binds(SHM):
+            return None
+        mounts = [f"target={tmpfs.replace(':', ',', 1)}" for tmpfs in self.values("tmpfs")]
+        for mount in map(_fields, (*mounts, *self.values("mount"))):
+            if _target(mount).rstrip("/") == SHM:
+                return _size_bytes(mount.get("size") or mount.get("tmpfs-size") or "0") or None
+        return _size_bytes(self.value("shm-size") or "0") or DEFAULT_SHM_BYTES
+
+    def host_port(self, port: int) -> int | None:
+        """The host's port for a port of the container; ``None`` if no single fixed one is published."""
+        if self.network == "host":
+            return port
+        matches = (re.fullmatch(rf"(?:.*:)?(\d{{1,5}}):{port}(?:/tcp)?", p) for p in self.values("publish"))
+        return next((int(match[1]) for match in matches if match), None)
+
+
+def read_docker_line(argv: Sequence[str]) -> DockerLine | None:
+    """The container that a command creates; ``None`` if it creates none."""
+    in_docker = False
+    for at, word in enumerate(argv):
+        if in_docker and word in {"run", "create"}:
+            return _parse(argv[at + 1 :])
+        in_docker = word.rpartition("/")[2] in _PROGRAMS or (in_docker and word not in {"exec", "compose"})
+    return None
+
+
+def _parse(argv: Sequence[str]) -> DockerLine:
+    options: list[tuple[str, str]] = []
+    words = iter(argv)
+    for word in words:
+        if _SWITCH.fullmatch(word):
+            options.append((word.lstrip("-"), "true"))
+        elif match := re.fullmatch(r"(?:--([^=]+)|-[ditPq]*(\w))(.*)", word, flags=re.DOTALL):
+            name = match[1] or match[2]
+            value = match[3].removeprefix("=") if match[3] else next(words, "")
+            options.append((_ALIASES.get(name, name), value))
+        elif word.startswith("$") and not re.search("image|img", word, flags=re.IGNORECASE):
+            options.append(("variable", word))  # may stand for any options
+        elif word != "--":
+            return DockerLine(tuple(options), word)
+    return DockerLine(tuple(options), "")
+
+
+def _fields(text: str) -> dict[str, str]:
+    return {key: value for key, _, value in (field.partition("=") for field in text.split(","))}
+
+
+def _target(mount: dict[str, str]) -> str:
+    return mount.get("target") or mount.get("destination") or mount.get("dst", "")
+
+
+def _size_bytes(text: str) -> int:
+    """Docker's units are binary however they are spelt, and a bare number is bytes."""
+    match = re.fullmatch(r"(\d{1,20}(?:\.\d+)?) ?([kmgtp]?)i?b?", text.lower())
+    if match is None:
+        raise ValueError(f"{text!r} is not a size")
+    return int(float(match[1]) * 1024 ** " kmgtp".index(match[2] or " "))

@@ -1,0 +1,120 @@
+"""Checks the containers of planned engines, and the ``docker run`` command given after ``--``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
+from kvtierd.doctor.docker_lines import DockerLine, read_docker_line
+from kvtierd.doctor.engine_lines import planned_engines, read_line
+from kvtierd.doctor.groups.ascend import no_npus
+from kvtierd.doctor.groups.network_cards import roce_unused
+from kvtierd.doctor.groups.platform import SMALL_SHM_BYTES
+from kvtierd.host import hccn
+from kvtierd.quantities import format_size
+
+GROUP = Group("docker")
+
+
+class _Container(NamedTuple):
+    """``transfers_kv`` is ``None`` if the command shows no engine, as when it starts a shell."""
+
+    who: str
+    line: DockerLine
+    transfers_kv: bool | None
+    planned: bool = False
+
+
+async def _check_each(context: CheckContext, check: Callable[[_Container], Outcome]) -> Outcome:
+    containers = [
+        _Container(f"engine {unit.name}", line, unit.uses_pool, planned=True)
+        for unit in await planned_engines(context)
+        if (line := read_docker_line(unit.argv))
+    ]
+    if line := read_docker_line(context.engine_argv):
+        engine = read_line(context.engine_argv, "", "given")
+        containers.append(_Container("the command line", line, engine.transfers_kv if engine else None))
+    if not containers:
+        return absent("no engine is planned in a container, and no docker run command was given")
+    found = []
+    for container in containers:
+        outcome = check(container)
+        if outcome.severity != "ok" and (variable := container.line.value("variable")):
+            outcome = unknown(f"{outcome.found}, unless {variable} changes that")
+        found.append(outcome._replace(found=f"{container.who}: {outcome.found}"))
+    return worst(found, "; ".join(outcome.found for outcome in found))
+
+
+@GROUP.check(
+    "hccn-conf",
+    title="hccn.conf in containers",
+    why="KV transfers over RoCE take the cards' addresses from /etc/hccn.conf. Without the file an engine can start"
+    " normally and then produce wrong text.",
+    fix=f"add before the image: -v {hccn.CONF}:{hccn.CONF}:ro",
+)
+async def hccn_conf(context: CheckContext) -> Outcome:
+    """A container with NPUs that transfers KV mounts /etc/hccn.conf."""
+    # On a host without NPUs the command is meant for another host, which may use RoCE.
+    roce = not context.engine_argv or bool(no_npus(context)) or not await roce_unused(context)
+
+    def check(container: _Container) -> Outcome:
+        if container.line.binds(hccn.CONF):
+            return ok("mounted")
+        if not container.line.has_npus or container.transfers_kv is False:
+            return ok("not needed without KV transfer between NPUs")
+        if other := container.line.value("volumes-from"):
+            return unknown(f"{hccn.CONF} is mounted only if container {other} has it")
+        return (fail if container.transfers_kv and roce else warn)(f"{hccn.CONF} is not mounted")
+
+    return await _check_each(context, check)
+
+
+@GROUP.check(
+    "shm",
+    title="Shared memory of containers",
+    why="An engine's processes exchange tensors through /dev/shm, which docker limits to 64 MiB by default. When it"
+    " is full, a worker dies with a bus error.",
+    fix="add before the image: --shm-size=32g",
+)
+async def shm(context: CheckContext) -> Outcome:
+    """A container has at least 4 GiB of /dev/shm, or the host's."""
+
+    def check(container: _Container) -> Outcome:
+        if (ipc := container.line.value("ipc")).startswith("container:"):
+            return unknown(f"/dev/shm is that of {ipc}")
+        fix = 'in [[engine]]: shm_size = "32g"' if container.planned else ""
+        try:
+            size_bytes = container.line.shm_bytes()
+        except ValueError as error:
+            return unknown(f"/dev/shm: {error}", fix)
+        if size_bytes is None:
+            return ok("the host determines the size of /dev/shm")
+        detail = f"/dev/shm has {format_size(size_bytes)}"
+        if size_bytes < SMALL_SHM_BYTES:
+            return warn(f"{detail}, less than {format_size(SMALL_SHM_BYTES)}", fix)
+        return ok(detail)
+
+    return await _check_each(context, check)
+
+
+@GROUP.check(
+    "network",
+    title="Network of containers",
+    why="In a network of its own, a container cannot reach a MetaService on the host's 127.0.0.1, and other hosts"
+    " cannot reach the container's address. Publishing the API port with -p changes neither.",
+    fix="remove -p and any other network, and add before the image: --net=host",
+)
+async def network(context: CheckContext) -> Outcome:
+    """A container that transfers KV uses the host's network."""
+
+    def check(container: _Container) -> Outcome:
+        name = container.line.network
+        if name == "host" or container.transfers_kv is False:
+            return ok(f"network {name}")
+        if name.startswith("container:"):
+            return unknown(f"the network is that of {name}")
+        # Not a failure: a pool that lives wholly inside this container or network works.
+        return warn(f"the container uses network {name}, not the host's network")
+
+    return await _check_each(context, check)
