@@ -38,7 +38,7 @@ def _split(script: str) -> list[str]:
     tokens = (
         r"""('[^']*'|"(?:\\.|[^"\\])*"|\\.)|(?<!\S)#[^\n]*|;|&&|(?<!\S)(?:[\d&]?>>?\s*[^\s;]+|\|[^\n;&]*|&)"""
     )
-    joined = re.sub(r"\\\r?\n", "", script)
+    joined = re.sub(r"\r\n?", "\n", script).replace("\\\n", "")
     try:
         return shlex.split(re.sub(tokens, lambda match: match[1] or " ", joined))
     except ValueError:

@@ -20,7 +20,8 @@ from kvtierd.plugins import load_plugins
 GROUP = Group("engine")
 Version = tuple[int, ...]
 
-LOOKUP_SINCE: Final = (0, 17)  # lookup_rpc_port; mooncake_rpc_port before (vllm-ascend PR 6476)
+LOOKUP_SINCE: Final = (0, 13)  # lookup_rpc_port; mooncake_rpc_port is still read after that
+NEW_STORE_SINCE: Final = (0, 17)  # no Mooncake libraries, and kv_load_failure_policy works
 CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for both advisories below
 SMALL_BLOCK: Final = 128
 METRICS_DEFAULT: Final = 8000
@@ -52,6 +53,10 @@ async def command(context: CheckContext) -> Outcome:
                 "the command line is none of vllm serve, python -m vllm.entrypoints..., sglang.launch_server"
             )
         )
+    for number, word in enumerate(context.engine_argv, 1):
+        if odd := re.search(r"[\xa0\u200b\u202f\u3000\x1b]|^[\u2013\u2014]", word):
+            detail = f"word {number} of the command line contains U+{ord(odd[0]):04X}"
+            found.append(warn(detail, "retype it with plain spaces and hyphens; a shell accepts no others"))
     for line in lines:
         found += _command(line)
     if not lines and not found:
@@ -172,13 +177,13 @@ def _versions(line: EngineLine) -> Iterable[Outcome]:
     if ascend is None:
         yield unknown(f"{line.who}: the version of vllm-ascend is not known")
         return
-    right, wrong = "lookup_rpc_port", "mooncake_rpc_port"
-    if ascend < LOOKUP_SINCE:
-        right, wrong = wrong, right
     shown = line.versions["vllm-ascend"]
-    if wrong in store and right not in store:
-        yield warn(f"{line.who}: vllm-ascend {shown} does not know {wrong}", f"call it {right}")
-    if ascend < LOOKUP_SINCE:
+    old, new = "mooncake_rpc_port", "lookup_rpc_port"
+    if ascend < LOOKUP_SINCE and new in store and old not in store:
+        yield warn(f"{line.who}: vllm-ascend {shown} does not know {new}", f"call it {old}")
+    if ascend >= NEW_STORE_SINCE and old in store and new not in store:
+        yield warn(f"{line.who}: {old} is an outdated name in vllm-ascend {shown}", f"call it {new}")
+    if ascend < NEW_STORE_SINCE:
         yield note(
             f"{line.who}: vllm-ascend {shown} needs Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
             "add the directory of libmooncake to LD_LIBRARY_PATH if the engine exits on a missing library",

@@ -109,8 +109,13 @@ def test_the_version_comes_from_the_image(tmp_path):
     assert examined("engine.versions", tmp_path, argv=run()).found == Mentions("0.13.0")
 
 
+def test_a_pasted_no_break_space_is_named(tmp_path):
+    outcome = examined("engine.command", tmp_path, argv=run("", ("vllm\xa0serve",)))
+    assert outcome[:2] == ("warn", Mentions("word 6", "U+00A0"))
+
+
 @pytest.mark.parametrize("head", ["", "\ufeff", "#!/bin/sh\n# it's ours\n"])
-@pytest.mark.parametrize("gap", [" ", " \\\n ", " \\\r\n "])
+@pytest.mark.parametrize("gap", [" ", " \\\n ", " \\\r\n ", " \\\r "])
 def test_a_command_from_a_file_quoted_or_not(head, gap):
     text = head + gap.join((*run()[:-1], f"'{STORE}'"))
     assert command_words([text]) == command_words(text.split()) == command_words(run()) == run()

@@ -88,8 +88,9 @@ def test_layerwise_transfer_needs_graphs_cut_at_the_layers(tmp_path, options, se
     ("versions", "key", "severity", "text"),
     [
         ({"vllm": "0.23.0", "vllm_ascend": "0.23.0rc1"}, "lookup_rpc_port", "ok", "vllm-ascend 0.23.0rc1"),
-        ({"vllm_ascend": "0.23.0"}, "mooncake_rpc_port", "warn", "does not know mooncake_rpc_port"),
-        ({"vllm_ascend": "0.13.0"}, "lookup_rpc_port", "warn", "does not know lookup_rpc_port"),
+        ({"vllm_ascend": "0.23.0"}, "mooncake_rpc_port", "warn", "mooncake_rpc_port"),
+        ({"vllm_ascend": "0.11.0"}, "lookup_rpc_port", "warn", "lookup_rpc_port"),
+        ({"vllm_ascend": "0.13.0"}, "lookup_rpc_port", "note", "6229"),
         ({"vllm_ascend": "0.13.0"}, "mooncake_rpc_port", "note", "6229"),
         ({"vllm": "0.22.1", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "fail", "with vllm 0.22.1"),
         ({"memcache": "1.0.4", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "warn", "MemCache 1.0.4"),
