@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = [ROOT / "tests/unit", ROOT / "tests/sim", *ROOT.glob("plugins/*/tests")]
-UNCHECKED = {"act", "doctor", "node"}  # folders that still sleep
+UNCHECKED = {"act", "node"}  # folders that still sleep
 # Helpers that unit tests use on virtual time only.
 VIRTUAL_HELPERS = {"coordinator_suite.py", "fake_etcd.py", "fake_network.py"}
 VIRTUAL_MODULE = re.compile(
