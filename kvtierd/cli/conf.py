@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import enum
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,7 +14,7 @@ from kvtierd.cli.common import JsonOption, print_json, print_text
 from kvtierd.errors import KvtierError, UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.settings import Settings
+    from kvtierd.settings import Settings, SettingsProblem
 
 conf_app = typer.Typer(help="Check configuration files.", no_args_is_help=True)
 
@@ -26,6 +28,8 @@ class ConfKind(enum.StrEnum):
     META = "meta"
     LOCAL = "local"
     SGLANG_META = "sglang-meta"
+    SGLANG_STORAGE = "sglang-storage"
+    DROP_IN = "drop-in"
 
 
 @conf_app.callback()
@@ -37,22 +41,29 @@ def _conf() -> None:
 def check(
     file: Annotated[Path, typer.Argument(help="The file to check.")],
     kind: Annotated[
-        ConfKind | None, typer.Option("--kind", help="File type; default: from its name.")
+        ConfKind | None, typer.Option("--kind", help="File type; default: from its content.")
     ] = None,
     memcache_version: Annotated[
         str, typer.Option(help="MemCache version the file is for.")
     ] = DEFAULT_MEMCACHE_VERSION,
     as_json: JsonOption = False,
 ) -> None:
-    """Check a settings file, or a hand-written MemCache file. Exit 1 when it has errors.
+    """Check settings, a drop-in, a MemCache conf file or SGLang's JSON. Exit 1 when it has errors.
 
-    JSON: ok, problems [{file, line, key, code, message, hint, severity}].
+    JSON: ok, kind, problems [{file, line, key, code, message, hint, severity}].
     """
-    which = kind or _guess(file)
-    problems = _settings(file) if which is ConfKind.SETTINGS else _memcache(file, which, memcache_version)
+    which = kind.value if kind else _detect(file)
+    if which == ConfKind.SETTINGS:
+        problems = _settings(file)
+        if kind is None and any(p["code"] == "missing-key" and p["file"] == str(file) for p in problems):
+            which, problems = _incomplete_settings(file, problems)
+    elif which == ConfKind.DROP_IN:
+        problems = _drop_in(file)
+    else:
+        problems = _memcache(file, which, memcache_version)
     ok = not any(p["severity"] == "error" for p in problems)
     if as_json:
-        print_json({"ok": ok, "problems": problems})
+        print_json({"ok": ok, "kind": which, "problems": problems})
     else:
         for problem in problems:
             place = problem["file"] if problem["line"] is None else f"{problem['file']}:{problem['line']}"
@@ -61,30 +72,60 @@ def check(
             print_text(f"{place}:{word}{key} {problem['message']}")
             if problem["hint"]:
                 print_text(f"    {problem['hint']}")
-        print_text(f"{file}: {'ok' if ok else 'NOT OK'} ({which.value})")
+        print_text(f"{file}: {'ok' if ok else 'NOT OK'} ({which})")
     if not ok:
         raise typer.Exit(1)
 
 
-def _guess(file: Path) -> ConfKind:
+def _detect(file: Path) -> str:
     from kvtierd.memcache.conf_files import kind_of
+    from kvtierd.settings.sources import DROP_IN_DIRECTORY
 
-    kind = kind_of(file.name)
-    if kind is None and file.name.lower().endswith(".conf"):
-        raise UsageError(
-            f"{file}: the name does not tell what it is", hint="write --kind meta or --kind local"
-        )
-    return ConfKind(kind) if kind else ConfKind.SETTINGS
+    kind = kind_of(file)
+    if kind is None:
+        what = "neither its content nor its name tells what it is" if file.exists() else "no such file"
+        raise UsageError(f"{file}: {what}", hint="check the path, or write --kind meta or --kind local")
+    is_drop_in = kind == ConfKind.SETTINGS and file.absolute().parent.name == DROP_IN_DIRECTORY
+    return ConfKind.DROP_IN if is_drop_in else kind
+
+
+def _errors(problems: tuple[SettingsProblem, ...]) -> list[dict[str, Any]]:
+    return [{**dataclasses.asdict(p), "severity": "error"} for p in problems]
+
+
+def _warning(file: Path, code: str, message: str, hint: str) -> dict[str, Any]:
+    place = {"file": str(file), "line": None, "key": None}
+    return {**place, "code": code, "message": message, "hint": hint, "severity": "warning"}
+
+
+def _incomplete_settings(file: Path, problems: list[dict[str, Any]]) -> tuple[str, list[dict[str, Any]]]:
+    """A drop-in and a main file that lacks a key look alike; only a name such as 90-mine.toml tells them apart."""
+    as_drop_in = _drop_in(file)
+    if re.match(r"\d+[-_]", file.name):
+        return ConfKind.DROP_IN, as_drop_in
+    if not as_drop_in and file.name != "kvtierd.toml":
+        hint = "if it is one, put it into conf.d/ or check it with --kind drop-in"
+        problems = [*problems, _warning(file, "maybe-drop-in", "the file would be ok as a drop-in", hint)]
+    return ConfKind.SETTINGS, problems
+
+
+def _drop_in(file: Path) -> list[dict[str, Any]]:
+    from kvtierd.settings.load import check_drop_in
+
+    main, problems = check_drop_in(file, environment={})
+    found = _errors(problems) if problems or main is None else _settings(main)
+    if file.suffix != ".toml" or file.name.startswith("."):
+        message = "kvtierd reads only drop-ins whose names end in .toml and do not begin with a dot"
+        found.append(_warning(file, "ignored-drop-in", message, "rename the file"))
+    return found
 
 
 def _settings(file: Path) -> list[dict[str, Any]]:
-    import dataclasses
-
     from kvtierd.settings import check_settings
 
     # The file alone: the environment of this shell is not what the daemon will have.
     settings, problems = check_settings(file, environment={})
-    found = [{**dataclasses.asdict(p), "severity": "error"} for p in problems]
+    found = _errors(problems)
     return found if found or settings is None else _engine_arguments(file, settings)
 
 
@@ -113,7 +154,7 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     return list(found.values())
 
 
-def _memcache(file: Path, kind: ConfKind, version: str) -> list[dict[str, Any]]:
+def _memcache(file: Path, kind: str, version: str) -> list[dict[str, Any]]:
     from kvtierd.memcache.conf_files import check_conf_file
 
     return [
@@ -126,5 +167,5 @@ def _memcache(file: Path, kind: ConfKind, version: str) -> list[dict[str, Any]]:
             "hint": p.hint,
             "severity": p.severity,
         }
-        for p in check_conf_file(file, kind.value, version)
+        for p in check_conf_file(file, kind, version)
     ]

@@ -172,6 +172,8 @@ def json_type_of(value: Any) -> str:
 
 
 def fits(value: Any, types: tuple[JsonType, ...]) -> bool:
-    """Whether a decoded value has one of the types. An integer is a number too."""
+    """Whether a decoded value has one of the types. An integer is a number too, and 0 and 1 are booleans."""
     found = json_type_of(value)
+    if found == "integer" and "boolean" in types:
+        return value in {0, 1}
     return found in types or (found == "integer" and "number" in types)

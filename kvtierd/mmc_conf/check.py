@@ -9,12 +9,20 @@ from __future__ import annotations
 
 from kvtierd.mmc_conf.keyspec import KIND_NAMES, OTHER_KIND, V1_2, FileKind, KeySpec
 from kvtierd.mmc_conf.lookup import find_key, has_known_prefix, nearest_key
-from kvtierd.mmc_conf.parse import MAX_PROBLEMS, ConfEntry, odd_character, parse_conf, printable
+from kvtierd.mmc_conf.parse import (
+    MAX_PROBLEMS,
+    ConfEntry,
+    is_foreign_comment,
+    odd_character,
+    parse_conf,
+    printable,
+)
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
 from kvtierd.mmc_conf.rules import (
     LOCAL_STORE_URL,
     META_STORE_URL,
     ConfView,
+    all_defaults,
     check_local_rules,
     check_meta_rules,
 )
@@ -44,6 +52,8 @@ def check_meta(
     """
     view, problems = _read(data, "meta", resolve_version(version, assume=assume_version), path_info)
     if view is not None:
+        if not view.entries and all(problem.severity == "warning" for problem in problems):
+            problems.append(all_defaults(view))
         check_meta_rules(view, allow_exposed=allow_exposed)
         problems += view.problems
     return in_order(problems)
@@ -72,7 +82,7 @@ def _read(
     data: bytes, kind: FileKind, version: MmcVersion, path_info: PathLookup | None
 ) -> tuple[ConfView | None, list[ConfProblem]]:
     """The file's valid entries as a view, and the problems of its lines. No view: nothing could be read."""
-    parsed = parse_conf(data)
+    parsed = parse_conf(data, drops_foreign_keys=version >= V1_2)
     problems = list(parsed.problems)
     if not parsed.readable:
         return None, problems
@@ -152,11 +162,11 @@ def _unknown_key(entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version
         else f"remove the line; see the keys of {file_name} for MemCache {version}"
     )
     odd = odd_character(entry.key)
-    if odd is not None:
+    if odd is not None and not is_foreign_comment(entry.key):
         return problem(
             "lookalike-key", f"the key contains {odd}, so it is not the key that it looks like", hint
         )
-    if entry.key.startswith((";", "//")):
+    if is_foreign_comment(entry.key):
         refused = version < V1_2
         return ConfProblem(
             entry.line,

@@ -12,8 +12,9 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Any
 
-from kvtierd.mmc_conf.parse import printable
+from kvtierd.mmc_conf.parse import odd_character, printable
 from kvtierd.mmc_conf.problems import ConfProblem
+from kvtierd.mmc_conf.values import QUOTES
 
 MAX_JSON_BYTES = 1024 * 1024
 _MAX_MEMBERS = 1000
@@ -104,7 +105,7 @@ def _members(text: str) -> list[tuple[str, Any, int]]:
         if text[position : position + 1] != '"':
             if text[position : position + 1] == "}":
                 raise _JsonError(
-                    position,
+                    text.rindex(",", 0, position),
                     "json-trailing-comma",
                     "there is a comma after the last entry",
                     "remove the comma before }",
@@ -169,13 +170,20 @@ def _unexpected(text: str, position: int, expected: str) -> _JsonError:
             f"JSON has no comments ({mark}); SGLang refuses the file",
             "remove the comment",
         )
-    if rest[:1] == "'":
+    if rest.startswith(tuple(QUOTES.replace('"', ""))):
         return _JsonError(
-            position, "json-quotes", "JSON strings have double quotes", "write \" in place of '"
+            position,
+            "json-quotes",
+            "JSON strings have straight double quotes",
+            f'write " in place of {rest[0]}',
         )
     for wrong, right in (("True", "true"), ("False", "false"), ("None", "null")):
         if text.startswith(wrong, position):
             return _JsonError(position, "json", f"{wrong} is Python, not JSON", f"write {right}")
+    if odd := odd_character(rest[:1]):
+        return _JsonError(
+            position, "json", f"expected {expected}, found {odd}", "type it again in plain ASCII"
+        )
     shown = f"{printable(text[position : position + 20])!r}" if rest else "the end of the file"
     return _JsonError(
         position, "json", f"expected {expected}, found {shown}", "the file must be one JSON object"

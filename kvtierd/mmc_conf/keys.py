@@ -17,6 +17,8 @@ Where the facts come from:
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from kvtierd.mmc_conf.keyspec import (
     INT32_MAX,
     LAST_1_1,
@@ -256,12 +258,19 @@ _META_KEYS = (
     _flag("ock.mmc.meta_service.alloc.max_value_mode.enabled", _META, V1_3),
     _choice("ock.mmc.meta_service.lru_type", _META, V1_3, ("lru", "sharded_lru"), "sharded_lru"),
     _number("ock.mmc.meta_service.lru_shard_count", _META, V1_3, 1, 1024, 16, "a power of two"),
-    _choice(
-        "ock.mmc.meta_service.storage.metadata_mode", _META, V1_3, ("aggregated", "separated"), "aggregated"
+    replace(
+        _choice(
+            "ock.mmc.meta_service.storage.metadata_mode",
+            _META,
+            V1_3,
+            ("aggregated", "separated"),
+            "aggregated",
+        ),
+        case_sensitive=True,
     ),
     _flag("ock.mmc.zmq.enable_curve", _META, V1_3),
-    KeySpec("ock.mmc.zmq.private_key", _META, ValueType.TEXT, V1_3, defaults=_always(""), secret=True),
-    _text("ock.mmc.zmq.public_key", _META, V1_3),
+    replace(_text("ock.mmc.zmq.private_key", _META, V1_3), max_bytes=40, secret=True),
+    replace(_text("ock.mmc.zmq.public_key", _META, V1_3), max_bytes=40),
     _flag("ock.mmc.dynamic_config.enable", _META, V1_3, "true"),
     _number("ock.mmc.dynamic_config.interval", _META, V1_3, 1, 300, 5, "seconds"),
 )
@@ -289,6 +298,7 @@ _LOCAL_KEYS = (
         _LOCAL,
         ValueType.ENUM,
         choices=((V1_0, PROTOCOLS_1_0), (V1_0_2, PROTOCOLS_1_0_2), (V1_2, PROTOCOLS_1_2)),
+        case_sensitive=True,
         required=(V1_0, None),
     ),
     KeySpec(
@@ -328,8 +338,15 @@ _LOCAL_KEYS = (
     _flag("ock.mmc.local_service.dram.best_effort.enabled", _LOCAL, V1_2),
     _text("ock.mmc.local_service.backend_id", _LOCAL, V1_2),
     _text("ock.mmc.local_service.config_store_url_domain", _LOCAL, V1_2, note="MemCache fills it in itself"),
-    _text("ock.mmc.local_service.tag", _LOCAL, V1_3),
-    _text("ock.mmc.local_service.tag_op_info", _LOCAL, V1_3),
+    replace(
+        _text("ock.mmc.local_service.tag", _LOCAL, V1_3),
+        form=(r"\w{1,30}", "up to 30 of A-Z, a-z, 0-9 and _"),
+    ),
+    replace(
+        _text("ock.mmc.local_service.tag_op_info", _LOCAL, V1_3),
+        max_bytes=255,
+        form=(r"(\w{1,30}:[^:,]+:\w{1,30}(, ?|$))+", "TAG:PROTOCOL:TAG, or several with commas between"),
+    ),
     _number("ock.mmc.client.retry_milliseconds", _LOCAL, V1_0, 0, 600000, 0),
     _number(
         "ock.mmc.client.timeout.seconds",

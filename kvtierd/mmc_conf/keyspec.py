@@ -60,6 +60,8 @@ class KeySpec:
         required: The releases in which MemCache refuses a file without it: from, to (None: still).
         hot_since: The first release that reloads it without a restart, by file.
         secret: The value itself must not be shown.
+        case_sensitive: A choice must be in lower case.
+        form: A regular expression that a text must match, and its description.
         max_bytes: The longest value.
         min_port: For addresses.
         note: What an operator should know.
@@ -77,6 +79,8 @@ class KeySpec:
     required: tuple[MmcVersion, MmcVersion | None] | None = None
     hot_since: Mapping[FileKind, MmcVersion] | None = None
     secret: bool = False
+    form: tuple[str, str] | None = None
+    case_sensitive: bool = False
     max_bytes: int | None = None
     min_port: int = 1025
     note: str = ""

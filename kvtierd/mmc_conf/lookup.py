@@ -43,7 +43,7 @@ def nearest_key(name: str, kind: FileKind, version: MmcVersion) -> str | None:
     return nearest(name, (spec.name for spec in keys_of(kind, version)))
 
 
-def nearest(name: str, known: Iterable[str]) -> str | None:
+def nearest(name: str, known: Iterable[str], min_similarity: float = 0.72) -> str | None:
     """The name of ``known`` that is most like ``name``, or None when none is much like it."""
     wanted = _normalise(name)
     if not wanted:
@@ -53,7 +53,7 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
         by_plain.setdefault(_normalise(candidate), candidate)
     if wanted in by_plain:
         return by_plain[wanted]
-    close = difflib.get_close_matches(wanted, by_plain, n=1, cutoff=0.72)
+    close = difflib.get_close_matches(wanted, by_plain, n=1, cutoff=min_similarity)
     return by_plain[close[0]] if close else None
 
 

@@ -45,24 +45,19 @@ class ParsedConf:
     readable: bool = True
 
 
-def parse_conf(data: bytes) -> ParsedConf:
-    """Entries and text problems of a conf file. Never raises; takes time linear in the file's size."""
+def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
+    """Entries and text problems of a conf file. Never raises; takes time linear in the file's size.
+
+    ``drops_foreign_keys``: the release ignores keys with an unknown prefix, as 1.2 and later do.
+    """
     whole = _whole_file_problem(data)
     if whole is not None:
         return ParsedConf((), (whole,), readable=False)
     problems: list[ConfProblem] = []
     entries: list[ConfEntry] = []
     if data.startswith(_UTF8_BOM):
-        problems.append(
-            ConfProblem(
-                1,
-                None,
-                "bom",
-                "a byte order mark stands before the first key; MemCache takes it as part of the key, which is lost",
-                "save the file as UTF-8 without a byte order mark",
-            )
-        )
         data = data.removeprefix(_UTF8_BOM)
+        problems.append(_bom(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys))
     crlf_lines = data.count(b"\r\n")
     if crlf_lines:
         first = data[: data.index(b"\r\n")].count(b"\n") + 1
@@ -83,6 +78,19 @@ def parse_conf(data: bytes) -> ParsedConf:
         if len(problems) >= MAX_PROBLEMS:
             break
     return ParsedConf(tuple(entries), tuple(problems))
+
+
+def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
+    hint = "save the file as UTF-8 without a byte order mark"
+    if b"=" not in first_line or (first_line.startswith(b"#") and drops_foreign_keys):
+        message = (
+            "the file begins with a byte order mark; MemCache drops the first line, which sets nothing here"
+        )
+        return ConfProblem(1, None, "bom", message, hint, "warning")
+    message = (
+        "a byte order mark stands before the first key; MemCache takes it as part of the key, which is lost"
+    )
+    return ConfProblem(1, None, "bom", message, hint)
 
 
 def _whole_file_problem(data: bytes) -> ConfProblem | None:
@@ -119,7 +127,7 @@ def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEntry | None:
     line = raw.strip(_BLANKS)
-    if not line or line.startswith(b"#"):
+    if not line or (line.startswith(b"#") and b"\rock." not in line):  # a lone CR does not end a comment
         return None
     if len(line) > MAX_LINE_BYTES:
         problems.append(
@@ -173,7 +181,7 @@ def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None
                 number,
                 None,
                 "lone-cr",
-                "the line contains a carriage return in the middle; MemCache takes what follows as part of the value",
+                "the line contains a carriage return in the middle; MemCache does not end the line there",
                 "save the file with Unix line ends",
             )
         )
@@ -193,13 +201,17 @@ def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None
         return None
 
 
+def is_foreign_comment(text: str) -> bool:
+    """Whether it looks like a comment or an empty line to a person, though not to MemCache."""
+    text = text.replace("\u200b", "").replace("\ufeff", "").strip()
+    return not text or text.startswith((";", "//", "#", "\uff03", "```"))
+
+
 def _no_equals(number: int, text: str) -> ConfProblem:
     """A line that MemCache drops. It is harmless when it is only a comment in another language's style."""
-    if text.startswith((";", "//")) or (text.startswith("[") and text.endswith("]")):
+    if is_foreign_comment(text) or (text.startswith("[") and text.endswith("]")):
         what = (
-            "a section header"
-            if text.startswith("[")
-            else f"a comment with {text[: 1 if text[0] == ';' else 2]!r}"
+            "a section header" if text.startswith("[") else f"a line that begins with '{printable(text[0])}'"
         )
         return ConfProblem(
             number,
@@ -209,15 +221,14 @@ def _no_equals(number: int, text: str) -> ConfProblem:
             "begin comments with #; the format has no sections",
             "warning",
         )
-    shown = printable(text)
-    parts = text.split(":", 1) if ":" in text.split(" ", 1)[0] else text.split(None, 1)
-    guess = f"{parts[0].strip()} = {parts[1].strip()}" if len(parts) == 2 else f"{text} = VALUE"
+    found = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
+    shown = "the line" if "private_key" in text else repr(printable(text))
     return ConfProblem(
         number,
         None,
         "no-equals",
-        f"{shown!r} has no '='; MemCache silently drops the line",
-        f"write '{printable(guess)}', or begin the line with # to make it a comment",
+        f"{shown} has no '='{found}; MemCache silently drops the line",
+        "put = between key and value, or begin the line with # to make it a comment",
     )
 
 

@@ -22,6 +22,7 @@ class ConfProblem:
         severity: "error": MemCache refuses it, or misreads it. "warning": it works,
             but not as well or as safely as it could.
         column: For JSON, counted from 1.
+        replacement: The corrected line that the hint shows; empty: the line is to be removed.
     """
 
     line: int | None
@@ -31,6 +32,7 @@ class ConfProblem:
     hint: str
     severity: Severity = "error"
     column: int | None = None
+    replacement: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """The documented JSON: line, column, key, code, message, hint, severity."""

@@ -22,6 +22,7 @@ from kvtierd.mmc_conf.versions import MmcVersion
 META_URL = "ock.mmc.meta_service_url"
 META_STORE_URL = "ock.mmc.meta_service.config_store_url"
 METRICS_URL = "ock.mmc.meta_service.metrics_url"
+METRICS_TLS = "ock.mmc.metrics.tls.enable"
 LOCAL_STORE_URL = "ock.mmc.local_service.config_store_url"
 HCOM_URL = "ock.mmc.local_service.hcom_url"
 HIGH = "ock.mmc.evict_threshold_high"
@@ -116,7 +117,15 @@ def check_meta_rules(view: ConfView, *, allow_exposed: bool) -> None:
     _check_meta_ports(view)
     _check_exposure(view, allow_exposed=allow_exposed)
     _check_tls(view)
+    _check_https(view)
     _check_meta_details(view)
+
+
+def all_defaults(view: ConfView) -> ConfProblem:
+    """The warning for a meta file that sets nothing."""
+    addresses = ", ".join(str(view.text(name)) for name in (META_URL, META_STORE_URL, METRICS_URL))
+    message = f"the file sets nothing, so all values are defaults: the MetaService listens on {addresses}"
+    return ConfProblem(None, None, "all-defaults", message, "check that it is the right file", "warning")
 
 
 def check_local_rules(view: ConfView, *, a3: bool) -> None:
@@ -186,11 +195,13 @@ def _report_same_port(view: ConfView, first: str, second: str, port: int) -> Non
     other = first if blamed == second else second
     other_entry = view.entries.get(other)
     where = f"line {other_entry.line}" if other_entry and other_entry.line else "the default"
+    used = {url.port for name in (META_URL, META_STORE_URL, METRICS_URL) if (url := view.url(name))}
+    free = next(p for p in (port + 1, port + 2, port - 1, port - 2) if p <= MAX_PORT and p not in used)
     view.report(
         blamed,
         "same-port",
         f"port {port} is also used by {other} ({where}); the MetaService does not start",
-        f"give each its own port, for example {port + 1 if port < MAX_PORT else port - 1}",
+        f"give each its own port, for example {free}",
     )
 
 
@@ -206,7 +217,7 @@ def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
                 name,
                 "exposed",
                 f"the HTTP service listens {where or 'beyond loopback'} ({url}). {WHY_LOOPBACK}",
-                "write 127.0.0.1 and let kvtierd export the metrics, or allow it explicitly",
+                "write 127.0.0.1 as the host and let kvtierd export the metrics",
                 severity if where else "warning",
             )
         elif where:
@@ -240,8 +251,22 @@ def _check_tls(view: ConfView) -> None:
             _check_tls_file(view, f"{prefix}.{name}")
 
 
+def _check_https(view: ConfView) -> None:
+    url = view.url(METRICS_URL)
+    if url is not None and url.scheme == "https" and view.text(METRICS_TLS) and not view.flag(METRICS_TLS):
+        view.report(
+            METRICS_URL,
+            "https-without-tls",
+            f"the MetaService exits at the start: https needs an mmc-meta.conf with {METRICS_TLS} and certificates",
+            f"write {url._replace(scheme='http')}",
+        )
+
+
 def _check_tls_file(view: ConfView, name: str) -> None:
     path = view.text(name)
+    if path and not path.startswith("/"):
+        message = "TLS is on, so MemCache starts only in a working directory where it finds this path"
+        view.report(name, "relative-path", message, "write an absolute path")
     if view.path_info is None or not path or not path.startswith("/"):
         return
     info = view.path_info(path)
@@ -316,8 +341,11 @@ def _check_memory(view: ConfView, *, a3: bool) -> None:
             )
     if dram == 0 and hbm == 0:
         _check_client_only(view)
-    if protocol == "host_shm" and hbm:
-        view.report(HBM, "protocol-memory", "host_shm takes no HBM; MemCache refuses it", f"set {HBM} to 0")
+    for name in (HBM, MAX_OF[HBM]):
+        if protocol == "host_shm" and view.size(name):
+            view.report(
+                name, "protocol-memory", "host_shm takes no HBM; MemCache refuses it", f"set {name} to 0"
+            )
 
 
 def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, *, a3: bool) -> None:

@@ -17,7 +17,7 @@ from kvtierd.mmc_conf.keyspec import V1_1, FileKind
 from kvtierd.mmc_conf.lookup import nearest
 from kvtierd.mmc_conf.parse import ConfEntry, printable
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
-from kvtierd.mmc_conf.rules import DRAM, PROTOCOL, ConfView, check_local_rules, check_meta_rules
+from kvtierd.mmc_conf.rules import DRAM, PROTOCOL, ConfView, all_defaults, check_local_rules, check_meta_rules
 from kvtierd.mmc_conf.values import check_value
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 
@@ -37,6 +37,8 @@ def check_sglang_meta(
     known = resolve_version(version, assume=assume_version)
     view, problems = _read(data, "meta", META_ATTRIBUTES, known, path_info)
     if view is not None:
+        if not view.entries and all(problem.severity == "warning" for problem in problems):
+            problems.append(all_defaults(view))
         check_meta_rules(view, allow_exposed=allow_exposed)
         problems += _renamed(view.problems, META_ATTRIBUTES)
     return in_order(problems)
@@ -98,6 +100,9 @@ def _read(
         if attribute is None or not attribute.known_in(version):
             problems.append(_unknown(member, attribute, attributes, version))
             continue
+        if member.name == "lru_type" and isinstance(member.value, int) and member.value not in {0, 1}:
+            text = f"with lru_type {member.value} the MetaService does not start"
+            problems.append(_problem(member, "out-of-range", text, "write 0 for lru or 1 for sharded_lru"))
         if not fits(member.value, attribute.types):
             problems.append(_wrong_type(member, attribute))
             if attribute.spec is not None:  # set, but to nothing that a rule could use
@@ -167,7 +172,7 @@ def _wrong_type(member: Member, attribute: Attribute) -> ConfProblem:
     return _problem(
         member,
         "wrong-type",
-        f"{_shown(member)} is a JSON {found}, but must be {_article(wanted)}; SGLang ends with a TypeError",
+        f"{_shown(member)} is a JSON {found}, but must be {_article(wanted)}",
         hint,
     )
 

@@ -19,7 +19,7 @@ MAX_SIZE_BYTES = TIB
 _UNITS = {"": 1, "b": 1, "k": KIB, "kb": KIB, "m": MIB, "mb": MIB, "g": GIB, "gb": GIB, "t": TIB, "tb": TIB}
 # At most 32 digits a side: no size needs more, and a number of a million digits would take time to convert.
 _SIZE = re.compile(r"(\d{1,32}(?:\.\d{0,32})?|\.\d{1,32})[ \t]*([A-Za-z]*)", re.ASCII)
-_EXAMPLE = 'write for example "128GB", "512MB" or a number of bytes'
+_EXAMPLE = "write for example 128GB, 512MB or a number of bytes"
 
 
 def parse_mmc_size(text: str) -> int:
@@ -41,7 +41,7 @@ def parse_mmc_size(text: str) -> int:
         if re.fullmatch(r"[kmgt]ib", unit.lower()):
             right = f"{number}{unit[0].upper()}B"
             raise ValueError(
-                f'MemCache does not know the unit {unit!r}; its GB already means 2^30 bytes: write "{right}"'
+                f"MemCache does not know the unit {unit!r}; its GB already means 2^30 bytes: write {right}"
             )
         raise ValueError(f"{text!r}: MemCache does not know the unit {unit!r}; it knows B, KB, MB, GB and TB")
     return math.floor(Fraction(number) * factor)

@@ -121,7 +121,5 @@ def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
 
 
 def _example(schemes: tuple[str, ...]) -> str:
-    forms = [
-        f"{scheme}://127.0.0.1:PORT" if scheme else "127.0.0.1:PORT" for scheme in schemes if scheme != "etcd"
-    ]
+    forms = [f"{scheme}://HOST:PORT" if scheme else "HOST:PORT" for scheme in schemes if scheme != "etcd"]
     return " or ".join(forms)

@@ -1,7 +1,7 @@
 """Validates one value against the key table, reporting what MemCache refuses or misreads.
 
 The rules are those of the real parser (measured on 1.3.0): booleans are true, false, 1 or 0 in any case; an
-integer has an optional sign and nothing else; choices are case-insensitive; a text value runs to the end of the
+integer has an optional sign and nothing else; most choices are case-insensitive; a text value runs to the end of the
 line, comment and all.
 """
 
@@ -18,10 +18,10 @@ from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.versions import MmcVersion
 
 _INLINE_COMMENT = re.compile(r"\s(#|//|;)|#")
-_INLINE_IN_TEXT = re.compile(r"\s(#|//|;)(\s|$)|\s#")
+_INLINE_IN_TEXT = re.compile(r"\s(#|//|;)(\s|$)|\s[#\uff03]")
 _INT = re.compile(r"[+-]?\d{1,40}", re.ASCII)
 _BOOLS = {"true": True, "1": True, "false": False, "0": False}
-_QUOTES = ("'", '"')
+QUOTES = "'\"`\u2018\u2019\u201c\u201d\u201e\uff02\uff07"
 LOG_PATH = "ock.mmc.log_path"
 BARE_METRICS_VERSION = V1_0
 """The only release that wants metrics_url without ``http://``; 1.0.1 and later want it with."""
@@ -43,6 +43,12 @@ def check_value(
 def parse_bool(text: str) -> bool | None:
     """The value as MemCache reads it, or None when it refuses it."""
     return _BOOLS.get(text.lower())
+
+
+def without_comment(spec: KeySpec, value: str) -> str:
+    pattern = _INLINE_IN_TEXT if spec.type in {ValueType.TEXT, ValueType.PATH} else _INLINE_COMMENT
+    match = pattern.search(value)
+    return value[: match.start()].rstrip() if match else value
 
 
 def url_schemes(spec: KeySpec, kind: FileKind, version: MmcVersion) -> tuple[str, ...]:
@@ -106,7 +112,7 @@ class _ValueCheck:
             self.report(
                 "value-too-long",
                 f"the value has {len(self.value.encode())} bytes; MemCache refuses more than {self.spec.max_bytes}",
-                "use a shorter path",
+                "use a shorter value",
             )
             return
         checks: dict[ValueType, Callable[[], None]] = {
@@ -141,36 +147,31 @@ class _ValueCheck:
             )
 
     def _inline_comment(self) -> bool:
-        loose = self.spec.type in {ValueType.TEXT, ValueType.PATH}
-        match = (_INLINE_IN_TEXT if loose else _INLINE_COMMENT).search(self.value)
-        if match is None:
+        if without_comment(self.spec, self.value) == self.value:
             return False
-        before = self.value[: match.start()].rstrip()
-        shown = "" if self.spec.secret else f": '{self.entry.shown} = {printable(before)}'"
         self.report(
             "inline-comment",
             "MemCache has no comments behind a value; it takes the comment as part of the value",
-            f"put the comment on a line of its own, beginning with #{shown}",
+            "put the comment on a line of its own, beginning with #",
         )
         return True
 
     def _quoted(self) -> bool:
-        if len(self.value) < 2 or self.value[0] not in _QUOTES or self.value[-1] != self.value[0]:
+        if len(self.value) < 2 or self.value[0] not in QUOTES or self.value[-1] not in QUOTES:
             return False
-        bare = "" if self.spec.secret else f": {printable(self.value[1:-1])}"
         self.report(
-            "quoted-value", "MemCache takes the quotes as part of the value", f"write it without quotes{bare}"
+            "quoted-value", "MemCache takes the quotes as part of the value", "write it without quotes"
         )
         return True
 
     def _odd_character(self) -> bool:
-        if self.spec.type is ValueType.TEXT:
+        if self.spec.type is ValueType.TEXT and self.value.isprintable():
             return False
         odd = odd_character(self.value)
         if odd is None:
             return False
         severity: Severity = (
-            "warning" if self.spec.type is ValueType.PATH and "control" not in odd else "error"
+            "warning" if self.spec.type is ValueType.PATH and self.value.isprintable() else "error"
         )
         self.report(
             "odd-character",
@@ -198,6 +199,8 @@ class _ValueCheck:
             )
             return
         number = int(self.value)
+        if number == 0 and self.value != "0" and (low is None or low <= 0):
+            self.report("bad-int", f"MemCache refuses {self.shown}; it takes zero only as 0", "write 0")
         if (low is not None and number < low) or (high is not None and number > high):
             self.report(
                 "out-of-range",
@@ -209,12 +212,15 @@ class _ValueCheck:
     def _check_choice(self) -> None:
         choices = self.spec.choices_in(self.version)
         if self.value.lower() in choices:
+            if self.spec.case_sensitive and self.value not in choices:
+                message = f"{self.shown} has capitals; MemCache takes this value in lower case only and does not start"
+                self.report("bad-choice", message, f"write {self.value.lower()}")
             return
         later = next((v for v, names in self.spec.choices if self.value.lower() in names), None)
         since = f" (since {later})" if later is not None else ""
         self.report(
             "bad-choice",
-            f"{self.shown} is not a choice of MemCache {self.version}{since}; it refuses the file",
+            f"{self.shown} is not a choice of MemCache {self.version}{since}",
             f"write one of {', '.join(choices)}",
         )
 
@@ -296,6 +302,7 @@ class _ValueCheck:
                 "relative-path",
                 f"{self.shown} is not an absolute path; MemCache looks {where}",
                 "write an absolute path; ~ and $VARIABLES are not expanded",
+                "error" if self.spec.name == LOG_PATH else "warning",  # the TLS rule judges those in use
             )
         elif self.spec.name == LOG_PATH:
             self._check_log_path()
@@ -324,8 +331,10 @@ class _ValueCheck:
             )
 
     def _check_text(self) -> None:
-        if any(c < " " for c in self.value):
-            self.report("odd-character", "the value contains a control character", "type the value again")
+        if self.spec.form and not re.fullmatch(self.spec.form[0], self.value, re.ASCII):
+            self.report(
+                "bad-text", f"with {self.shown} MemCache fails to join the pool", f"write {self.spec.form[1]}"
+            )
 
     def _expected(self) -> str:
         spec = self.spec
@@ -339,7 +348,7 @@ class _ValueCheck:
             case ValueType.ENUM:
                 return f"one of {', '.join(spec.choices_in(self.version))}"
             case ValueType.SIZE:
-                return 'a size such as "128GB", "512MB" or a number of bytes'
+                return "a size such as 128GB, 512MB or a number of bytes"
             case ValueType.URL | ValueType.METRICS_URL:
                 schemes = url_schemes(spec, self.kind, self.version)
                 return f"{schemes[0]}://127.0.0.1:PORT" if schemes[0] else "127.0.0.1:PORT"

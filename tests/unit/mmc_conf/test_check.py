@@ -45,16 +45,13 @@ def test_good_files_have_no_problems() -> None:
     assert local("ubsio.mem.size_in_gb = 10\n") == ()
 
 
-# Line 4 is the first line behind META. The real parser's side of these is in tests/e2e/test_conf_real.py.
+# Line 4 is the first line behind META. The real parser's side of these is in tests/e2e/conf_cases.py,
+# corrected lines are in test_corrections.py.
 @pytest.mark.parametrize(
     ("line", "code", "hint"),
     [
-        (
-            "ock.mmc.evict_threshold_low = 60  # comment",
-            "inline-comment",
-            "'ock.mmc.evict_threshold_low = 60'",
-        ),
-        ("ock.mmc.log_path = /var/log/mmc # here", "inline-comment", "'ock.mmc.log_path = /var/log/mmc'"),
+        ("ock.mmc.evict_threshold_low = 60  # comment", "inline-comment", "line of its own"),
+        ("ock.mmc.log_path = /var/log/mmc # here", "inline-comment", "line of its own"),
         ("ock.mmc.log_level = info // here", "inline-comment", "line of its own"),
         ("ock.mmc.log_level = info ; here", "inline-comment", "line of its own"),
         ("ock.mcc.log_level = info", "unknown-prefix", "did you mean ock.mmc.log_level?"),
@@ -70,15 +67,15 @@ def test_good_files_have_no_problems() -> None:
         ("ock.mmc.rewarm.dram_watermark = 95", "key-removed", "remove the line"),
         ("ock.mmc.local_service.world_size = 2", "wrong-file", "move the line to mmc-local.conf"),
         ("ubsio.disk.path = /dev/nvme0n1", "wrong-file", "move the line to mmc-local.conf"),
-        ("ock.mmc.log_level info", "no-equals", "'ock.mmc.log_level = info'"),
-        ("ock.mmc.log_level: info", "no-equals", "'ock.mmc.log_level = info'"),
+        ("ock.mmc.log_level info", "no-equals", "="),
+        ("ock.mmc.log_level: info", "no-equals", "="),
         ("= info", "empty-key", "key = value"),
         ("ock.mmc.meta.ha.enable = no", "bad-bool", "true or false"),
         ("ock.mmc.log_rotation_file_count = many", "bad-int", "from 1 to 50"),
         ("ock.mmc.log_rotation_file_count = 51", "out-of-range", "from 1 to 50"),
         ("ock.mmc.evict_threshold_high = 100", "out-of-range", "99 is the maximum"),
         ("ock.mmc.log_level = warning", "bad-choice", "debug, info, warn, error"),
-        ('ock.mmc.log_level = "info"', "quoted-value", "without quotes: info"),
+        ('ock.mmc.log_level = "info"', "quoted-value", "without quotes"),
         ("ock.mmc.log_level =", "empty-value", "remove the line for the default info"),
         ("ock.mmc.log_path =", "empty-value", "absolute path"),
         ("ock.mmc.log_level = in\u200bfo", "odd-character", "plain ASCII"),
@@ -197,7 +194,7 @@ def test_addresses_of_a_cluster_are_fine(url: str) -> None:
         ("1.0.0", "http://127.0.0.1:8000", [(1, "url-scheme", "error")]),
         ("1.0.4", "http://127.0.0.1:8000", []),
         ("1.3.0", "127.0.0.1:8000", [(1, "url-old-form", "warning")]),
-        ("1.3.0", "https://127.0.0.1:8000", []),
+        ("1.3.0", "https://127.0.0.1:8000", [(1, "https-without-tls", "error")]),
         ("1.3.0", "http://127.0.0.1:8000/metrics", [(1, "url-trailing", "warning")]),
         ("1.3.0", "http://0.0.0.0:8000", [(1, "exposed", "error")]),
         ("1.3.0", "0.0.0.0:8000", [(1, "url-old-form", "warning"), (1, "exposed", "error")]),

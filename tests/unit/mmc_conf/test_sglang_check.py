@@ -33,7 +33,7 @@ def test_the_documented_files_are_fine() -> None:
         ('{\n  # b\n  "log_level": "info"\n}', 2, 3, "json-comment"),
         ('{ /* b */ "log_level": "info" }', 1, 3, "json-comment"),
         ('{"log_level": "info"} // end', 1, 23, "json-comment"),
-        ('{\n  "log_level": "info",\n}', 3, 1, "json-trailing-comma"),
+        ('{\n  "log_level": "info",\n}', 2, 22, "json-trailing-comma"),
         ('{"log_level": "info" "log_path": "/x"}', 1, 22, "json"),
         ("{'log_level': 'info'}", 1, 2, "json-quotes"),
         ('{"ha_enable": True}', 1, 15, "json"),
@@ -72,7 +72,7 @@ def test_bytes_that_are_no_text(data: bytes, code: str) -> None:
     ("name", "value", "code", "hint"),
     [
         ("ha_enable", "false", "wrong-type", "write false without quotes"),
-        ("ha_enable", 0, "wrong-type", "write false without quotes"),
+        ("ha_enable", 2, "wrong-type", "write a boolean"),
         ("evict_threshold_high", "90", "wrong-type", "write 90 without quotes"),
         ("evict_threshold_high", 90.5, "wrong-type", "write an integer"),
         ("evict_threshold_high", True, "wrong-type", "write an integer"),

@@ -40,8 +40,8 @@ def test_sizes_mean_powers_of_1024(text: str, size_bytes: int) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("1GiB", 'write "1GB"'),
-        ("640gib", 'write "640GB"'),
+        ("1GiB", "write 1GB"),
+        ("640gib", "write 640GB"),
         ("1PB", "unit 'PB'"),
         ("1.2.3GB", "two decimal points"),
         ("-1GB", "no sign"),

@@ -1,0 +1,178 @@
+"""Proposes corrected lines. A line is shown only after the file has been checked again with it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import unicodedata
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from kvtierd.mmc_conf.attributes import Attribute
+from kvtierd.mmc_conf.keyspec import OTHER_KIND, FileKind, KeySpec, ValueType
+from kvtierd.mmc_conf.lookup import find_key, keys_of, nearest
+from kvtierd.mmc_conf.parse import MAX_LINE_BYTES
+from kvtierd.mmc_conf.problems import ConfProblem, in_order
+from kvtierd.mmc_conf.rules import LOCAL_STORE_URL, META_STORE_URL
+from kvtierd.mmc_conf.values import LOG_PATH, QUOTES, url_schemes, without_comment
+from kvtierd.mmc_conf.versions import MmcVersion
+
+Check = Callable[[bytes], tuple[ConfProblem, ...]]
+
+MAX_CORRECTED_BYTES = 64 * 1024
+_TYPO_SIMILARITY = 0.93  # about one letter; ssd.size must not become hbm.size
+_BOOLEANS = {"yes": "true", "on": "true", "1": "true", "no": "false", "off": "false", "0": "false"}
+_ENTRY = re.compile(r"\s*(?:export\s+)?([^\s=:\uff1d\uff1a]+)\s*[=:\uff1d\uff1a]*(.*)")
+_STRING = r'"(?:[^"\\\n]|\\.)*"'
+_JSON_TOKEN = re.compile(
+    rf"[{QUOTES}](?P<text>[^{QUOTES}\\\n]*)[{QUOTES}](?=\s*[:,}}#/\uff1a\uff0c\uff5d])|(?P<string>{_STRING})"
+    r"|(?P<comment>(?://|#).*|/\*.*?\*/|```.*)|True|False|None|[^\x00-\x7f]"
+)
+_JSON_PAIR = re.compile(rf'"([^"\\\n]*)"([ \t]*:[ \t]*)({_STRING}|[\w.+-]+)')
+
+
+def correct_conf(data: bytes, check: Check, kind: FileKind, version: MmcVersion) -> tuple[ConfProblem, ...]:
+    """The problems of a conf file, with corrected lines where the intent is clear."""
+    problems, old = check(data), _lines(data)
+    wrong = {line for line, _ in _errors(problems)}
+    new = [_conf_line(line, kind, version) if n in wrong else line for n, line in enumerate(old, 1)]
+    return _attach(problems, old, new, check)
+
+
+def correct_json(
+    data: bytes, check: Check, kind: FileKind, version: MmcVersion, attributes: Mapping[str, Attribute]
+) -> tuple[ConfProblem, ...]:
+    """The problems of SGLang's JSON, with corrected lines where the intent is clear."""
+    problems, old = check(data), _lines(data)
+    if not old or not _errors(problems):
+        return problems
+    text = _JSON_TOKEN.sub(_json_token, "\n".join(old))
+    text = re.sub(rf"({_STRING})|,(?=\s*\}})", lambda match: match[1] or "", text)
+    wrong = {p.key for p in check(_encode(text)) if p.severity == "error"}
+
+    def pair(match: re.Match[str]) -> str:
+        name = nearest(match[1], attributes, _TYPO_SIMILARITY) if match[1] in wrong else None
+        if name is None:
+            return match[0]
+        attribute, value = attributes[name], json.loads(match[3])
+        if not isinstance(value, str | int | float):
+            return match[0]
+        value = _value(attribute.spec, str(value), kind, version) if attribute.spec else str(value)
+        value = json.dumps(value, ensure_ascii=False) if "string" in attribute.types else value.lower()
+        return f'"{name}"{match[2]}{value}'
+
+    with contextlib.suppress(ValueError):
+        text = _JSON_PAIR.sub(pair, text)
+    new = text.split("\n")
+    return _attach(problems, old, new, check) if len(new) == len(old) else problems
+
+
+def _lines(data: bytes) -> list[str]:
+    """The lines to correct; none for a file that must be converted first, or is too large to be hand-written."""
+    if len(data) > MAX_CORRECTED_BYTES or b"\0" in data or re.search(rb"\r[^\n]", data):
+        return []
+    lines = data.decode("utf-8-sig", "surrogateescape").split("\n")
+    return lines if max(map(len, lines)) <= MAX_LINE_BYTES else []
+
+
+def _encode(text: str) -> bytes:
+    return text.encode(errors="replace")
+
+
+def _errors(problems: tuple[ConfProblem, ...]) -> set[tuple[int | None, str]]:
+    return {(p.line, p.code) for p in problems if p.severity == "error" and p.code != "bom"}
+
+
+def _attach(
+    problems: tuple[ConfProblem, ...], old: list[str], new: list[str], check: Check
+) -> tuple[ConfProblem, ...]:
+    """Adds the changed lines that pass, unless they cause an error in another line."""
+    changes = {
+        number: after.strip()
+        for number, (before, after) in enumerate(zip(old, new, strict=True), 1)
+        if before != after and after.strip().expandtabs().isprintable() and "private" not in after.lower()
+    }  # zmq.private_key is a secret
+
+    def remaining() -> set[tuple[int | None, str]]:
+        return _errors(check(_encode("\n".join(changes.get(n, line) for n, line in enumerate(old, 1)))))
+
+    while changes and (failed := {line for line, _ in remaining()} & changes.keys()):
+        changes = {number: line for number, line in changes.items() if number not in failed}
+    if not changes or remaining() - _errors(problems):
+        return problems
+    # JSON is read only as far as its first syntax error.
+    unreported = changes.keys() - {line for line, _ in _errors(problems)}
+    found = [
+        *problems,
+        *(ConfProblem(n, None, "json", "this line has a mistake too", "") for n in unreported),
+    ]
+    for index, problem in enumerate(found):
+        if problem.line in changes and _errors((problem,)):
+            line = changes[problem.line]
+            hint = f"write the line as: {line}" if line else "remove the line"
+            found[index] = replace(problem, hint=hint, replacement=line)
+    return in_order(found)
+
+
+def _ascii(text: str) -> str:
+    """Replaces full-width signs and no-break spaces, and drops invisible characters."""
+    return _visible(unicodedata.normalize("NFKC", text)).replace("\u3002", ".")
+
+
+def _visible(text: str) -> str:
+    return "".join(c for c in text if unicodedata.category(c) != "Cf")
+
+
+def _conf_line(line: str, kind: FileKind, version: MmcVersion) -> str:
+    match = _ENTRY.match(line)
+    if match is None or _ascii(match[1]).startswith(("#", ";", "//")):
+        return line
+    key = _ascii(match[1])
+    if key in {META_STORE_URL, LOCAL_STORE_URL}:
+        key = META_STORE_URL if kind == "meta" else LOCAL_STORE_URL
+    elif not (find_key(kind, key) or find_key(OTHER_KIND[kind], key)):
+        key = nearest(key, (spec.name for spec in keys_of(kind, version)), _TYPO_SIMILARITY) or key
+    spec = find_key(kind, key)
+    if spec is None or not match[2].strip():
+        return line
+    return f"{key} = {_value(spec, match[2], kind, version)}"
+
+
+def _value(spec: KeySpec, text: str, kind: FileKind, version: MmcVersion) -> str:
+    is_text = spec.type in {ValueType.PATH, ValueType.TEXT}
+    value = _visible(text) if is_text else _ascii(text)
+    value = without_comment(spec, value.strip()).rstrip(";,\uff1b\uff0c ")
+    if value.startswith(tuple(QUOTES)) != value.endswith(
+        tuple(QUOTES)
+    ):  # the "comment" may be inside the quotes
+        return text.strip()
+    value = value.strip(QUOTES).strip()
+    match spec.type:
+        case ValueType.BOOL:
+            value = _BOOLEANS.get(value.lower(), value.lower())
+        case ValueType.INT:
+            value = re.sub(r"\.0$| ?%$", "", value)
+        case ValueType.ENUM:
+            value = value.lower().replace("-", "_").replace("warning", "warn")
+        case ValueType.SIZE:
+            value = re.sub(r"(?i)([kmgt])ib?$", r"\1B", value)
+        case ValueType.URL | ValueType.METRICS_URL:
+            address = re.sub(r"(?i)^(tcp|https?)://\s*", "", value).rstrip("/")
+            scheme = url_schemes(spec, kind, version)[0]
+            value = f"{scheme}://{address}" if scheme else address
+        case ValueType.PATH if spec.name == LOG_PATH:
+            value = re.sub(r"/logs/*$", "", value)
+    return value
+
+
+def _json_token(match: re.Match[str]) -> str:
+    if match["text"] is not None:
+        return f'"{match["text"]}"'
+    if match["comment"]:
+        return ""
+    return (
+        match["string"]
+        or {"True": "true", "False": "false", "None": "null"}.get(match[0])
+        or _ascii(match[0])
+    )

@@ -1,0 +1,73 @@
+"""Checks the content of a hand-written file of any kind that ``detect`` knows."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import replace
+from functools import partial
+from pathlib import PurePath
+
+from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
+from kvtierd.mmc_conf.check import check_local, check_meta
+from kvtierd.mmc_conf.corrections import Check, correct_conf, correct_json
+from kvtierd.mmc_conf.problems import ConfProblem, PathLookup
+from kvtierd.mmc_conf.sglang_check import check_sglang_meta, check_sglang_storage
+from kvtierd.mmc_conf.versions import resolve_version
+
+_OWN_FILES = "MemCache's files have lines of ock.mmc.* keys; kvtierctl plan shows those for your settings"
+_FOREIGN = {
+    "mooncake": ("this is Mooncake's file, not MemCache's", _OWN_FILES),
+    "lmcache": ("this is LMCache's file, not MemCache's", _OWN_FILES),
+    "kv-transfer": (
+        "this is vLLM's --kv-transfer-config, not a file of MemCache",
+        "check the engine's whole command line: kvtierctl doctor -- COMMAND",
+    ),
+    "settings": (
+        "these are kvtierd's settings, not a file of MemCache",
+        "check them with kvtierctl conf check",
+    ),
+    "other": (
+        "this is not kvtierd's settings, a conf file of MemCache or SGLang's JSON for it",
+        "check the path, or name the file's type with kvtierctl conf check --kind",
+    ),
+}
+
+
+def check_content(
+    data: bytes, path: str, kind: str, version: str, *, path_info: PathLookup | None = None, a3: bool = False
+) -> tuple[ConfProblem, ...]:
+    """The problems of a file, with corrected lines and commands as hints. ``path`` is not opened."""
+    if kind in _FOREIGN:
+        return (ConfProblem(None, None, "foreign-file", *_FOREIGN[kind]),)
+    known = resolve_version(version)
+    check: Check
+    match kind:
+        case "meta":
+            check = partial(check_meta, version=known, path_info=path_info)
+            problems = correct_conf(data, check, "meta", known)
+        case "local":
+            check = partial(check_local, version=known, path_info=path_info, a3=a3)
+            problems = correct_conf(data, check, "local", known)
+        case "sglang-meta":
+            check = partial(check_sglang_meta, version=known, path_info=path_info)
+            problems = correct_json(data, check, "meta", known, META_ATTRIBUTES)
+        case _:
+            check = partial(check_sglang_storage, version=known, path_info=path_info, a3=a3)
+            problems = correct_json(data, check, "local", known, STORAGE_ATTRIBUTES)
+    return (*(_with_command(problem, path) for problem in problems), *_misleading_name(path, kind))
+
+
+def _misleading_name(path: str, kind: str) -> list[ConfProblem]:
+    other = {"meta": "local", "local": "meta"}.get(kind)
+    if PurePath(path).name != f"mmc-{other}.conf":
+        return []
+    message = f"despite its name, the file was checked as an mmc-{kind}.conf"
+    hint = f"name it in MMC_{kind.upper()}_CONFIG_PATH, or check it with --kind {other}"
+    return [ConfProblem(None, None, "misleading-name", message, hint, "warning")]
+
+
+def _with_command(problem: ConfProblem, path: str) -> ConfProblem:
+    script = {"bom": r"1s/^\xef\xbb\xbf//", "crlf": r"s/\r$//", "lone-cr": r"s/\r/\n/g"}.get(problem.code)
+    if script:
+        return replace(problem, hint=f"convert it: sed -i '{script}' {shlex.quote(path)}")
+    return problem
