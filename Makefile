@@ -12,13 +12,14 @@ AISBENCH := $(ENGINES_CACHE)/aisbench
 
 BETWEEN_NODES := tests/e2e/test_hop_real.py tests/e2e/test_peers_real.py tests/e2e/test_tls_real.py  # minutes: a part of test-cluster
 WORKLOAD := tests/e2e/test_bench_real.py tests/e2e/test_sizing_real.py  # minutes: test-workload
+CONF := tests/e2e/test_conf_real.py  # minutes: test-conf
 PYTEST_UNIT := tests/unit tests/compat tests/sim $(PLUGINS:%=%/tests)
 ELECTIONS ?= 100000
 SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions bench bench-load bench-engines bench-hangs lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-conf test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -50,7 +51,7 @@ endif
 
 test: setup  ## the tests before every change lands, fast ones first (12 to 15 minutes on two slow cores)
 	$(BIN)/pytest -n 4 --dist worksteal $(PYTEST_UNIT) $(PYTEST_ARGS)
-	$(BIN)/pytest -n 3 --dist worksteal tests/e2e $(patsubst %,--ignore %,$(BETWEEN_NODES) $(WORKLOAD)) $(PYTEST_ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal tests/e2e $(patsubst %,--ignore %,$(BETWEEN_NODES) $(WORKLOAD) $(CONF)) $(PYTEST_ARGS)
 	$(BIN)/pytest tests/cluster/test_short_real.py $(PYTEST_ARGS)
 
 test-fast: setup  ## unit tests only
@@ -68,6 +69,9 @@ sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs e
 
 test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (half an hour; with root in network namespaces too)
 	$(BIN)/pytest -rs $(BETWEEN_NODES) tests/etcd tests/cluster $(PYTEST_ARGS)
+
+test-conf: setup  ## conf check against the real MemCache; SEED=S generates other files, RECORD=1 renews the verdicts that make test replays (root, minutes)
+	SEED=$(SEED) RECORD=$(RECORD) $(BIN)/pytest -rs $(CONF) $(PYTEST_ARGS)
 
 test-observe: setup  ## dashboards, alerts and the status page in the real Prometheus and Chromium (says what is missing)
 	$(BIN)/pytest -rs tests/observe $(PYTEST_ARGS)

@@ -17,6 +17,7 @@ class Case:
     """One file, what the operator meant, what the checker says and what the real MemCache does.
 
     ``codes`` are the errors expected of the checker. ``stricter`` says why the checker refuses what works.
+    ``join``: the client goes on to join a real MetaService.
     """
 
     name: str
@@ -30,6 +31,7 @@ class Case:
     log_path: str = ""
     log_level: int | None = None
     dram: int | None = None
+    join: bool = False
 
 
 BASE = {
@@ -105,6 +107,16 @@ META_CASES = [
     Case("Latin-1 in a comment", b"# caf\xe9\n" + text().encode()),
     meta("NUL in a value", "ock.mmc.log_level = debug\x00x\n", "nul-byte", REFUSED),
     Case("no-break blanks", text().replace(" = ", "\xa0=\xa0").encode(), {"lookalike-key"}, HARM),
+    meta("byte order mark before a comment", "\ufeff# a = b\n"),
+    meta("pasted from a chat", "```ini\n\xa0\n\uff03 a = b\n"),
+    meta("zero with a sign", "ock.mmc.kv_events.block_size = +0\n", "bad-int", REFUSED),
+    meta(
+        "mode in capitals", "ock.mmc.meta_service.storage.metadata_mode = SEPARATED\n", "bad-choice", REFUSED
+    ),
+    meta("long ZeroMQ key", f"ock.mmc.zmq.public_key = {'x' * 41}\n", "value-too-long", REFUSED),
+    meta("unused relative TLS path", "ock.mmc.tls.ca.path = ca.pem\n"),
+    changed("no-break space after a path", "ock.mmc.log_path", "LOGDIR\xa0", "odd-character", MISREAD),
+    changed("https", METRICS, f"https://127.0.0.1:{HTTP}", "https-without-tls", REFUSED),
     meta("semicolon comment", "; comment\n"),
     meta("semicolon comment with =", "; a = b\n"),
     meta("section header", "[meta]\n"),
@@ -228,7 +240,17 @@ META_CASES = [
 ]
 
 LOCAL_CASES = [
-    local("plain", {}),
+    local("plain", {}, join=True),
+    local("protocol in capitals", {PROTOCOL: "HOST_SHM"}, "bad-choice", REFUSED, join=True),
+    local("tag with a hyphen", {"ock.mmc.local_service.tag": "node-1"}, "bad-text", REFUSED, join=True),
+    local("tag routes", {"ock.mmc.local_service.tag_op_info": "a:HOST_SHM:b,a:HOST_TCP:c"}, join=True),
+    local(
+        "host_shm with HBM",
+        {"ock.mmc.local_service.max.hbm.size": "2MB"},
+        "protocol-memory",
+        REFUSED,
+        join=True,
+    ),
     local("dram 1GB is 2^30", {DRAM: "1GB"}, dram=GB),
     local("lower case and a blank", {DRAM: "1 gb"}, dram=GB),
     local("fraction", {DRAM: "0.5G"}, dram=GB // 2),
@@ -329,6 +351,9 @@ STORAGE = {"kind": "sglang-storage"}
 SGLANG_CASES = [
     sglang("plain", meta_json()),
     sglang("numbers and booleans", meta_json(evict_threshold_high=85, ha_enable=False, lru_shard_count=32)),
+    sglang("boolean as 0", meta_json(ha_enable=0)),
+    sglang("lru_type", meta_json(lru_type=7), "out-of-range", REFUSED),
+    sglang("https", meta_json(metrics_url=f"https://127.0.0.1:{HTTP}"), "https-without-tls", REFUSED),
     sglang("comment", meta_json().replace("{", "{\n  // comment\n", 1), "json-comment", REFUSED),
     sglang("trailing comma", meta_json().replace("}", ",}"), "json-trailing-comma", REFUSED),
     sglang("byte order mark", "\ufeff" + meta_json(), "bom", REFUSED),
