@@ -170,7 +170,7 @@ def _unexpected(text: str, position: int, expected: str) -> _JsonError:
             f"JSON has no comments ({mark}); SGLang refuses the file",
             "remove the comment",
         )
-    if rest.startswith(tuple(QUOTES.replace('"', ""))):
+    if rest[:1] in set(QUOTES) - {'"', "`"}:
         return _JsonError(
             position,
             "json-quotes",
