@@ -29,7 +29,7 @@ _JSON_NAMES = {"metrics_url": METRICS_URL, "log_path": LOG_PATH}
 class ConfFile(NamedTuple):
     """A file to check. ``place`` is the path shown to the operator, ``path`` the local one.
 
-    ``kind`` is ``None`` when the name does not tell what it is. ``link`` is the path on the host where it may be a
+    ``kind`` is ``None`` when neither content nor name tells what it is. ``link`` is the path on the host where it may be a
     symbolic link that ``path`` has followed already.
     """
 
@@ -42,7 +42,7 @@ class ConfFile(NamedTuple):
 def named_confs(context: CheckContext) -> list[ConfFile]:
     """The files given with ``--conf``."""
     return [
-        ConfFile(shown(context.view, str(path)), path.absolute(), kind_of(path.name))
+        ConfFile(shown(context.view, str(path)), path.absolute(), kind_of(path.absolute(), opener))
         for path in context.confs
     ]
 
@@ -110,9 +110,7 @@ def is_memcache_file(conf: ConfFile) -> bool:
 def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Outcome]:
     """The problems of one file, as ``kvtierctl conf check`` reports them. Blocking."""
     if conf.kind is None:
-        return [
-            unknown(f"{conf.place}: its name does not tell what it is; *meta*.conf, *local*.conf or *.json")
-        ]
+        return [unknown(f"{conf.place}: neither its content nor its name tells what it is")]
     if not conf.path.exists() and not conf.path.is_symlink():
         return [fail(f"{conf.place} does not exist")]
     look = lookup(view)
@@ -154,7 +152,7 @@ def values(conf: ConfFile) -> dict[str, str]:
             data = stream.read(MAX_FILE_BYTES)
     except OSError:
         return {}
-    if conf.kind == "sglang-meta":
+    if conf.kind in {"sglang-meta", "sglang-storage"}:
         try:
             read = json.loads(data)
         except ValueError:

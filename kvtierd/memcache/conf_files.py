@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.errors import ConfError
-from kvtierd.mmc_conf.check import check_local, check_meta
+from kvtierd.errors import ConfError, KvtierError
+from kvtierd.mmc_conf.detect import detect_kind, kind_by_name
+from kvtierd.mmc_conf.files import check_content
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, PathLookup, check_conf_path
-from kvtierd.mmc_conf.sglang_check import check_sglang_meta
+from kvtierd.text_files import encoding_hint
 
 MAX_FILE_BYTES = 1024 * 1024
 
-_CHECKS: dict[str, Callable[[bytes, str, PathLookup, bool], tuple[ConfProblem, ...]]] = {
-    "meta": lambda data, version, look, a3: check_meta(data, version, path_info=look),
-    "local": lambda data, version, look, a3: check_local(data, version, path_info=look, a3=a3),
-    "sglang-meta": lambda data, version, look, a3: check_sglang_meta(data, version, path_info=look),
-}
 
-
-def kind_of(name: str) -> str | None:
-    """The kind that a file name suggests: "meta", "local", "sglang-meta" or ``None``."""
-    name = name.lower()
-    if name.endswith(".json"):
-        return "sglang-meta"
-    if not name.endswith(".conf"):
-        return None
-    return "meta" if "meta" in name else "local" if "local" in name else None
+def kind_of(file: Path, opener: Callable[[str, int], int] | None = None) -> str | None:
+    """The kind of a file as ``detect_kind`` tells it; by name if it is unreadable or a pipe, which reading empties."""
+    with contextlib.suppress(OSError, KvtierError):
+        if file.is_file():
+            with open(file, "rb", opener=opener) as stream:
+                return detect_kind(stream.read(MAX_FILE_BYTES), file.name)
+    return kind_by_name(file.name)
 
 
 def path_info(path: str) -> PathInfo:
@@ -52,7 +48,7 @@ def check_conf_file(
 
     Args:
         file: the file.
-        kind: "meta", "local" or "sglang-meta".
+        kind: a result of ``kind_of``.
         version: the MemCache that will read it.
         look: looks up the paths that it names; default: on this host.
         a3: the host is an A3, where all sizes align to 1 GB.
@@ -70,4 +66,9 @@ def check_conf_file(
         raise ConfError(
             f"{file} is larger than {MAX_FILE_BYTES} bytes: not a MemCache file", code="conf.too-large"
         )
-    return (*check_conf_path(str(file), path_info), *_CHECKS[kind](data, version, look, a3))
+    problems = [
+        dataclasses.replace(p, hint=encoding_hint(data, file) or p.hint) if p.code == "encoding" else p
+        for p in check_content(data, str(file), kind, version, path_info=look, a3=a3)
+    ]
+    # SGLang opens its files itself and follows links.
+    return (*(check_conf_path(str(file), path_info) if kind in {"meta", "local"} else ()), *problems)

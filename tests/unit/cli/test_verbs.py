@@ -108,7 +108,7 @@ def test_plan_touches_nothing(run, tmp_path):
 
 def test_conf_check_of_good_settings(run):
     code, out, _ = run("conf", "check", "examples/emulation.toml", "--json")
-    assert (code, json.loads(out)) == (0, {"ok": True, "problems": []})
+    assert (code, json.loads(out)) == (0, {"ok": True, "kind": "settings", "problems": []})
 
 
 def test_conf_check_of_bad_settings(run, tmp_path):

@@ -35,7 +35,7 @@ def test_each_fault_of_a_file_is_found_with_its_line(host, line, said):
 @pytest.mark.parametrize(
     ("name", "content", "severity", "said"),
     [
-        ("notes.conf", b"", "unknown", "name does not tell"),
+        ("notes.conf", b"", "unknown", "nor its name"),
         ("meta.json", b"{ // no\n}", "fail", "meta.json:1"),
         ("mmc-meta.conf", b"\x00\xff" * 4000, "fail", "mmc-meta.conf"),
         ("mmc-meta.conf", b"#" * (1024 * 1024 + 1), "unknown", "larger than"),
