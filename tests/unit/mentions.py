@@ -1,6 +1,9 @@
 """Comparing a message by the facts that it must name, whatever its wording."""
 
+import contextlib
 import re
+
+import pytest
 
 
 class Mentions:
@@ -15,10 +18,29 @@ class Mentions:
         return isinstance(text, str) and all(re.search(_pattern(fact), text) for fact in self.facts)
 
     def __repr__(self):
-        return f"Mentions{self.facts!r}"
+        return f"{type(self).__name__}{self.facts!r}"
 
 
 def _pattern(fact):
     before = r"(?<!\d)" if fact[0].isdigit() else ""
     after = r"(?!\d)" if fact[-1].isdigit() else ""
     return before + re.escape(fact) + after
+
+
+class InOrder(Mentions):
+    """Equal to any text with these facts as whole words, in this order (so that swapped values are noticed)."""
+
+    __hash__ = None
+
+    def __eq__(self, text):
+        pattern = ".*".join(rf"(?<!\w){re.escape(fact)}(?!\w)" for fact in self.facts)
+        return isinstance(text, str) and re.search(pattern, text, re.DOTALL) is not None
+
+
+@contextlib.contextmanager
+def raises_code(error_type, code, *facts):
+    """Expects an error with this stable code whose message mentions the facts."""
+    with pytest.raises(error_type) as raised:
+        yield raised
+    found, expected = (raised.value.stable_code, raised.value.message), (code, InOrder(*facts))
+    assert found == expected, f"{found} != {expected}"

@@ -11,7 +11,6 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = [ROOT / "tests/unit", ROOT / "tests/sim", *ROOT.glob("plugins/*/tests")]
-UNCHECKED = {"act", "node"}  # folders that still sleep
 # Helpers that unit tests use on virtual time only.
 VIRTUAL_HELPERS = {"coordinator_suite.py", "fake_etcd.py", "fake_network.py"}
 VIRTUAL_MODULE = re.compile(
@@ -47,7 +46,7 @@ def test_no_unit_test_sleeps_in_real_time():
         f"{path.relative_to(ROOT)}:{line}"
         for folder in FOLDERS
         for path in folder.rglob("*.py")
-        if "sleep(" in (source := path.read_text()) and path.parent.name not in UNCHECKED
+        if "sleep(" in (source := path.read_text())
         for line in real_sleeps(source, virtual=path.name in VIRTUAL_HELPERS)
     ]
     assert not found, f"{found}\n{__doc__}"

@@ -10,11 +10,10 @@ import threading
 from pathlib import Path
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.act.journal import FILE_NAME, ActionJournal
 from kvtierd.decide.proposals import AddHolder, Advise, Proposal, proposal_from_json
-
-from ..message_facts import Mentions
 
 ROOT = Path(__file__).parents[3]
 
@@ -60,7 +59,7 @@ def test_an_action_from_beginning_to_end(make, said):
     entry = journal.get(number)
     assert (entry.at_unix_seconds, entry.ended_unix_seconds, entry.state) == (100.0, 130.0, "done")
     assert (entry.node, entry.rule, entry.target) == ("a", "pool-small", "pool")
-    assert entry.what == Mentions("add", "1 GiB", "b")
+    assert entry.what == InOrder("add", "1 GiB", "b")
     assert entry.why == "the pool turns over 1 times"
     assert entry.outcome == "capacity grew by 1 GiB"
     assert proposal_from_json(entry.proposal) == proposal()

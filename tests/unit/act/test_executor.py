@@ -7,6 +7,7 @@ import threading
 from typing import Any
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.act.executor import ActionOutcome, Executor
 from kvtierd.act.holders import Holders
@@ -26,7 +27,6 @@ from kvtierd.decide.proposals import (
 from kvtierd.errors import ClusterError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
-from ..message_facts import Mentions
 from .act_lab import GIB, FakeActions, FakeRecord, fault, proposal, use_loop_clock
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -85,9 +85,9 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 async def test_thresholds_that_the_metaservice_took_over(world: World) -> None:
     world.actions.react = lambda _: world.actions.show(told_thresholds=(70, 60))
     outcome = await world.carry_out(LOWER)
-    assert outcome == ActionOutcome("done", Mentions("70/60", "log"))
+    assert outcome == ActionOutcome("done", InOrder("70/60", "log"))
     assert world.actions.kept.thresholds == (70, 60)
-    assert world.record.begun[0][1] == Mentions("64 GiB", "50 %", "90/80")
+    assert world.record.begun[0][1] == InOrder("64 GiB", "50 %", "90/80")
 
 
 async def test_thresholds_that_it_refused_are_taken_back(world: World) -> None:
@@ -95,31 +95,31 @@ async def test_thresholds_that_it_refused_are_taken_back(world: World) -> None:
     world.actions.show(log_errors={"config": 3})
     world.actions.react = lambda _: world.actions.show(log_errors={"config": 4})
     outcome = await world.carry_out(LOWER)
-    assert outcome == ActionOutcome("undone", Mentions("refused", "70/60"))
+    assert outcome == ActionOutcome("undone", InOrder("refused", "70/60"))
     assert world.actions.kept.thresholds == (85, 75)
 
 
 async def test_refusals_of_before_do_not_count(world: World) -> None:
     world.actions.show(log_errors={"config": 3})
-    assert (await world.carry_out(LOWER)).text == Mentions("written", "50 %", "70/60")
+    assert (await world.carry_out(LOWER)).text == InOrder("written", "50 %", "70/60")
 
 
 async def test_what_its_log_said_before_proves_nothing(world: World) -> None:
     world.actions.show(told_thresholds=(70, 60))
-    assert (await world.carry_out(LOWER)).text == Mentions("written", "50 %", "70/60")
+    assert (await world.carry_out(LOWER)).text == InOrder("written", "50 %", "70/60")
 
 
 async def test_a_pool_that_stays_above_has_not_taken_them(world: World) -> None:
     world.actions.show(used_bytes=60 * GIB)
     outcome = await world.carry_out(LOWER)
-    assert (outcome.state, outcome.text == Mentions("94 %")) == ("undone", True)
+    assert (outcome.state, outcome.text == InOrder("94 %")) == ("undone", True)
     assert world.actions.kept == NO_ADJUSTMENTS
 
 
 async def test_a_pool_that_empties_itself_has_taken_them(world: World) -> None:
     world.actions.show(used_bytes=60 * GIB)
     world.actions.react = lambda _: world.actions.show(used_bytes=40 * GIB)
-    assert await world.carry_out(LOWER) == ActionOutcome("done", Mentions("94", "62 %"))
+    assert await world.carry_out(LOWER) == ActionOutcome("done", InOrder("94", "62 %"))
 
 
 async def test_thresholds_that_cannot_be_taken_back_are_half_done(world: World) -> None:
@@ -131,7 +131,7 @@ async def test_thresholds_that_cannot_be_taken_back_are_half_done(world: World) 
     outcome = await world.carry_out(LOWER)
     assert outcome.state == "half done"
     assert "refused" in outcome.text
-    assert outcome.text == Mentions("rolled back", "the disk is full")
+    assert outcome.text == InOrder("rolled back", "the disk is full")
 
 
 async def test_a_pool_that_cannot_be_seen_proves_nothing(world: World) -> None:
@@ -149,7 +149,7 @@ async def test_what_are_no_thresholds_is_not_written(world: World, high: int, lo
 async def test_a_change_that_is_refused_has_failed(world: World) -> None:
     world.actions.fails["adjust"] = fault("the plan is refused")
     assert await world.carry_out(LOWER) == ActionOutcome(
-        "failed", Mentions("the plan is refused", "as it is here")
+        "failed", InOrder("the plan is refused", "as it is here")
     )
 
 
@@ -158,14 +158,14 @@ async def test_a_change_that_is_refused_has_failed(world: World) -> None:
 
 async def test_a_holder_that_the_pool_grows_by(world: World) -> None:
     world.grows("adjust")
-    assert await world.carry_out(HERE) == ActionOutcome("done", Mentions(UNIT, "on a", "4 GiB", "68 GiB"))
+    assert await world.carry_out(HERE) == ActionOutcome("done", InOrder(UNIT, "on a", "4 GiB", "68 GiB"))
     assert [h.dram_bytes for h in world.actions.kept.holders] == [4 * GIB]
 
 
 async def test_a_holder_that_the_pool_does_not_grow_by_is_removed(world: World) -> None:
     outcome = await world.carry_out(HERE)
     assert outcome.state == "undone"
-    assert outcome.text == Mentions("not grow", "60 s", UNIT, "removed")
+    assert outcome.text == InOrder("not grow", "60 s", UNIT, "removed")
     assert (world.actions.kept, world.actions.units) == (NO_ADJUSTMENTS, {})
 
 
@@ -187,21 +187,21 @@ async def test_a_holder_that_fails_is_undone(world: World) -> None:
 async def test_a_pool_without_a_figure_is_said_to_be_unseen(world: World) -> None:
     world.actions.pool = None
     outcome = await world.carry_out(HERE)
-    assert outcome == ActionOutcome("done", Mentions(UNIT, "4 GiB", "cannot be seen"))
+    assert outcome == ActionOutcome("done", InOrder(UNIT, "4 GiB", "cannot be seen"))
 
 
 async def test_a_removed_holder_leaves_a_smaller_pool(world: World) -> None:
     world.with_one()
     world.grows("stop", -4 * GIB)
     outcome = await world.carry_out(RemoveHolder("a", UNIT, 4 * GIB))
-    assert outcome == ActionOutcome("done", Mentions(UNIT, "on a", "60 GiB"))
+    assert outcome == ActionOutcome("done", InOrder(UNIT, "on a", "60 GiB"))
     assert world.record.begun[0][1].endswith("added holders added-0")
 
 
 async def test_memory_that_is_still_counted_is_half_done(world: World) -> None:
     world.with_one()
     outcome = await world.carry_out(RemoveHolder("a", UNIT, 4 * GIB))
-    assert outcome == ActionOutcome("half done", Mentions(UNIT, "MetaService", "memory"))
+    assert outcome == ActionOutcome("half done", InOrder(UNIT, "MetaService", "memory"))
 
 
 async def test_a_holder_of_the_settings_is_not_removed(world: World) -> None:
@@ -214,29 +214,29 @@ async def test_a_holder_of_the_settings_is_not_removed(world: World) -> None:
 
 async def test_a_holder_of_another_node(world: World) -> None:
     world.grows("add there")
-    assert await world.carry_out(THERE) == ActionOutcome("done", Mentions(UNIT, "b", "4 GiB", "68 GiB"))
+    assert await world.carry_out(THERE) == ActionOutcome("done", InOrder(UNIT, "b", "4 GiB", "68 GiB"))
     assert world.actions.calls == [("add there", "b", "add-7", 4 * GIB)]
     world.grows("remove there", -4 * GIB)
-    assert await world.carry_out(AWAY) == ActionOutcome("done", Mentions(UNIT, "b", "64 GiB"))
+    assert await world.carry_out(AWAY) == ActionOutcome("done", InOrder(UNIT, "b", "64 GiB"))
     assert world.actions.calls[1:] == [("remove there", "b", f"remove-7-{UNIT}", UNIT)]
 
 
 async def test_another_node_that_refuses(world: World) -> None:
     world.actions.fails["add there"] = fault("b is paused by an operator", "act.paused")
-    assert await world.carry_out(THERE) == ActionOutcome("failed", Mentions("b is paused", "as it is here"))
+    assert await world.carry_out(THERE) == ActionOutcome("failed", InOrder("b is paused", "as it is here"))
 
 
 @pytest.mark.parametrize("code", ["cluster.unreachable", "cluster.malformed"])
 async def test_an_answer_that_is_lost_is_neither_failed_nor_asked_for_again(world: World, code: str) -> None:
     world.actions.fails["add there"] = ClusterError("b cannot be reached", why="no answer", code=code)
     outcome = await world.carry_out(THERE)
-    assert outcome == ActionOutcome("half done", Mentions("not known", "b cannot be reached", "no answer"))
+    assert outcome == ActionOutcome("half done", InOrder("not known", "b cannot be reached", "no answer"))
     assert len(world.actions.calls) == 1
 
 
 async def test_what_another_node_has_half_done_is_half_done(world: World) -> None:
     world.actions.fails["remove there"] = ClusterError("it was told to stop", code="act.half-done")
-    assert await world.carry_out(AWAY) == ActionOutcome("half done", Mentions("b", "told to stop"))
+    assert await world.carry_out(AWAY) == ActionOutcome("half done", InOrder("b", "told to stop"))
 
 
 async def test_a_holder_elsewhere_that_does_not_grow_the_pool(world: World) -> None:
@@ -245,7 +245,7 @@ async def test_a_holder_elsewhere_that_does_not_grow_the_pool(world: World) -> N
     world.actions.fails["remove there"] = fault("this node is not the master any more")
     outcome = await world.carry_out(THERE)
     assert outcome.state == "half done"
-    assert outcome.text == Mentions("removed", "not the master")
+    assert outcome.text == InOrder("removed", "not the master")
 
 
 # -- rebalance
@@ -266,7 +266,7 @@ async def test_a_rebalance_adds_first(world: World) -> None:
     outcome = await world.carry_out(Rebalance(THERE, RemoveHolder("a", UNIT, 4 * GIB)))
     assert outcome.state == "done"
     assert [c[0] for c in world.actions.calls] == ["add there", "stop", "adjust"]
-    assert outcome.text == (Mentions(UNIT, "b", "4 GiB", "68 GiB", UNIT, "on a", "64 GiB"))
+    assert outcome.text == (InOrder(UNIT, "b", "4 GiB", "68 GiB", UNIT, "on a", "64 GiB"))
 
 
 async def test_nothing_is_removed_when_nothing_could_be_added(world: World) -> None:
@@ -307,11 +307,11 @@ async def test_l3_is_switched(world: World, action: Action, on: bool) -> None:
 
 async def test_a_purge_that_emptied_the_pool(world: World) -> None:
     world.actions.react = lambda _: world.actions.show(stored_keys=3)
-    assert await world.carry_out(Purge()) == ActionOutcome("done", Mentions("1.5 s", "1000 keys"))
+    assert await world.carry_out(Purge()) == ActionOutcome("done", InOrder("1.5 s", "1000 keys"))
 
 
 async def test_a_purge_after_which_the_keys_are_there_is_half_done(world: World) -> None:
-    assert await world.carry_out(Purge()) == ActionOutcome("half done", Mentions("purge", "keys"))
+    assert await world.carry_out(Purge()) == ActionOutcome("half done", InOrder("purge", "keys"))
     world.actions.fails["purge"] = fault("the MetaService refused")
     assert (await world.carry_out(Purge())).state == "failed"
 
@@ -332,7 +332,7 @@ async def test_a_purge_after_which_the_keys_are_there_is_half_done(world: World)
 async def test_what_hangs_is_ended_and_said_to_be_half_done(world: World, action: Action, call: str) -> None:
     world.executor.deadline_seconds = 5.0
     world.actions.hangs.add(call)
-    assert await world.carry_out(action) == ActionOutcome("half done", Mentions("5 s"))
+    assert await world.carry_out(action) == ActionOutcome("half done", InOrder("5 s"))
 
 
 async def test_a_holder_that_is_out_of_time_is_undone_before_it_is_said(world: World) -> None:
@@ -355,7 +355,7 @@ async def test_a_daemon_that_ends_writes_down_what_it_leaves(world: World) -> No
 async def test_a_fault_of_ours_has_an_end_in_the_record(world: World) -> None:
     world.actions.fails["purge"] = ZeroDivisionError("by zero")  # type: ignore[assignment]
     assert await world.carry_out(Purge()) == ActionOutcome(
-        "half done", Mentions("internal", "ZeroDivisionError", "by zero")
+        "half done", InOrder("internal", "ZeroDivisionError", "by zero")
     )
 
 
@@ -379,4 +379,4 @@ async def test_advice_is_not_carried_out(world: World) -> None:
 async def test_unknown_use_is_not_no_use(world: World) -> None:
     world.actions.show(used_bytes=None)
     await world.carry_out(DetachL3(ENGINE))
-    assert world.record.begun[0][1] == Mentions("64 GiB", "unknown")
+    assert world.record.begun[0][1] == InOrder("64 GiB", "unknown")

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from mentions import InOrder, raises_code
 
 from kvtierd.act.holders import ADJUST_SECONDS, HolderRequests, Holders
 from kvtierd.act.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
-from ..message_facts import Mentions, raises_code
 from .act_lab import GIB, FakeActions, fault, use_loop_clock
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -202,7 +202,7 @@ async def test_a_refusal_is_repeated_too_and_said_once(actions: FakeActions) -> 
     for _ in range(2):
         with pytest.raises(ActionError, match="no room"):
             await requests.take("t", add_bytes=GIB, remove_unit="", say=said.append)
-    assert said == [Mentions("changed nothing", "no room")]
+    assert said == [InOrder("changed nothing", "no room")]
 
 
 async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:

@@ -5,6 +5,7 @@ import itertools
 import json
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.decide.decider import Decider
 from kvtierd.decide.limits import DecisionContext
@@ -26,7 +27,6 @@ from kvtierd.decide.proposals import (
 from kvtierd.decide.rules.registry import RULES
 from kvtierd.errors import StateError
 
-from ..message_facts import Mentions
 from .scenes import GIB, NOW, PRESSED, at, engine, host, play, policy, pool, snapshot, verdict
 from .test_pool_rules import SHORT, idle_pool
 
@@ -49,7 +49,7 @@ def test_it_is_explained_all_the_way():
     decider = Decider(policy())
     play(decider, SMALL, 100)
     told = verdict(decider, "pool-small")
-    assert (told.state, told.verdict) == ("holds", Mentions("1m40s", "5m00s"))
+    assert (told.state, told.verdict) == ("holds", InOrder("1m40s", "5m00s"))
     assert told.next_seconds == NOW + 300
     assert decider.next_possible().rule == "pool-small"
     assert decider.last is None
@@ -63,7 +63,7 @@ def test_it_is_explained_all_the_way():
     decider = Decider(policy())
     play(decider, SMALL, 610, succeed=False)
     told = verdict(decider, "pool-small")
-    assert told.verdict == Mentions("cool-down", "1", "24m50s")
+    assert told.verdict == InOrder("cool-down", "1", "24m50s")
     assert told.next_seconds == NOW + 300 + 1800
     assert {e.rule for e in decider.explain()} == set(RULES)
     assert all(e.text and e.verdict for e in decider.explain())
@@ -127,7 +127,7 @@ def test_nor_when_the_snapshot_knows_no_master():
     decider = Decider(policy())
     hung = snapshot(pool=pool(hung_seconds=100.0), master="")
     assert actions(play(decider, hung, HOUR)) == []
-    assert verdict(decider, "meta-hung").verdict == Mentions("no master")
+    assert verdict(decider, "meta-hung").verdict == InOrder("no master")
 
 
 def test_l3_is_taken_from_a_failing_engine_even_without_a_master_but_not_while_paused():
@@ -164,7 +164,7 @@ def test_an_action_of_which_nothing_is_heard_has_failed_and_the_cool_down_is_lon
     play(decider, at(NOW + 405, SMALL), 900, succeed=None)
     assert decider.last.outcome == "failed"
     assert "no result" in decider.last.text
-    assert verdict(decider, "pool-small").verdict == Mentions("cool-down", "1", "not help")
+    assert verdict(decider, "pool-small").verdict == InOrder("cool-down", "1", "not help")
 
 
 def test_each_failure_doubles_the_cool_down_up_to_eight_times():
@@ -231,7 +231,7 @@ def test_budgets():
     lost = (*tuple(engine(str(i), registered=False, group=f"g{i}") for i in range(9)), engine("fine"))
     decider = Decider(policy(disruptive_per_hour=2))
     assert len(actions(play(decider, snapshot(engines=lost), 1800))) == 2
-    assert verdict(decider, "engine-unregistered", "kvtier-engine-5").verdict == Mentions(
+    assert verdict(decider, "engine-unregistered", "kvtier-engine-5").verdict == InOrder(
         "budget", "2 of 2", "disruptive"
     )
     decider = Decider(policy(actions_per_hour=3, disruptive_per_hour=9))
@@ -261,7 +261,7 @@ def test_growing_that_twice_did_not_help_ends_for_a_while_and_is_said():
     decider = Decider(policy())
     fired = play(decider, SMALL, 5 * HOUR)
     assert len(actions(fired)) <= 3
-    assert any(p.action.text == Mentions("not raise", "hit rate") for _, p in fired if p.is_advice)
+    assert any(p.action.text == InOrder("not raise", "hit rate") for _, p in fired if p.is_advice)
     assert actions(play(decider, at(NOW + 5 * HOUR + 5, SMALL), 2 * HOUR, step=20.0))  # after futile
 
 

@@ -4,12 +4,12 @@ import dataclasses
 import math
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.decide.history import ActionHistory
 from kvtierd.decide.proposals import AddHolder, Advise, Rebalance, RemoveHolder
 from kvtierd.observe.snapshot import SegmentSnapshot
 
-from ..message_facts import Mentions
 from .scenes import GIB, NOW, PRESSED, QUIET, findings, host, policy, pool, snapshot
 
 replace = dataclasses.replace
@@ -53,7 +53,7 @@ def test_a_high_hit_rate_that_falls_is_a_reason_too():
     now, before = window(hit_keys=7_800), window(hit_keys=9_500)
     (found,) = findings("pool-small", snapshot(pool=pool(now, hour=before)))
     assert found.state == "holds"
-    assert found.text == Mentions("95%", "hour")
+    assert found.text == InOrder("95%", "hour")
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,13 @@
 import json
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.decide.recorded import read_line, snapshot_from_json, snapshot_line, snapshot_to_json
 from kvtierd.decide.simulate import replay, snapshots_of
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
 
-from ..message_facts import Mentions
 from .scenes import GIB, NOW, PRESSED, QUIET, at, policy, pool, snapshot
 
 
@@ -69,7 +69,7 @@ def test_a_recording_tells_what_would_have_been_decided_and_when():
     told = acts[0].as_dict()
     assert json.loads(json.dumps(told)) == told
     assert told["action"] == {"kind": "AddHolder", "node": "b", "bytes": 16 * GIB}
-    assert told["text"] == Mentions("add", "16 GiB", "b")
+    assert told["text"] == InOrder("add", "16 GiB", "b")
     assert found.kept_back["pool-small"]["holds"] > 50
     assert found.kept_back["pool-small"]["the effect of the last growth is still being measured"] > 50
 

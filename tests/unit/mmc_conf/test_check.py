@@ -6,13 +6,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from mentions import InOrder
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.check import check_local, check_meta
 from kvtierd.mmc_conf.parse import MAX_PROBLEMS
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, check_conf_path
-
-from ..message_facts import Mentions
 
 META = """\
 ock.mmc.meta_service_url = tcp://127.0.0.1:5000
@@ -129,7 +128,7 @@ def test_a_secret_is_never_in_a_message() -> None:
 def test_duplicates_name_both_lines() -> None:
     problems = meta("ock.mmc.log_level = info\n# x\nock.mmc.log_level = debug\n")
     assert found(problems) == [(6, "duplicate-key", "error")]
-    assert problems[0].message == Mentions("line 4", "line 6")
+    assert problems[0].message == InOrder("line 4", "line 6")
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,9 @@ import json
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from mentions import InOrder
 
 from kvtierd.mmc_conf.sglang_check import check_sglang_meta, check_sglang_storage
-
-from ..message_facts import Mentions
 
 SEED_META = """{
     "meta_service_url": "tcp://127.0.0.1:5000",
@@ -134,7 +133,7 @@ def test_storage(change: dict[str, object], version: str, result: list[tuple[str
 def test_duplicates_name_both_lines() -> None:
     (problem,) = check_sglang_meta(b'{"log_level": "info",\n"log_level": "debug"}', "1.3.0")
     assert problem.code == "duplicate-key"
-    assert problem.message == Mentions("line 1", "line 2")
+    assert problem.message == InOrder("line 1", "line 2")
 
 
 JSON = st.recursive(

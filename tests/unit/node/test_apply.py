@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from mentions import InOrder, raises_code
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.errors import KvtierError, PlanError, StateError
@@ -16,7 +17,6 @@ from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import Refusal
 from kvtierd.state_formats import ADJUSTMENTS
 
-from ..message_facts import Mentions, raises_code
 from .node_lab import (
     event_messages,
     node_from_file,
@@ -176,7 +176,7 @@ async def test_what_cannot_even_be_taken_back_is_said(
     with pytest.raises(StateError, match="no space"):
         await applier.adjust(lower)
     (said,) = event_messages(node, "policy.half-done")
-    assert said == Mentions("kvtierctl reload", "no space")
+    assert said == InOrder("kvtierctl reload", "no space")
 
 
 async def test_an_action_does_not_hide_what_is_wrong_with_the_settings(
@@ -205,7 +205,7 @@ async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_nex
     for _ in range(2):
         await applier.reload(False)
     (said,) = event_messages(node, "policy.adjustments")
-    assert said == Mentions("thresholds", "holders", "settings")
+    assert said == InOrder("thresholds", "holders", "settings")
     assert node.adjusted == NO_ADJUSTMENTS
     write_adjustments(adjustments_file(node.state), NO_ADJUSTMENTS)
 

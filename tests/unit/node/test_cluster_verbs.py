@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import raises_code
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -14,7 +15,6 @@ from kvtierd.errors import ClusterError
 from kvtierd.node.verbs.cluster import ClusterVerbs
 from kvtierd.plan.units import META_ID
 
-from ..message_facts import raises_code
 from .node_lab import (
     event_kinds,
     make_node,

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.leadership import PoolRank
@@ -30,7 +31,6 @@ from kvtierd.plan.toolchain import Toolchain
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.provision.stored_plan import restore_plan
 
-from ..message_facts import Mentions
 from .node_lab import (
     make_node,
 )
@@ -143,10 +143,10 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
 
 def test_nobody_starts_towards_another_master_or_before_the_survivors(tmp_path: Path) -> None:
     clients = clients_of(direct_node(tmp_path))
-    assert clients.gate(4, up=True, is_open=True) == Mentions("clients", "master")
+    assert clients.gate(4, up=True, is_open=True) == InOrder("clients", "master")
     asyncio.run(clients.point(4, "c"))
-    assert clients.gate(5, up=True, is_open=True) == Mentions("clients", "master")
-    assert clients.gate(4, up=False, is_open=False) == Mentions("MetaService", "c")
+    assert clients.gate(5, up=True, is_open=True) == InOrder("clients", "master")
+    assert clients.gate(4, up=False, is_open=False) == InOrder("MetaService", "c")
     assert "existing clients" in (clients.gate(4, up=True, is_open=False) or "")
     assert clients.gate(4, up=True, is_open=True) is None
 

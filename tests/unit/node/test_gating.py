@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.node.gating import Gates
 from kvtierd.node.state import Node
@@ -14,7 +15,6 @@ from kvtierd.plan.model import PoolPlan, UnitSpec
 from kvtierd.provision.carry_out import HugepageState
 from kvtierd.tier.machine import TierView
 
-from ..message_facts import Mentions
 from .node_lab import (
     change_plan,
     make_node,
@@ -75,7 +75,7 @@ def test_a_unit_waits_until_those_before_it_are_ready(node: Node) -> None:
 def test_a_meta_service_waits_for_mastership_and_nothing_else_does(node: Node) -> None:
     node.mastership = mastership()
     gates = Gates(node)
-    assert gates.why_not(unit("meta"), {}) == Mentions("master")
+    assert gates.why_not(unit("meta"), {}) == InOrder("master")
     assert gates.why_not(unit("endpoint"), {}) is None
 
 

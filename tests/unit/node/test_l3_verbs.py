@@ -4,6 +4,7 @@ import asyncio
 import types
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.talk import EngineRefusedError
@@ -13,7 +14,6 @@ from kvtierd.node.verbs.l3 import L3Verbs
 from kvtierd.plan.model import EngineTalk, HttpCall, PoolPlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 
-from ..message_facts import Mentions
 from .node_lab import (
     change_plan,
     event_kinds,
@@ -68,7 +68,7 @@ async def test_off_and_on_are_said_and_remembered(node, engine):
 
 async def test_who_took_it_off_is_said_and_known_to_the_next_daemon(node, engine, tmp_path):
     off = await L3Verbs(node).switch("e", on=False, wait_seconds=5, by="the policy")
-    assert off.note == Mentions("detached", "policy")
+    assert off.note == InOrder("detached", "policy")
     assert "detached by the policy" in node.remark(node.view(ID))
     file = tmp_path / "l3.json"
     again = DetachedEngines(file)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import InOrder, raises_code
 
 from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
@@ -23,7 +24,6 @@ from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
 
-from ..message_facts import Mentions, raises_code
 from .node_lab import (
     META_ADDRESS,
     change_plan,
@@ -411,7 +411,7 @@ async def test_an_endpoint_that_heard_the_new_epoch_from_a_peer_first_gets_its_o
 def test_clients_wait_until_their_endpoint_reaches_the_master(tmp_path, reachable):
     cluster = FakeCluster(tmp_path, LeadershipState("follower", 4, "b"))
     cluster.node.endpoint_status = None if reachable is None else {"backend": {"reachable": reachable}}
-    assert cluster.mastership.client_gate() == (None if reachable else Mentions("MetaService", "b"))
+    assert cluster.mastership.client_gate() == (None if reachable else InOrder("MetaService", "b"))
 
 
 @pytest.fixture

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.node import metrics_server as server_module
 from kvtierd.node.metrics_server import MetricsServer
 from kvtierd.observe.snapshot import ClusterState
 
-from ..message_facts import Mentions
 from .node_lab import (
     event_messages,
     make_node,
@@ -86,7 +86,7 @@ async def test_it_listens_and_moves_with_the_settings(server: ServerDriver) -> N
     await server.listen(f"127.0.0.1:{first}")
     assert await answers(first)
     await server.round()
-    assert event_messages(server.node, "exporter.listens") == [Mentions(f"http://127.0.0.1:{first}/")], "once"
+    assert event_messages(server.node, "exporter.listens") == [InOrder(f"http://127.0.0.1:{first}/")], "once"
     await server.listen(f"127.0.0.1:{second}")
     assert (await answers(first), await answers(second)) == (False, True)
     await server.listen("off")
@@ -106,7 +106,7 @@ async def test_a_port_that_is_taken_is_said_once_and_tried_again(
         await server.round(later=31.0)
     (said,) = event_messages(server.node, "exporter.failed")
     assert f"cannot listen on 127.0.0.1:{port}" in said
-    assert server.node.exporter_problem == Mentions("listen", f"127.0.0.1:{port}")
+    assert server.node.exporter_problem == InOrder("listen", f"127.0.0.1:{port}")
     taken.close()
     await server.round(later=1.0)
     assert server.node.exporter_problem, "not at once: a port is not asked for in every round"
@@ -129,7 +129,7 @@ async def test_certificates_that_cannot_be_used_are_said(server: ServerDriver) -
     await server.listen(f"127.0.0.1:{port}", tls={"ca": "/no/ca", "cert": "/no/cert", "key": "/no/key"})
     (said,) = event_messages(server.node, "exporter.failed")
     assert "certificates cannot be used" in said
-    assert server.node.exporter_problem == Mentions("certificates")
+    assert server.node.exporter_problem == InOrder("certificates")
     assert not await answers(port), "and not without them"
 
 
@@ -142,9 +142,9 @@ async def test_a_fault_of_ours_is_said_too(server: ServerDriver, monkeypatch: py
         await server.listen(f"127.0.0.1:{(port := free_port())}")
         await server.round(later=31.0)
     assert event_messages(server.node, "exporter.failed") == [
-        Mentions("internal", "ZeroDivisionError", "by zero")
+        InOrder("internal", "ZeroDivisionError", "by zero")
     ]
-    assert server.node.exporter_problem == Mentions("internal", "ZeroDivisionError", "by zero")
+    assert server.node.exporter_problem == InOrder("internal", "ZeroDivisionError", "by zero")
     await server.round(later=31.0)
     assert await answers(port)
 

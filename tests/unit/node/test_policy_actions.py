@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import raises_code
 
 from kvtierd.act.interface import UnitCondition
 from kvtierd.errors import ActionError, ClusterError, UnitError
@@ -18,7 +19,6 @@ from kvtierd.plan.model import PoolPlan
 from kvtierd.provision.carry_out import HugepageState
 
 from ..act.act_lab import use_loop_clock
-from ..message_facts import raises_code
 from .node_lab import (
     change_plan,
     make_node,

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mentions import InOrder, raises_code
 
 from kvtierd.act.interface import UnitCondition
 from kvtierd.act.journal import FILE_NAME, ActionJournal
@@ -28,7 +29,6 @@ from kvtierd.state_formats import DECIDER
 
 from ..act.act_lab import GIB, FakeActions, fault, proposal, use_loop_clock
 from ..decide.scenes import NOW, at, engine, snapshot
-from ..message_facts import Mentions, raises_code
 from .node_lab import (
     event_messages,
     make_node,
@@ -141,7 +141,7 @@ async def test_a_failure_reaches_the_decider(driver: ControllerDriver) -> None:
     driver.actions.fails["l3"] = fault("it was busy all the time")
     await driver.see(FAILING)
     assert driver.controller.decider.limits.failures == {("failed-loads", ONE): 1}
-    assert event_messages(driver.node, "policy.failed") == [Mentions("detach", ONE, "busy", "as it is here")]
+    assert event_messages(driver.node, "policy.failed") == [InOrder("detach", ONE, "busy", "as it is here")]
 
 
 async def test_a_fault_in_an_action_reaches_it_too(
@@ -153,7 +153,7 @@ async def test_a_fault_in_an_action_reaches_it_too(
     monkeypatch.setattr(driver.controller._executor, "carry_out", broken)
     await driver.see(FAILING)
     assert driver.controller.decider.limits.pending == {}
-    assert event_messages(driver.node, "policy.failed")[0] == Mentions(
+    assert event_messages(driver.node, "policy.failed")[0] == InOrder(
         "internal", "ZeroDivisionError", "by zero"
     )
 
@@ -182,7 +182,7 @@ async def test_a_dry_run_does_nothing_and_says_what_it_would_do(
     driver = ControllerDriver(tmp_path, monkeypatch, dry_run=True)
     await driver.see(FAILING)
     assert driver.actions.calls == []
-    assert event_messages(driver.node, "policy.dry-run")[0] == Mentions("would detach", ONE)
+    assert event_messages(driver.node, "policy.dry-run")[0] == InOrder("would detach", ONE)
     assert driver.journal() == [(f"detach L3 from {ONE}", "dry run")]
     await driver.controller.close()
 
@@ -218,7 +218,7 @@ async def test_without_a_master_the_pool_is_left_alone(driver: ControllerDriver)
     driver.node.mastership.master = ""
     await driver.see(everywhere)
     assert driver.actions.calls == []
-    assert Mentions("no master") in [e.verdict for e in driver.controller.decider.explain()]
+    assert InOrder("no master") in [e.verdict for e in driver.controller.decider.explain()]
     driver.node.mastership.master = "a"
     await driver.see(everywhere)
     assert driver.actions.calls == [("purge",)]
@@ -258,12 +258,12 @@ async def test_a_memory_that_cannot_be_read_is_kept_aside_said_and_waited_out(
     (tmp_path / DECIDER.name).write_bytes(content)
     driver.begin()
     (said,) = event_messages(driver.node, "policy.memory")
-    assert said == Mentions("cool-down")
+    assert said == InOrder("cool-down")
     await driver.see(FAILING)
     assert driver.actions.calls == []
     (aside,) = tmp_path.glob(f"{DECIDER.name}.damaged-*")
     assert aside.read_bytes() == content
-    assert Mentions("not known") in [e.verdict for e in driver.controller.decider.explain()]
+    assert InOrder("not known") in [e.verdict for e in driver.controller.decider.explain()]
     for _ in range(180):
         await driver.see(FAILING)
     assert driver.actions.calls == [DONE], "a cool-down later"
@@ -288,7 +288,7 @@ async def test_what_was_cut_off_is_told_once_and_has_failed(driver: ControllerDr
     for _ in range(3):
         driver.begin()
         await driver.controller.close()
-    assert event_messages(driver.node, "policy.half-done") == [Mentions("detach", ONE, "unknown")]
+    assert event_messages(driver.node, "policy.half-done") == [InOrder("detach", ONE, "unknown")]
     driver.begin()
 
 
@@ -313,7 +313,7 @@ async def test_a_journal_that_is_damaged_later_costs_no_action(
     await driver.see(FAILING)
     await asyncio.sleep(0.01)
     assert driver.actions.calls == [DONE]
-    assert event_messages(driver.node, "policy.journal")[0] == Mentions("without", "written")
+    assert event_messages(driver.node, "policy.journal")[0] == InOrder("without", "written")
 
 
 async def test_closing_does_not_wait_for_what_hangs(driver: ControllerDriver) -> None:
@@ -344,7 +344,7 @@ async def test_a_fault_is_said_once_and_does_not_end_the_loop(
 
     await rounds(3)
     assert event_messages(driver.node, "policy.internal") == [
-        Mentions("internal", "ZeroDivisionError", "by zero")
+        InOrder("internal", "ZeroDivisionError", "by zero")
     ]
     driver.sight.fault, driver.sight.scene = None, FAILING
     await rounds(1)
@@ -412,8 +412,8 @@ async def test_all_is_taken_back_and_what_was_is_said_even_when_the_rest_fails(
     driver.actions.fails.clear()
     driver.actions.react = lambda call: None
     assert await driver.controller.undo_all() == [
-        Mentions("kvtier-pool-added-1", "1 GiB", "removed"),
-        Mentions("80/70", "settings"),
+        InOrder("kvtier-pool-added-1", "1 GiB", "removed"),
+        InOrder("80/70", "settings"),
     ]
     assert driver.actions.kept == NO_ADJUSTMENTS
     assert await driver.controller.undo_all() == []
@@ -460,8 +460,8 @@ async def test_the_master_is_obeyed_once(driver: ControllerDriver, asked: Any) -
     assert await asked.take(ASKED) == (UNIT, 2 * GIB)
     assert len(driver.actions.kept.holders) == 1
     assert event_messages(driver.node, "policy.asked")[:2] == [
-        Mentions("m", "add", "pool-small"),
-        Mentions("m", UNIT, "added", "2 GiB"),
+        InOrder("m", "add", "pool-small"),
+        InOrder("m", UNIT, "added", "2 GiB"),
     ]
     away = dataclasses.replace(ASKED, token="3-x-remove-2", add_bytes=0, remove_unit=UNIT)
     assert await asked.take(away) == (UNIT, 2 * GIB)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from mentions import InOrder, raises_code
 
 from kvtierd.act.journal import ActionJournal
 from kvtierd.control.v1 import control_pb2 as pb
@@ -22,7 +23,6 @@ from kvtierd.state_formats import ADJUSTMENTS
 
 from ..act.act_lab import GIB, proposal
 from ..decide.scenes import NOW, PRESSED, at, engine, policy, pool, snapshot
-from ..message_facts import Mentions, raises_code
 from .node_lab import (
     make_node,
     set_settings,
@@ -89,8 +89,8 @@ async def test_why_everything_what_holds_comes_first(
     states = [r.state for r in reply.rules]
     assert states == sorted(states, key=["holds", "between", "unknown", "clear", "off"].index)
     small = next(r for r in reply.rules if r.rule == "pool-small")
-    assert (small.state, small.would) == ("holds", Mentions("add", "16 GiB", "b"))
-    assert small.verdict == Mentions("0.0s", "5m00s")
+    assert (small.state, small.would) == ("holds", InOrder("add", "16 GiB", "b"))
+    assert small.verdict == InOrder("0.0s", "5m00s")
     assert small.next_in_seconds == pytest.approx(290.0), "ten seconds have gone by since"
     clear = next(r for r in reply.rules if r.state == "clear")
     assert not clear.HasField("next_in_seconds")
@@ -187,7 +187,7 @@ async def test_status_has_the_last_decision_and_the_next(
     assert (last.rule, last.what, last.outcome) == ("failed-loads", f"detach L3 from {ONE}", "under way")
     assert last.age_seconds == pytest.approx(10.0)
     coming = reply.next_decision
-    assert (coming.rule, coming.what) == ("pool-small", Mentions("add", "16 GiB", "b"))
+    assert (coming.rule, coming.what) == ("pool-small", InOrder("add", "16 GiB", "b"))
     assert coming.in_seconds == pytest.approx(290.0)
     decider.outcome(2, ok=False, text="it was busy", now_seconds=NOW)
     reply = pb.StatusReply()

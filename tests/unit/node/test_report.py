@@ -4,6 +4,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from mentions import InOrder
 
 from kvtierd.control.messages import message_dict
 from kvtierd.decide.history import ActionHistory
@@ -19,8 +20,6 @@ from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.settings import Settings
 from kvtierd.tier.machine import TierView
-
-from ..message_facts import Mentions
 
 WELL = TierView("joinable", ())
 
@@ -151,4 +150,4 @@ def test_no_rate_is_ever_invented(counts):
 def test_old_figures_are_not_shown_as_if_all_were_well():
     assert lines(EngineObservation(), now=105.0)["L1"].state == "ready"
     late = lines(EngineObservation(), now=300.0)["L1"]
-    assert (late.state, late.reason) == ("degraded", Mentions("engine", "200 s"))
+    assert (late.state, late.reason) == ("degraded", InOrder("engine", "200 s"))

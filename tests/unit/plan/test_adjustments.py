@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from mentions import InOrder
 from plan_lab import GIB, MIB, configured, host, plan
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
-
-from ..message_facts import Mentions
 
 SMALL = configured(node={"series": "emulated"}, pool={"dram": "256MiB", "host_reserve": "1GiB"})
 
@@ -85,7 +84,7 @@ def test_a_holder_without_a_die_of_its_own_or_beside_engines_that_hold_the_pool_
     made = plan(
         within, host("a3-16dies"), adjustments=Adjustments(holders=(AddedHolder(index=0, dram_bytes=GIB),))
     )
-    assert next(n.message for n in made.notes if "added" in n.message) == Mentions("engines", "pool")
+    assert next(n.message for n in made.notes if "added" in n.message) == InOrder("engines", "pool")
 
 
 def test_numbers_are_given_anew_when_they_are_free() -> None:

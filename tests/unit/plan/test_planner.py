@@ -7,14 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from mentions import InOrder
 from plan_lab import GIB, MIB, FakeDriver, configured, engine, host, plan
 
 from kvtierd.plan.engine import EngineLaunch, HttpCall
 from kvtierd.plan.inventory import NpuProcess, PortOwner
 from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
 from kvtierd.settings import load_settings
-
-from ..message_facts import Mentions
 
 
 def codes(entries):
@@ -135,7 +134,7 @@ def test_a_pool_in_shared_memory_has_to_fit_there():
     assert plan(settings, host("emulated-small", shm_total_bytes=256 * MIB)).refusals == ()
     (refusal,) = plan(settings, host("emulated-small", shm_total_bytes=64 * MIB)).refusals
     assert refusal.code == "memory.shm"
-    assert refusal.message == Mentions("256 MiB", "/dev/shm", "64 MiB")
+    assert refusal.message == InOrder("256 MiB", "/dev/shm", "64 MiB")
     assert "--shm-size" in refusal.hint
     in_hugepages = configured(engine=[engine()])
     assert "memory.shm" not in codes(plan(in_hugepages, host("a2-2cards", shm_total_bytes=64 * MIB)).refusals)
@@ -332,7 +331,7 @@ def test_a_broken_driver_costs_its_engine_and_is_named(driver):
     made = plan(configured(engine=[engine()]), host("a2-2cards"), {"fake": driver})
     assert made.refusals == ()
     note = next(n for n in made.notes if n.code == "engine.plugin-failed")
-    assert note.message == Mentions("'e'", "left out", "driver", "'fake'")
+    assert note.message == InOrder("'e'", "left out", "driver", "'fake'")
     assert made.left_out == {"e": note.message}
     assert [u.kind for u in made.units] == ["endpoint", "meta"]
     assert made.pool.providers == 2, (

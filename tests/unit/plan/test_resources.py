@@ -1,13 +1,12 @@
 """Which CPUs an engine gets: near its cards, as written, or all."""
 
 import pytest
+from mentions import InOrder
 from plan_lab import configured, engine, host, plan
 
 from kvtierd.plan.inventory import Npu, NumaNode
 from kvtierd.plan.model import Resources
 from kvtierd.settings import Settings
-
-from ..message_facts import Mentions
 
 NODES = (NumaNode(node=0, cpus="0-23,48-71"), NumaNode(node=1, cpus="24-47,72-95"))
 IMAGE = {"runner": "docker", "image": "example/engine:1"}
@@ -45,7 +44,7 @@ def test_all_and_a_list():
     assert unit(plan(configured(engine=[engine(cpus="4,2-3")]), inventory)).resources.cpus == "2-4"
     refused = plan(configured(engine=[engine(cpus="90-99")]), inventory).refusals
     assert [r.code for r in refused] == ["engine.no-cpu"]
-    assert refused[0].message == Mentions("CPU 96", "0-95")
+    assert refused[0].message == InOrder("CPU 96", "0-95")
     assert plan(configured(engine=[engine(cpus="90-99")]), host("a2-2cards", numa_nodes=())).refusals == ()
 
 

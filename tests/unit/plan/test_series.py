@@ -1,11 +1,10 @@
 from __future__ import annotations
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.plan.inventory import Npu
 from kvtierd.plan.series import detect_series
-
-from ..message_facts import Mentions
 
 
 def dies(name: str, cards: int, per_card: int = 1) -> list[Npu]:
@@ -41,5 +40,5 @@ def test_series(npus: list[Npu], series: str | None) -> None:
 def test_a2_says_that_it_is_a_guess() -> None:
     note = detect_series(dies("910B4", 2)).note
     assert note is not None
-    assert note == Mentions("2 x 910B4", "300I-A2")
+    assert note == InOrder("2 x 910B4", "300I-A2")
     assert detect_series(dies("Ascend910", 8, 2)).note is None

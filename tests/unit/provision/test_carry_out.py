@@ -3,13 +3,12 @@ import pwd
 from pathlib import Path
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.errors import HostError, HugepageError
 from kvtierd.plan.model import FileSpec, HugepagePlan, NodePlan, UnitSpec
 from kvtierd.provision import carry_out
 from kvtierd.settings import Settings
-
-from ..message_facts import Mentions
 
 
 @pytest.fixture
@@ -67,7 +66,7 @@ def test_the_plan_in_force_survives_and_a_damaged_one_is_none(settings):
     assert said == []
     file.write_text(file.read_text()[:-20])
     assert carry_out.last_plan(settings, said.append) is None
-    assert said[0] == Mentions("units", "go on")
+    assert said[0] == InOrder("units", "go on")
     file.unlink()
     assert carry_out.last_plan(settings, said.append) is None
     assert len(said) == 1

@@ -3,11 +3,10 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from mentions import InOrder
 
 from kvtierd.settings import check_settings, load_settings
 from kvtierd.settings.load import InvalidSettingsError
-
-from ..message_facts import Mentions
 
 MINIMAL = '[pool]\ndram = "256GiB"\n'
 
@@ -93,7 +92,7 @@ def test_two_engines_of_one_name(tmp_path):
     text = MINIMAL + '[[engine]]\nname = "a"\nplugin = "x"\n[[engine]]\nname = "a"\nplugin = "y"\n'
     found = problems_of(tmp_path, text)
     assert len(found) == 1
-    assert found[0].message == Mentions("two engines", "'a'")
+    assert found[0].message == InOrder("two engines", "'a'")
 
 
 def test_second_engine_s_problem_has_its_own_line(tmp_path):

@@ -5,11 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from mentions import InOrder
 
 from kvtierd.errors import SettingsError
 from kvtierd.settings import load_settings
-
-from ..message_facts import Mentions
 
 
 def loaded(tmp_path: Path, text: str):
@@ -44,4 +43,4 @@ def test_beyond_loopback_only_with_certificates(tmp_path: Path, address: str) ->
 def test_what_is_no_address_is_refused(tmp_path: Path, address: str) -> None:
     with pytest.raises(SettingsError) as caught:
         loaded(tmp_path, f'exporter = "{address}"')
-    assert str(caught.value) == Mentions("address", "listen")
+    assert str(caught.value) == InOrder("address", "listen")

@@ -5,12 +5,11 @@ import dataclasses
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from mentions import InOrder
 
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Rank, Segment
 from kvtierd.memcache.health import ExpectedPool, PoolState
 from kvtierd.tier import machine as m
-
-from ..message_facts import Mentions
 
 GIB = 1024**3
 EXPECTED = ExpectedPool(capacity_bytes=GIB, providers=1, alignment_bytes=2 * 1024**2)
@@ -93,7 +92,7 @@ def test_not_up_means_down_with_the_reason():
     story.sample(meta_up=False, meta_problem="the MetaService is starting: hold-off")
     assert (story.state, story.machine.view.reasons) == (
         "down",
-        (Mentions("MetaService", "starting", "hold-off"),),
+        (InOrder("MetaService", "starting", "hold-off"),),
     )
 
 
@@ -132,7 +131,7 @@ def test_survivors_that_never_come_are_given_up():
     story.machine.purge_ended(ok=True, now_seconds=story.now)
     story.sample(pool=pool({5: "provider"}))
     assert story.state == "joinable"
-    assert story.machine.view.reasons[0] == Mentions("back", "0, 1")
+    assert story.machine.view.reasons[0] == InOrder("back", "0, 1")
 
 
 def test_a_failed_purge_is_tried_again_after_a_pause_and_nothing_is_served_meanwhile():
@@ -221,7 +220,7 @@ def test_a_lost_role_is_cured_by_cutting_not_too_often_not_for_ever():
     assert story.state == "pool_ready"
     cuts = sum("cut" in story.sample() for _ in range(200))
     assert cuts == m.MAX_CUTS
-    assert any(r == Mentions("not", "roles", "back") for r in story.machine.view.reasons)
+    assert any(r == InOrder("not", "roles", "back") for r in story.machine.view.reasons)
     story.sample(pool=pool())
     assert story.state == "joinable"
 

@@ -1,8 +1,7 @@
 import pytest
+from mentions import InOrder, raises_code
 
 from kvtierd.errors import UnitError
-
-from .message_facts import Mentions, raises_code
 
 
 @pytest.mark.parametrize(
@@ -16,7 +15,7 @@ from .message_facts import Mentions, raises_code
     ],
 )
 def test_facts_are_whole_words_in_order(text, equal):
-    assert (text == Mentions("b", "4 GiB")) is equal
+    assert (text == InOrder("b", "4 GiB")) is equal
 
 
 @pytest.mark.parametrize(("code", "fact"), [("unit.other", "b"), ("unit.late", "c")])
