@@ -131,7 +131,7 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
         for _ in range(200):
             if (tmp_path / "kvtier-engine-e.json").exists():
                 break
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)  # real time: polls a real process
         inode = file.stat().st_ino
         await clients.point(4, "c")
         assert address_of(file.read_bytes(), NAME) == "127.0.21.3"
