@@ -1,4 +1,4 @@
-"""The hooks a plugin can implement (pluggy). The value types are in ``kvtierd.plan.engine``.
+"""The hooks a plugin can implement (pluggy). The value types are in ``kvtierd.plan.engine`` and ``.gateway``.
 
 A plugin is an ordinary distribution with an entry point in the group ``kvtierd.plugins``::
 
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import pluggy
 
 from kvtierd.plan.engine import EngineDriver
+from kvtierd.plan.gateway import GatewayDriver
 
 if TYPE_CHECKING:
     from kvtierd.checks import Check
@@ -30,6 +31,15 @@ def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
     """The engine drivers this plugin provides.
 
     Called once when plugins are loaded. A driver's ``name`` is what ``[[engine]] plugin = "..."`` selects.
+    """
+    raise NotImplementedError
+
+
+@hookspec
+def kvtierd_gateway_drivers() -> Sequence[GatewayDriver]:
+    """The gateway drivers this plugin provides.
+
+    Optional. Called once when plugins are loaded. A driver's ``name`` is what ``[gateway] plugin = "..."`` selects.
     """
     raise NotImplementedError
 

@@ -16,7 +16,10 @@ from kvtierd import hookspecs
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
 from kvtierd.foreign import DeadlineCalls, describe_exception
+from kvtierd.gateway.bounded import BoundedGateway
+from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineDriver
+from kvtierd.plan.gateway import GatewayDriver
 
 if TYPE_CHECKING:
     from kvtierd.checks import Check
@@ -25,12 +28,17 @@ DRIVER_MEMBERS = (
     "name", "api_version", "default_port", "package", "versions", "launch", "metrics_url", "observe", "read_line",
     "generation", "generated", "tokens", "flush", "l3_switch",
 )  # fmt: skip
+GATEWAY_MEMBERS = ("name", "api_version", "launch", "render_workers", "read_workers", "observe")
 
 # Members that came with a later plugin API: a driver written for an earlier one need not have them.
 MEMBERS_SINCE: dict[str, int] = {}
 LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
 # Process-wide, so that a hung plugin costs one thread however often it is loaded.
 _CALLS = DeadlineCalls()
+
+
+def _builtin_gateways() -> dict[str, GatewayDriver]:
+    return {SmgDriver.name: SmgDriver()}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,13 +61,14 @@ class PluginSet:
     """All drivers that can be used, and every plugin that was found.
 
     ``bounded`` has the same drivers for callers that cannot wait for ever, such as the planner. ``checks`` are what
-    plugins add to ``kvtierctl doctor``.
+    plugins add to ``kvtierctl doctor``. ``gateways`` are the gateway drivers; those of plugins have deadlines.
     """
 
     drivers: dict[str, EngineDriver]
     plugins: tuple[PluginInfo, ...]
     bounded: dict[str, BoundedDriver] = dataclasses.field(default_factory=dict)
     checks: tuple[Check, ...] = ()
+    gateways: dict[str, GatewayDriver] = dataclasses.field(default_factory=_builtin_gateways)
 
     def driver(self, name: str) -> EngineDriver:
         """The driver with this name.
@@ -88,6 +97,7 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
     bounded: dict[str, BoundedDriver] = {}
     plugins: list[PluginInfo] = []
     checks: list[Check] = []
+    gateways = _builtin_gateways()
     for entry in sorted(entry_points, key=lambda e: e.name):
         info = PluginInfo(
             entry.name,
@@ -95,29 +105,31 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
             entry.dist.version if entry.dist else "",
         )
         try:
-            found, plugin_checks = _CALLS.call(
+            found, plugin_checks, plugin_gateways = _CALLS.call(
                 f"loading the plugin {entry.name!r}",
                 functools.partial(_load_plugin, entry),
                 seconds=LOAD_SECONDS,
             )
             duplicates = [name for name in found if name in drivers]
+            duplicates += [name for name in plugin_gateways if name in gateways]
             if duplicates:
                 raise PluginError(f"the driver {duplicates[0]!r} is already brought by another plugin")
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
             plugins.append(dataclasses.replace(info, problem=describe_exception(error)))
             continue
         checks += plugin_checks
+        gateways.update(plugin_gateways)
         drivers.update({name: driver for name, (driver, _) in found.items()})
         bounded.update({name: guarded for name, (_, guarded) in found.items()})
         warnings = tuple(text for driver, _ in found.values() for text in warnings_about(driver))
         plugins.append(dataclasses.replace(info, drivers=tuple(found), warnings=warnings))
-    return PluginSet(drivers, tuple(plugins), bounded, tuple(checks))
+    return PluginSet(drivers, tuple(plugins), bounded, tuple(checks), gateways)
 
 
 def _load_plugin(
     entry: importlib.metadata.EntryPoint,
-) -> tuple[dict[str, tuple[EngineDriver, BoundedDriver]], list[Check]]:
-    """Loads one plugin. Returns its drivers by name (plain, and wrapped with deadlines) and its checks.
+) -> tuple[dict[str, tuple[EngineDriver, BoundedDriver]], list[Check], dict[str, GatewayDriver]]:
+    """Loads one plugin. Returns its engine drivers (plain, and with deadlines), checks and gateway drivers.
 
     Each plugin gets its own manager, so that its faults cannot affect the hooks of others.
     """
@@ -127,16 +139,21 @@ def _load_plugin(
     manager.check_pending()
     found = [driver for drivers in manager.hook.kvtierd_engine_drivers() for driver in drivers]
     checks = [check for plugin_checks in manager.hook.kvtierd_doctor_checks() for check in plugin_checks]
-    if not found and not checks:
+    gateways = [driver for drivers in manager.hook.kvtierd_gateway_drivers() for driver in drivers]
+    if not found and not checks and not gateways:
         raise PluginError(
-            "the plugin brings no engine driver (hook kvtierd_engine_drivers) and no check (kvtierd_doctor_checks)"
+            "the plugin brings no engine driver (hook kvtierd_engine_drivers), no gateway driver"
+            " (kvtierd_gateway_drivers) and no check (kvtierd_doctor_checks)"
         )
     for check in checks:
         if not re.fullmatch(r"[a-z0-9-]+\.[a-z0-9-]+", str(getattr(check, "id", ""))):
             raise PluginError(f"the check {getattr(check, 'id', check)!r} has no id of the form group.name")
     for driver in found:
         _check_driver(driver)
-    return {driver.name: (driver, BoundedDriver(driver, _CALLS)) for driver in found}, checks
+    for gateway in gateways:
+        _check_driver(gateway, GATEWAY_MEMBERS)
+    engines = {driver.name: (driver, BoundedDriver(driver, _CALLS)) for driver in found}
+    return engines, checks, {gateway.name: BoundedGateway(gateway, _CALLS) for gateway in gateways}
 
 
 def members_of(api_version: int) -> tuple[str, ...]:
@@ -144,9 +161,9 @@ def members_of(api_version: int) -> tuple[str, ...]:
     return tuple(name for name in DRIVER_MEMBERS if MEMBERS_SINCE.get(name, 0) <= api_version)
 
 
-def _check_driver(driver: EngineDriver) -> None:
+def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...] = ()) -> None:
     version = getattr(driver, "api_version", API_VERSION)
-    missing = [name for name in members_of(version) if not hasattr(driver, name)]
+    missing = [name for name in members or members_of(version) if not hasattr(driver, name)]
     if missing:
         raise PluginError(f"the driver {getattr(driver, 'name', driver)!r} lacks {', '.join(missing)}")
     if not OLDEST_API_VERSION <= version <= API_VERSION:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Set as AbstractSet
 
+from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.plan.hardware import uses_hcom
 from kvtierd.plan.model import MetaAddress, PoolPlan
 from kvtierd.plan.ports import PortPlan
@@ -80,6 +82,10 @@ def plan_addresses(
 def bracketed(host: str) -> str:
     """The host part of ``host:port``: an IPv6 address gets brackets."""
     return f"[{host}]" if ":" in host else host
+
+
+def is_loopback(address: str) -> bool:
+    return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
 
 
 def node_address(cluster: ClusterSettings, node: str) -> str:

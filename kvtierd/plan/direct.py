@@ -13,7 +13,6 @@ must have changed by then. There are three methods; which one works depends on t
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal
@@ -22,7 +21,7 @@ from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.keyspec import V1_1_3, V1_2
 from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
-from kvtierd.plan.addresses import bracketed
+from kvtierd.plan.addresses import bracketed, is_loopback
 from kvtierd.plan.inventory import Record
 from kvtierd.plan.model import DirectClient, DirectPlan, Means, UnitSpec
 from kvtierd.plan.remarks import Remarks
@@ -120,7 +119,7 @@ def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
     if not is_direct_cluster(settings):
         return
     addresses = {p.name: p.address for p in cluster.nodes}
-    if not meta.tls and not cluster.insecure and not all(map(_is_loopback, addresses.values())):
+    if not meta.tls and not cluster.insecure and not all(map(is_loopback, addresses.values())):
         remarks.refuse(
             "direct.insecure",
             'endpoint = "direct" would have the MetaService listen beyond loopback without TLS: anybody in the network could'
@@ -180,10 +179,6 @@ def _check_tls(settings: Settings, remarks: Remarks) -> None:
             f"[meta] tls = true, and MemCache would run as several users ({shown}): it reads a key that only one can read",
             "give [meta] and every [[engine]] the same user",
         )
-
-
-def _is_loopback(address: str) -> bool:
-    return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
 
 
 # -- the plan of one node

@@ -124,6 +124,7 @@ class EngineLaunch(Record):
     env: dict[str, str] = Field(default_factory=dict)
     files: tuple[FileSpec, ...] = ()
     extra_ports: dict[str, int] = Field(default_factory=dict)  # purpose -> port
+    bootstrap_port: int | None = None  # role prefill: the port that a gateway passes on to decode engines
     serves_http: bool = True  # False: a part without an API of its own, e.g. a headless follower
     clients: int | None = (
         None  # MemCache ranks it opens (init_bm=False has no rank); None: one a device, at least one

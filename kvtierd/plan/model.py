@@ -15,7 +15,7 @@ from kvtierd.plan.inventory import Record
 from kvtierd.redact import redact
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
-UnitKind = Literal["endpoint", "meta", "pool", "engine"]
+UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway"]
 
 
 SECRET_MARK: Final = "<secret>"  # noqa: S105 - a placeholder
@@ -70,6 +70,10 @@ class HttpTls(Record):
     cert: str
     key: str
     server_name: str
+
+
+LOCAL_TLS: Final = HttpTls(ca="", cert="", key="", server_name="")
+"""No verification: for a unit of this host whose certificate is meant for its clients."""
 
 
 class HttpProbe(Record):
@@ -350,6 +354,49 @@ class MemcacheTls(Record):
     http: HttpTls | None = None  # for kvtierd's own requests; None: its HTTP service has no TLS
 
 
+class Worker(Record):
+    """An engine in a gateway's list.
+
+    Attributes:
+        id: ``NODE/ENGINE`` in a plan; in the list it is extended to differ for every start of the engine.
+        model: ``[[engine]] model``, which need not be the name that clients use.
+        bootstrap_port: Where decode engines contact this prefill engine.
+        local_only: Only the gateway of its own node can reach ``url``.
+    """
+
+    id: str
+    url: str
+    model: str = ""
+    role: Literal["both", "prefill", "decode"] = "both"
+    bootstrap_port: int | None = None
+    local_only: bool = False
+
+
+class GatewayPlan(Record):
+    """The gateway as one node sees it. ``unit`` and the fields after it are set only where it runs.
+
+    Attributes:
+        nodes: The nodes that run a gateway.
+        model: ``Worker.model`` of its workers; ``None`` if the settings name no model and no engine.
+        disaggregated: It takes only prefill and decode workers; otherwise only those of role both.
+        workers: This node's engines that may be listed, by unit id.
+        excluded: Why each of its other engines may not, by unit id.
+        url: The clients' API as seen from this host.
+    """
+
+    driver: str
+    nodes: tuple[str, ...]
+    model: str | None = None
+    disaggregated: bool = False
+    workers: dict[str, Worker] = Field(default_factory=dict)
+    excluded: dict[str, str] = Field(default_factory=dict)
+    unit: str | None = None
+    url: str = ""
+    metrics_url: str = ""
+    workers_file: str = ""
+    workers_call: HttpCall | None = None
+
+
 class NodePlan(Record):
     """The desired state of one node, with notes and refusals for the operator."""
 
@@ -370,6 +417,7 @@ class NodePlan(Record):
     tls: MemcacheTls | None = None
     dies: int = 0  # of this node's NPUs
     left_out: dict[str, str] = Field(default_factory=dict)  # engines of this node that are not planned -> why
+    gateway: GatewayPlan | None = Field(default=None, exclude_if=lambda value: value is None)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
     failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)
 

@@ -11,6 +11,7 @@ from kvtierd.plan.direct import (
 )
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.environment import find_install
+from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import (
     Series,
@@ -36,11 +37,14 @@ class NodeContext:
         owned_pages: int,
         adjustments: Adjustments,
         master: str | None,
+        *,
+        gateways: Mapping[str, GatewayDriver],
     ) -> None:
         self.settings = settings
         self.adjustments = adjustments
         self.inventory = inventory
         self.drivers = drivers
+        self.gateways = gateways
         self.owned_pages = owned_pages
         self.owned_pids = owned_pids
         self.remarks = Remarks()

@@ -23,6 +23,8 @@ from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engine_context import engine_context
 from kvtierd.plan.engines import PlannedEngine, engine_unit, find_driver, plan_engine
+from kvtierd.plan.gateway import GatewayDriver
+from kvtierd.plan.gateway_unit import plan_gateway
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
@@ -66,6 +68,7 @@ def make_plan(
     adjustments: Adjustments = NO_ADJUSTMENTS,
     running: PoolPlan | None = None,
     resize: bool = False,
+    gateways: Mapping[str, GatewayDriver] | None = None,
 ) -> NodePlan:
     """Plans one node. Reasons not to apply the plan are returned in its ``refusals``, not raised.
 
@@ -82,10 +85,12 @@ def make_plan(
         adjustments: policy changes on top of the settings.
         running: the current pool, while members of it run. It keeps its size unless ``resize`` is set.
         resize: give that pool the configured size, by extra holders where possible.
+        gateways: gateway drivers by name.
     """
     context = functools.partial(
-        NodeContext, settings, inventory, drivers, toolchain, node, owned_pids, owned_pages, adjustments
-    )
+        NodeContext, settings, inventory, drivers, toolchain, node, owned_pids, owned_pages, adjustments,
+        gateways=gateways or {},
+    )  # fmt: skip
     # A driver reports its engine's MemCache ranks only with the launch, and the launch depends on the pool. So the
     # first pass estimates them, and a second follows if the estimate was wrong.
     estimate = {e.name: _default_ranks(e) for e in settings.engine}
@@ -125,6 +130,9 @@ def _plan(
     engines, left_out = _engines(node, memcache, skipped_engines)
     files += [file for engine in engines for file in engine.launch.files]
     units += [_engine_unit(node, engine, pool) for engine in engines]
+    gateway, gateway_units, gateway_files = plan_gateway(node, engines)
+    units += gateway_units
+    files += gateway_files
     follows_conf = {
         engine_id(e.settings.name): e.launch.follows_conf for e in engines if e.launch.clients != 0
     }
@@ -151,6 +159,7 @@ def _plan(
         tls=memcache.tls if memcache else None,
         dies=len(node.inventory.npus),
         left_out=left_out,
+        gateway=gateway,
     )
     reported = {e.settings.name: e.launch.clients for e in engines if e.launch.clients is not None}
     return plan, {**ranks, **reported}
@@ -238,7 +247,7 @@ def _memcache_conf(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) 
         node=node.name,
         master=node.client_target,
         alias=alias_name(settings.cluster.name) if uses_alias(settings, node.version) else "",
-        engine_ports=_engine_ports(node),
+        engine_ports=_engine_ports(node) | _gateway_ports(node),
     )
     return MemcacheConf(
         settings, address, pool, node.conf_dir, node.name, node.client_target, tls, node.version, adjustments
@@ -249,6 +258,11 @@ def _engine_ports(node: NodeContext) -> set[int]:
     """Each engine's configured port, or its driver's default."""
     wanted = ((e.port, node.drivers.get(e.plugin)) for e in node.engines)
     return {port for named, driver in wanted if (port := named or (driver.default_port if driver else None))}
+
+
+def _gateway_ports(node: NodeContext) -> set[int]:
+    gateway = node.settings.gateway
+    return set(filter(None, (gateway.port, gateway.metrics_port))) if gateway else set()
 
 
 def _client_dependencies(node: NodeContext) -> tuple[str, ...]:

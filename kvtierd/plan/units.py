@@ -56,6 +56,11 @@ def engine_id(name: str) -> str:
     return f"kvtier-engine-{name}"
 
 
+def gateway_id(name: str) -> str:
+    """The unit id of a gateway."""
+    return f"kvtier-gateway-{name}"
+
+
 def _port(url: str) -> int:
     return int(url.rsplit(":", 1)[1])
 
@@ -195,6 +200,8 @@ def resolve_unit(name: str, known: Sequence[str]) -> str:
     """
     wanted = name.removesuffix(".service")
     candidates = [wanted, f"kvtier-{wanted}", f"kvtier-{wanted}-main", f"kvtier-engine-{wanted}"]
+    if wanted == "gateway":  # a node has one, whatever its name
+        candidates += [unit for unit in known if unit.startswith(gateway_id(""))]
     for candidate in candidates:
         if candidate in known:
             return candidate

@@ -225,4 +225,5 @@ def plan_for(
         adjustments=adjustments,
         running=running,
         resize=resize,
+        gateways=plugins.gateways,
     )

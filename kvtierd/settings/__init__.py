@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from kvtierd.settings.cluster import ClusterSettings, PeerSettings
     from kvtierd.settings.engine import EngineSettings
+    from kvtierd.settings.gateway import GatewaySettings
     from kvtierd.settings.load import SettingsProblem, check_settings, load_settings
     from kvtierd.settings.model import (
         DaemonSettings,
@@ -22,7 +23,7 @@ else:
     def __getattr__(name: str) -> object:
         """Imports the models on first use, so that kvtierctl can find the daemon without building them."""
         if name in __all__:
-            for part in ("cluster", "engine", "observe", "policy", "model", "load"):
+            for part in ("cluster", "engine", "gateway", "observe", "policy", "model", "load"):
                 module = importlib.import_module(f"{__name__}.{part}")
                 if hasattr(module, name):
                     return getattr(module, name)
@@ -33,6 +34,7 @@ __all__ = [
     "ClusterSettings",
     "DaemonSettings",
     "EngineSettings",
+    "GatewaySettings",
     "MetaSettings",
     "NodeSettings",
     "ObserveSettings",

@@ -12,6 +12,7 @@ from pydantic import Field, model_validator
 
 from kvtierd.settings.cluster import ClusterSettings
 from kvtierd.settings.engine import EngineSettings
+from kvtierd.settings.gateway import GatewaySettings
 from kvtierd.settings.observe import ObserveSettings
 from kvtierd.settings.policy import PolicySettings
 from kvtierd.settings.section import AbsolutePath, Duration, Port, RunnerSettings, Section, Size, UnitName
@@ -243,6 +244,11 @@ class Settings(Section):
     meta: MetaSettings = Field(MetaSettings(), description="the MetaService and the pool holders")
     cluster: ClusterSettings = Field(ClusterSettings(), description="hosts that share the pool")
     engine: tuple[EngineSettings, ...] = Field((), description="inference engines")
+    gateway: GatewaySettings | None = Field(
+        None,
+        description="one address for clients in front of the engines",
+        exclude_if=lambda value: value is None,
+    )
     observe: ObserveSettings = Field(ObserveSettings(), description="metrics and the status page")
     policy: PolicySettings = Field(PolicySettings(), description="automatic actions and their limits")
     daemon: DaemonSettings = Field(DaemonSettings(), description="unit backend, logging and shutdown")
@@ -279,4 +285,12 @@ class Settings(Section):
                 raise ValueError(
                     f"engine {engine.name!r} names node {unknown[0]!r}, which is not among the peers"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _gateway_nodes(self) -> Self:
+        known = [p.name for p in self.cluster.nodes]
+        for name in self.gateway.nodes if self.gateway and known else ():
+            if name not in known:
+                raise ValueError(f"[gateway] names node {name!r}; the cluster's nodes are {', '.join(known)}")
         return self

@@ -72,6 +72,10 @@ def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | No
 def placeholder_spec(unit_id: str) -> UnitSpec:
     """A placeholder for a running unit that is not in the plan (yet); ids are ``kvtier-<kind>-<name>``."""
     parts: list[Any] = unit_id.split("-", 2)
-    known = len(parts) == 3 and parts[0] == "kvtier" and parts[1] in {"endpoint", "meta", "pool", "engine"}
+    known = (
+        len(parts) == 3
+        and parts[0] == "kvtier"
+        and parts[1] in {"endpoint", "meta", "pool", "engine", "gateway"}
+    )
     kind, name = (parts[1], parts[2]) if known else ("engine", unit_id)
     return UnitSpec(id=unit_id, kind=kind, name=name, argv=())

@@ -1,0 +1,1 @@
+"""The gateway in front of the engines: its driver, its client and its list of workers."""

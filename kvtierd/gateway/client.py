@@ -1,0 +1,74 @@
+"""Asks this node's gateway for its workers and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from kvtierd.errors import KvtierError
+from kvtierd.foreign import describe_exception
+from kvtierd.http_get import HttpError, TlsFiles, http_get
+from kvtierd.plan.gateway import GatewayDriver, GatewayObservation, GatewayPlan, WorkerState
+from kvtierd.plan.model import LOCAL_TLS, HttpCall
+from kvtierd.secret_files import read_secret
+
+T = TypeVar("T")
+
+
+class GatewayError(KvtierError):
+    """Codes: ``gateway.not-here``, ``.no-key``, ``.no-answer``, ``.refused`` and ``.bad-answer``."""
+
+    code = "gateway"
+
+
+async def list_workers(
+    plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
+) -> dict[str, WorkerState]:
+    """The workers that the gateway has now, by ``Worker.id``. Raises GatewayError."""
+    return await _ask(plan.url, plan.workers_call, driver.read_workers, timeout_seconds)
+
+
+async def observe(
+    plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
+) -> GatewayObservation:
+    """One scrape of the gateway's metrics. Raises GatewayError."""
+    call = HttpCall(method="GET", path="")
+    return await _ask(plan.metrics_url, call, lambda body: driver.observe(body.decode()), timeout_seconds)
+
+
+async def _ask(base_url: str, call: HttpCall | None, read: Callable[[bytes], T], timeout_seconds: float) -> T:
+    if not base_url or call is None:
+        raise GatewayError("this node runs no gateway", code="gateway.not-here")
+    url = base_url + call.path
+    try:
+        key = read_secret(call.bearer_file) if call.bearer_file else None
+    except (OSError, ValueError) as error:
+        raise GatewayError(
+            f"the gateway's key cannot be read from {call.bearer_file}",
+            why=str(error),
+            hint="kvtierctl reload writes a new one; then: kvtierctl restart gateway",
+            code="gateway.no-key",
+        ) from None
+    try:
+        answer = await http_get(
+            url,
+            timeout_seconds=timeout_seconds,
+            method=call.method,
+            json_body=call.body,
+            bearer=key,
+            tls=TlsFiles(**LOCAL_TLS.model_dump()) if url.startswith("https:") else None,
+        )
+    except HttpError as error:
+        raise GatewayError(error.message, why=error.why, code="gateway.no-answer") from error
+    if answer.status not in call.ok:
+        raise GatewayError(
+            f"{url} answered with status {answer.status}",
+            hint="it was started with another key: kvtierctl restart gateway" if answer.status == 401 else "",
+            code="gateway.refused",
+        )
+    try:
+        return read(answer.body)
+    except Exception as error:  # a plugin may raise anything
+        raise GatewayError(
+            f"the answer of {url} cannot be read", why=describe_exception(error), code="gateway.bad-answer"
+        ) from error

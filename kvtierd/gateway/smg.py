@@ -1,0 +1,126 @@
+"""The gateway driver for SMG (PyPI ``smg``). ``run_smg.py`` starts it with the options chosen here."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from kvtierd.plan.addresses import LOOPBACK
+from kvtierd.plan.engine import API_VERSION
+from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
+from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
+from kvtierd.plan.samples import read_samples
+
+LAUNCHER = str(Path(__file__).with_name("run_smg.py"))
+_ID_LABEL = "smg.ai/discovery-id"
+_CONTROL_PATHS = ("/workers", "/liveness", "/readiness", "/health")
+_RESPONSES = "smg_http_responses_total"
+_RETRIES = "smg_worker_retries_total"
+_IN_FLIGHT = "smg_admission_inflight"
+_HEALTH = "smg_worker_health"
+
+
+class SmgDriver:
+    """A ``GatewayDriver`` that uses SMG's file discovery."""
+
+    name = "smg"
+    api_version = API_VERSION
+
+    def launch(self, context: GatewayContext) -> GatewayLaunch:
+        config = {
+            "admin_key_file": context.admin_key_file,
+            "api_key_file": context.settings.api_key_file,
+            "options": _options(context),
+        }
+        file = FileSpec(path=f"{context.conf_dir}/smg.json", content=json.dumps(config, indent=2) + "\n")
+        return GatewayLaunch(
+            # -I keeps the launcher's directory off sys.path, where this module would hide the package smg.
+            argv=(context.python, "-I", "-u", LAUNCHER, file.path),
+            env={"NO_COLOR": "1"},
+            files=(file,),
+            health_path="/liveness",
+            workers_call=HttpCall(method="GET", path="/workers", bearer_file=context.admin_key_file),
+            stop=StopPolicy(timeout_seconds=30),
+        )
+
+    def render_workers(self, workers: Sequence[Worker]) -> str:
+        # SMG rejects the whole file if an address occurs twice.
+        entries = {worker.url: _entry(worker) for worker in workers}
+        return json.dumps({"version": 1, "workers": list(entries.values())}, indent=2) + "\n"
+
+    def read_workers(self, body: bytes) -> dict[str, WorkerState]:
+        try:
+            return {
+                worker.get("labels", {}).get(_ID_LABEL, worker["url"]): WorkerState(
+                    routable=worker["status"] == "ready", in_flight=worker.get("load")
+                )
+                for worker in json.loads(body)["workers"]
+            }
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"not SMG's list of workers: {error!r}") from None
+
+    def observe(self, metrics_text: str) -> GatewayObservation:
+        samples = read_samples(metrics_text, (_RESPONSES, _RETRIES, _IN_FLIGHT, _HEALTH))
+        if not samples:
+            raise ValueError("no metrics of SMG")
+        # SMG creates a series at its first use, so a missing one is zero.
+        responses = [
+            (sample.labels.get("status_code", ""), int(sample.value))
+            for sample in samples.get(_RESPONSES, ())
+            if not sample.labels.get("path", "").startswith(_CONTROL_PATHS)
+        ]
+        return GatewayObservation(
+            requests=sum(count for _, count in responses),
+            failed=sum(count for status, count in responses if status.startswith("5")),
+            rejected=sum(count for status, count in responses if status == "429"),
+            retries=sum(int(sample.value) for sample in samples.get(_RETRIES, ())),
+            in_flight=sum(int(sample.value) for sample in samples.get(_IN_FLIGHT, ())),
+            healthy_workers=sum(sample.value == 1 for sample in samples.get(_HEALTH, ())),
+        )
+
+
+def _entry(worker: Worker) -> dict[str, Any]:
+    """Has no model: SMG asks the engine for the name that it serves."""
+    entry: dict[str, Any] = {"id": worker.id, "url": worker.url}
+    if worker.role != "both":
+        entry["worker_type"] = worker.role
+    if worker.role == "prefill" and worker.bootstrap_port:
+        entry["bootstrap_port"] = worker.bootstrap_port
+    return entry
+
+
+def _options(context: GatewayContext) -> dict[str, Any]:
+    """Fields of SMG's ``RouterArgs``."""
+    settings = context.settings
+    return {
+        "host": settings.host,
+        "port": settings.port,
+        "prometheus_host": LOOPBACK,
+        "prometheus_port": context.metrics_port,
+        "server_cert_path": settings.tls_cert_file,
+        "server_key_path": settings.tls_key_file,
+        "policy": settings.policy,
+        "routing_key_override": settings.sticky_sessions,
+        "pd_disaggregation": context.disaggregated,
+        "enable_igw": True,  # discovery requires it
+        "discovery_provider": "file",
+        "discovery_file": context.workers_file,
+        # With SMG's defaults, a worker that missed one check is out for 30 s to 2 min.
+        "discovery_check_interval_secs": 1,
+        "worker_startup_check_interval": 1,
+        "health_check_interval_secs": 5,
+        "health_success_threshold": 1,
+        "cb_timeout_duration_secs": 5,
+        "max_concurrent_requests": settings.max_requests,
+        "queue_size": settings.queue_size,
+        "queue_timeout_secs": math.ceil(settings.queue_timeout),
+        "request_timeout_secs": math.ceil(settings.request_timeout),
+        "shutdown_grace_period_secs": math.ceil(settings.request_timeout),
+        "max_payload_size": settings.max_body,
+        "disable_tokenizer_autoload": True,  # it would download from a model hub
+        "history_backend": "none",  # keeps no prompts
+        "log_level": "warn",
+    }

@@ -1,0 +1,106 @@
+"""The gateway driver protocol and its value types. Part of the plugin API (hook ``kvtierd_gateway_drivers``)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from pydantic import Field
+
+from kvtierd.plan.model import FileSpec, GatewayPlan, HttpCall, Note, Refusal, StopPolicy, Worker
+from kvtierd.plan.record import Record
+from kvtierd.settings import GatewaySettings
+
+__all__ = [
+    "GatewayContext",
+    "GatewayDriver",
+    "GatewayLaunch",
+    "GatewayObservation",
+    "GatewayPlan",
+    "Worker",
+    "WorkerState",
+]
+
+
+class GatewayContext(Record):
+    """Everything a driver may use to launch the gateway. All paths are absolute.
+
+    Attributes:
+        python: ``[gateway] python``, else kvtierd's interpreter.
+        metrics_port: Where it must serve ``/metrics``, on 127.0.0.1.
+        conf_dir: For the driver's files; the gateway cannot write there.
+        workers_file: Replaced atomically with the text of ``render_workers``. It may not exist at the start.
+        admin_key_file: Holds a generated key that must guard the control plane.
+        disaggregated: The workers have the roles prefill and decode; otherwise all have the role both.
+    """
+
+    settings: GatewaySettings
+    python: str
+    metrics_port: int
+    conf_dir: str
+    workers_file: str
+    admin_key_file: str
+    disaggregated: bool = False
+
+
+class GatewayLaunch(Record):
+    """How to run the gateway. No field may contain a key.
+
+    Attributes:
+        env: In addition to ``PATH`` and ``LANG``.
+        health_path: Answers a GET with 200 while the gateway works, without a key and also without workers.
+        workers_call: Lists its workers, for ``read_workers``.
+    """
+
+    argv: tuple[str, ...] = Field(min_length=1)
+    env: dict[str, str] = Field(default_factory=dict)
+    files: tuple[FileSpec, ...] = ()
+    health_path: str
+    workers_call: HttpCall
+    stop: StopPolicy = StopPolicy()
+    notes: tuple[Note, ...] = ()
+    refusals: tuple[Refusal, ...] = ()
+
+
+class WorkerState(Record):
+    """A worker as the gateway sees it: whether it gets new requests, and how many it has (``None``: unknown)."""
+
+    routable: bool
+    in_flight: int | None = None
+
+
+class GatewayObservation(Record):
+    """A gateway's metrics. Counters cover clients' requests since its start. ``None`` is unknown.
+
+    ``failed`` were answered with a 5xx status, ``rejected`` with 429; both are included in ``requests``.
+    """
+
+    requests: int | None = None
+    failed: int | None = None
+    rejected: int | None = None
+    retries: int | None = None
+    in_flight: int | None = None
+    healthy_workers: int | None = None
+
+
+class GatewayDriver(Protocol):
+    """One kind of gateway. All methods are pure and fast."""
+
+    name: str
+    api_version: int
+
+    def launch(self, context: GatewayContext) -> GatewayLaunch:
+        """How to run the gateway. Exit status 78 means that a restart cannot help."""
+        ...
+
+    def render_workers(self, workers: Sequence[Worker]) -> str:
+        """The content of the workers file."""
+        ...
+
+    def read_workers(self, body: bytes) -> dict[str, WorkerState]:
+        """The answer to ``workers_call``, by ``Worker.id``. Raises ValueError on a body it cannot read."""
+        ...
+
+    def observe(self, metrics_text: str) -> GatewayObservation:
+        """Reads one scrape (Prometheus text format). Raises ValueError on a body it cannot read."""
+        ...

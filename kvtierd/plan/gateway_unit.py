@@ -1,0 +1,206 @@
+"""Plans the gateway's unit, and which of this node's engines are its workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtierd.foreign import describe_exception
+from kvtierd.plan.addresses import LOOPBACK, bracketed, is_loopback, node_address
+from kvtierd.plan.engines import PlannedEngine
+from kvtierd.plan.gateway import GatewayContext, GatewayLaunch
+from kvtierd.plan.model import (
+    LOCAL_TLS,
+    SECRET_MARK,
+    FileSpec,
+    GatewayPlan,
+    HttpProbe,
+    Readiness,
+    RestartPolicy,
+    UnitSpec,
+    Worker,
+)
+from kvtierd.plan.node_context import NodeContext
+from kvtierd.plan.units import FATAL_EXITS, engine_id, gateway_id
+from kvtierd.settings import GatewaySettings
+
+DEFAULT_METRICS_PORT = 29000
+_WILDCARDS = {"0.0.0.0": LOOPBACK, "::": "::1"}
+
+
+def plan_gateway(
+    node: NodeContext, engines: Sequence[PlannedEngine]
+) -> tuple[GatewayPlan | None, list[UnitSpec], list[FileSpec]]:
+    """The gateway's plan, and its unit and files if it runs on this node."""
+    settings = node.settings.gateway
+    if settings is None:
+        return None, [], []
+    plan = _plan_workers(node, settings, engines)
+    if node.name not in plan.nodes:
+        if node.standalone:
+            node.remarks.note("gateway.elsewhere", f"no gateway runs here: [gateway] nodes lacks {node.name}")
+        return plan, [], []
+    unit_id = gateway_id(settings.name)
+    directory = f"{node.settings.paths.state}/gateway"
+    context = GatewayContext(
+        settings=settings,
+        python=settings.python or node.toolchain.python,
+        metrics_port=_claim_ports(node, settings, unit_id),
+        conf_dir=directory,
+        workers_file=f"{directory}/workers.json",
+        admin_key_file=f"{directory}/admin.key",
+        disaggregated=plan.disaggregated,
+    )
+    launch = _launch(node, context)
+    if launch is None:
+        return plan, [], []
+    if not is_loopback(settings.host) and settings.api_key_file is None:
+        node.remarks.note(
+            "gateway.open",
+            f"the gateway listens on {settings.host} and asks for no key; to require one: [gateway] api_key_file",
+        )
+    key = FileSpec(path=context.admin_key_file, mode="0600", content=f"{SECRET_MARK}\n")
+    files = [f.model_copy(update={"user": settings.user}) if f.private else f for f in (key, *launch.files)]
+    tls = LOCAL_TLS if settings.tls_cert_file else None
+    host = bracketed(_WILDCARDS.get(settings.host, settings.host))
+    url = f"{'https' if tls else 'http'}://{host}:{settings.port}"
+    unit = UnitSpec(
+        id=unit_id,
+        kind="gateway",
+        name=settings.name,
+        argv=launch.argv,
+        env={**node.toolchain.base_env, **launch.env},
+        user=settings.user,
+        files=tuple(f.path for f in files),
+        secret_files=(*(f.path for f in files if f.secret), *filter(None, [settings.api_key_file])),
+        ports=(settings.port, context.metrics_port),
+        readiness=Readiness(
+            probes=(HttpProbe(url=url + launch.health_path, tls=tls),),
+            interval_seconds=0.1,
+            liveness_seconds=10,
+            kill_when_hung=True,
+        ),
+        restart=RestartPolicy(first_seconds=0.1, longest_seconds=5, limit=720, fatal_exit_codes=FATAL_EXITS),
+        stop=launch.stop,
+    )
+    local = {
+        "unit": unit_id,
+        "url": url,
+        "metrics_url": f"http://{LOOPBACK}:{context.metrics_port}/metrics",
+        "workers_file": context.workers_file,
+        "workers_call": launch.workers_call,
+    }
+    return plan.model_copy(update=local), [unit], files
+
+
+def _claim_ports(node: NodeContext, settings: GatewaySettings, unit_id: str) -> int:
+    """Returns the metrics port."""
+    node.ports.claim(settings.port, unit_id, "HTTP API", address=settings.host, setting="[gateway] port")
+    setting = "[gateway] metrics_port"
+    if settings.metrics_port:
+        return node.ports.claim(settings.metrics_port, unit_id, "metrics", setting=setting)
+    return node.ports.claim_default(DEFAULT_METRICS_PORT, unit_id, "metrics", setting=setting, avoid=set())
+
+
+def _launch(node: NodeContext, context: GatewayContext) -> GatewayLaunch | None:
+    """Calls the driver. If it is missing or fails, only the gateway is left out of the plan."""
+    name = context.settings.plugin
+    if name not in node.gateways:
+        node.remarks.note(
+            "gateway.plugin-missing",
+            f"the gateway is left out: no installed plugin has the driver {name!r}"
+            f" (installed: {', '.join(sorted(node.gateways)) or 'none'})",
+        )
+        return None
+    try:
+        launch = GatewayLaunch.model_validate(node.gateways[name].launch(context))
+    except Exception as error:  # noqa: BLE001 - a plugin may raise anything
+        node.remarks.note(
+            "gateway.plugin-failed",
+            f"the gateway is left out: its driver {name!r} failed: {describe_exception(error)}",
+        )
+        return None
+    node.remarks.notes += launch.notes
+    node.remarks.refusals += launch.refusals
+    return launch
+
+
+def _plan_workers(
+    node: NodeContext, settings: GatewaySettings, engines: Sequence[PlannedEngine]
+) -> GatewayPlan:
+    nodes = settings.nodes or tuple(p.name for p in node.settings.cluster.nodes) or (node.name,)
+    model = _model(node, settings)
+    roles = {e.role for e in node.settings.engine if e.model == model}
+    disaggregated = bool(roles - {"both"})
+    if disaggregated and (missing := {"prefill", "decode"} - roles):
+        disaggregated = "both" not in roles
+        node.remarks.note("gateway.roles", f"these settings have no {missing.pop()} engine for the gateway")
+    address = node_address(node.settings.cluster, node.name)
+    remote = [] if is_loopback(address) else [name for name in nodes if name != node.name]
+    workers = {}
+    excluded = {engine_id(e.name): "it is left out of the plan" for e in node.engines}
+    for planned in engines:
+        engine, unit_id = planned.settings, engine_id(planned.settings.name)
+        local_only = bool(remote) and is_loopback(engine.host)
+        why = _why_no_worker(planned, model, disaggregated=disaggregated)
+        if local_only and not why:
+            problem = (
+                f"it listens on {engine.host}, which the gateway on {', '.join(remote)} cannot reach;"
+                ' set host = "0.0.0.0" in its [[engine]]'
+            )
+            node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
+            why = "" if node.name in nodes else problem
+        if why:
+            excluded[unit_id] = why
+            continue
+        del excluded[unit_id]
+        by_node_address = engine.host in _WILDCARDS and not node.standalone
+        workers[unit_id] = Worker(
+            id=f"{node.name}/{engine.name}",
+            url=f"http://{bracketed(address)}:{planned.context.port}"
+            if by_node_address
+            else planned.context.url,
+            model=engine.model,
+            role=engine.role,
+            bootstrap_port=planned.launch.bootstrap_port,
+            local_only=local_only,
+        )
+    return GatewayPlan(
+        driver=settings.plugin,
+        nodes=nodes,
+        model=model,
+        disaggregated=disaggregated,
+        workers=workers,
+        excluded=excluded,
+    )
+
+
+def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: bool) -> str:
+    engine = planned.settings
+    if engine.model != model:
+        return f"its model is {engine.model!r}, and the gateway serves {model!r}"
+    if not planned.launch.serves_http:
+        return "it is a part of an engine whose HTTP API is on another node"
+    if disaggregated and engine.role == "both":
+        return "the gateway pairs prefill and decode engines, and its role is both"
+    if not disaggregated and engine.role != "both":
+        return f"its role is {engine.role}, and no engine has the other role"
+    return ""
+
+
+def _model(node: NodeContext, settings: GatewaySettings) -> str | None:
+    models = sorted({engine.model for engine in node.settings.engine})
+    listed = ", ".join(map(repr, models))
+    hint = "set [gateway] model to the model of the engines that it should serve"
+    if settings.model is None:
+        if len(models) > 1:
+            node.remarks.refuse(
+                "gateway.model", f"the gateway serves one model, and the engines have {listed}", hint
+            )
+        return models[0] if models else None
+    if models and settings.model not in models:
+        message = f"no engine has the gateway's model {settings.model!r}; they have {listed}"
+        if node.standalone:
+            node.remarks.refuse("gateway.model", message, hint)
+        else:  # other nodes may have engines that these settings lack
+            node.remarks.note("gateway.model", message)
+    return settings.model

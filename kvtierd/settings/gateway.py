@@ -1,0 +1,88 @@
+"""[gateway]: one address for clients in front of the engines."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import Literal, Self
+
+from pydantic import Field, model_validator
+
+from kvtierd.settings.section import AbsolutePath, Duration, Port, Section, Size, UnitName
+
+
+class GatewaySettings(Section):
+    """[gateway]: one address for clients in front of all engines of a model. Without the table there is no gateway."""
+
+    name: UnitName = Field("main", description="name of the gateway; its unit is kvtier-gateway-NAME")
+    plugin: str = Field("smg", description="name of the gateway driver")
+    nodes: tuple[UnitName, ...] = Field(
+        (), description="nodes that run the gateway; default: every node", examples=[["host-a"]]
+    )
+    host: str = Field(
+        "127.0.0.1", description="address that the gateway listens on", examples=["127.0.0.1", "0.0.0.0"]
+    )
+    port: Port = Field(8080, description="port for clients", examples=[8080])
+    metrics_port: Port | None = Field(
+        None,
+        description="port of the gateway's own metrics, loopback only; default 29000 or the next free one",
+        examples=[29000],
+    )
+    policy: Literal["cache_aware", "round_robin", "least_load"] = Field(
+        "cache_aware", description="how an engine is chosen; cache_aware: by the prompt's prefix and by load"
+    )
+    sticky_sessions: bool = Field(
+        False, description="send requests with the same X-SMG-Routing-Key header to the same engine"
+    )
+    model: str | None = Field(
+        None,
+        description="the engines with this model are the workers; default: the only model of the settings",
+        examples=["/data/weights/Qwen3-32B"],
+    )
+    api_key_file: AbsolutePath | None = Field(
+        None,
+        description="file with the key that clients must send, which the engines also receive; default: no key",
+        examples=["/etc/kvtierd/gateway.key"],
+    )
+    tls_cert_file: AbsolutePath | None = Field(
+        None,
+        description="certificate chain (PEM) for HTTPS; default: plain HTTP",
+        examples=["/etc/kvtierd/gateway-cert.pem"],
+    )
+    tls_key_file: AbsolutePath | None = Field(
+        None, description="private key (PEM) of that certificate", examples=["/etc/kvtierd/gateway-key.pem"]
+    )
+    max_requests: int = Field(
+        1024, ge=1, le=1_000_000, description="requests served at once; further ones wait in the queue"
+    )
+    queue_size: int = Field(
+        1024, ge=0, le=1_000_000, description="requests that may wait; further ones get status 429"
+    )
+    queue_timeout: Duration = Field(
+        60.0, gt=0, description="how long a request may wait in the queue", examples=["60s"]
+    )
+    request_timeout: Duration = Field(
+        1800.0, gt=0, description="how long a request may take, including its stream", examples=["30min"]
+    )
+    max_body: Size = Field(
+        32 * 1024**2, gt=0, description="largest request body; larger ones get status 413", examples=["32MiB"]
+    )
+    user: str | None = Field(
+        None,
+        description="user that runs the gateway and reads its key files; default: the user of kvtierd",
+        examples=["kvtier-engine"],
+    )
+    python: AbsolutePath | None = Field(
+        None,
+        description="Python interpreter that has the gateway's package; default: kvtierd's own",
+        examples=["/opt/smg/bin/python"],
+    )
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        try:
+            ipaddress.ip_address(self.host)
+        except ValueError:
+            raise ValueError(f"host {self.host!r} is not an IP address") from None
+        if (self.tls_cert_file is None) != (self.tls_key_file is None):
+            raise ValueError("HTTPS needs both tls_cert_file and tls_key_file")
+        return self
