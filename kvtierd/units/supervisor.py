@@ -60,6 +60,9 @@ class Supervisor:
         on_event: Called with each event; must not block.
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
+
+    Attributes:
+        stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
     """
 
     def __init__(
@@ -79,6 +82,7 @@ class Supervisor:
         self._wall_clock = wall_clock
         self._rng = rng or random.Random()
         self._gate = gate
+        self.stop_gate: Callable[[str], str | None] = lambda _unit_id: None
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -347,7 +351,7 @@ class Supervisor:
             gate=self._why_not_start(spec, views) if desired_run and not managed.running else None,
             port_conflict=managed.port_conflict,
             run_spec=managed.spec_to_probe(),
-            stop_gate=None if desired_run else self._still_used_by(spec.id),
+            stop_gate=None if desired_run else self.stop_gate(spec.id) or self._still_used_by(spec.id),
             problems=tuple(self._problems.get(spec.id, {}).values()),
             fatal_sign=managed.fatal_sign[1]
             if managed.fatal_sign is not None
