@@ -19,7 +19,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-conf test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-gateway test-conf test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -69,6 +69,9 @@ sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs e
 
 test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (half an hour; with root in network namespaces too)
 	$(BIN)/pytest -rs $(BETWEEN_NODES) tests/etcd tests/cluster $(PYTEST_ARGS)
+
+test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table (minutes)
+	$(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 
 test-conf: setup  ## conf check against the real MemCache; SEED=S generates other files, RECORD=1 renews the verdicts that make test replays (root, minutes)
 	SEED=$(SEED) RECORD=$(RECORD) $(BIN)/pytest -rs $(CONF) $(PYTEST_ARGS)

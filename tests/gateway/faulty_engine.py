@@ -1,0 +1,92 @@
+"""An engine that misbehaves on request, as real ones cannot be made to. Each token is its port.
+
+``PUT /mode/NAME`` sets how streams go: ok; hold (after the first token, until the mode changes); silent (the same
+before the headers); cut; error (an error event under status 200); 503. kvtierd's token proof always succeeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+
+from aiohttp import web
+
+
+class Engine:
+    def __init__(self, port: int) -> None:
+        self.token = f"{port} "
+        self.mode = "ok"
+        self.mode_changed = asyncio.Event()
+        self.running = self.generated = 0
+
+    async def set_mode(self, request: web.Request) -> web.Response:
+        self.mode = request.match_info["mode"]
+        self.mode_changed.set()
+        self.mode_changed.clear()
+        return web.Response()
+
+    async def health(self, _: web.Request) -> web.Response:
+        return web.json_response({"status": "ok", "running": self.running})
+
+    async def models(self, _: web.Request) -> web.Response:
+        return web.json_response({"object": "list", "data": [{"id": "refengine", "object": "model"}]})
+
+    async def metrics(self, _: web.Request) -> web.Response:
+        values = {
+            "num_requests_running": self.running,
+            "num_requests_waiting": 0,
+            "generation_tokens_total": self.generated,
+        }
+        return web.Response(text="".join(f"vllm:{name} {value}\n" for name, value in values.items()))
+
+    async def complete(self, request: web.Request) -> web.StreamResponse:
+        self.generated += 1
+        if not (await request.json()).get("stream"):
+            return web.json_response({"choices": [{"text": self.token}]})
+        if self.mode == "503":
+            return web.Response(status=503)
+        self.running += 1
+        try:
+            return await self._stream(request)
+        finally:
+            self.running -= 1
+
+    async def _stream(self, request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+
+        async def send(event: object) -> None:
+            await response.write(f"data: {json.dumps(event)}\n\n".encode())
+
+        if self.mode == "silent":
+            await self.mode_changed.wait()
+        await response.prepare(request)
+        await send({"choices": [{"text": self.token}]})
+        if self.mode == "hold":
+            await self.mode_changed.wait()
+        if self.mode == "cut":
+            request.transport.close()
+            return response
+        if self.mode == "error":
+            await send({"error": {"message": "out of memory"}})
+        else:
+            await send({"choices": [{"text": self.token, "finish_reason": "length"}]})
+        await response.write(b"data: [DONE]\n\n")
+        return response
+
+
+def main(port: int) -> None:
+    engine, app = Engine(port), web.Application()
+    app.router.add_put("/mode/{mode}", engine.set_mode)
+    app.router.add_get("/health", engine.health)
+    app.router.add_get("/v1/models", engine.models)
+    app.router.add_get("/metrics", engine.metrics)
+    app.router.add_post("/v1/completions", engine.complete)
+    # SIGTERM cuts running streams, so only kvtierd's drain can save them.
+    web.run_app(
+        app, host="127.0.0.1", port=port, backlog=2048, shutdown_timeout=0.01, handler_cancellation=True
+    )
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))
