@@ -40,7 +40,7 @@ def wait_for_workers(node: DemoNode, count: int, seconds: float = 60) -> None:
 
     def reached() -> bool:
         try:
-            return sum(worker.routable for worker in node.status().gateway.workers) == count
+            return sum(worker.state == "in" for worker in node.status().gateway.workers) == count
         except KvtierError:  # the daemon is starting
             return False
 

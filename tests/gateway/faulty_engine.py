@@ -1,7 +1,7 @@
 """An engine that misbehaves on request, as real ones cannot be made to. Each token is its port.
 
-``PUT /mode/NAME`` sets how streams go: ok; hold (after the first token, until the mode changes); silent (the same
-before the headers); cut; error (an error event under status 200); 503. kvtierd's token proof always succeeds.
+``PUT /mode/NAME`` sets how streams go: ok; hold (after the first token, until the mode changes);
+cut; error (an error event under status 200); 503. kvtierd's token proof always succeeds.
 """
 
 from __future__ import annotations
@@ -58,8 +58,6 @@ class Engine:
         async def send(event: object) -> None:
             await response.write(f"data: {json.dumps(event)}\n\n".encode())
 
-        if self.mode == "silent":
-            await self.mode_changed.wait()
         await response.prepare(request)
         await send({"choices": [{"text": self.token}]})
         if self.mode == "hold":

@@ -1,0 +1,157 @@
+"""What clients see through the real SMG when an engine misbehaves, the list changes, or they are many."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import json
+import resource
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+from gateway_clients import Answer, ask, errors, session, stream
+from gateway_lab import GATEWAY, GatewayNode, kvtierctl, wait_for_workers
+from lab import install_plugin, wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+
+PLUGIN = f"""
+    from kvtierd.hookspecs import hookimpl
+    from kvtierd_refengine.plugin import RefengineDriver
+
+    class Driver(RefengineDriver):
+        name = "faulty"
+        package = None
+
+        def profile(self, version):
+            return None
+
+        def launch(self, context):
+            argv = (context.python, {str(Path(__file__).with_name("faulty_engine.py"))!r}, str(context.port))
+            return super().launch(context).model_copy(update={{"argv": argv}})
+
+    @hookimpl
+    def kvtierd_engine_drivers():
+        return [Driver()]
+"""
+ENGINE = 'plugin = "faulty"\nmodel = "refengine"\nargs = { l3 = "off" }\n'
+
+
+class FaultyNode(GatewayNode):
+    def __init__(self, gateway: str) -> None:
+        super().__init__(ENGINE, gateway=gateway)
+
+    def _call(self, engine: str, method: str, path: str) -> bytes:
+        with closing(
+            http.client.HTTPConnection(self.engines[engine].removeprefix("http://"), timeout=30)
+        ) as link:
+            link.request(method, path)
+            return link.getresponse().read()
+
+    def set_mode(self, mode: str, *engines: str) -> None:
+        for engine in engines or self.engines:
+            self._call(engine, "PUT", f"/mode/{mode}")
+
+    def running(self, *engines: str) -> int:
+        return sum(
+            json.loads(self._call(engine, "GET", "/health"))["running"] for engine in engines or self.engines
+        )
+
+    def served_by(self, answer: Answer) -> str:
+        assert not answer.error
+        return next(name for name, url in self.engines.items() if url.endswith(f":{answer.text.split()[0]}"))
+
+
+@pytest.fixture(autouse=True)
+def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install_plugin(tmp_path, "faulty-plugin", PLUGIN)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
+
+@pytest.fixture
+def node() -> Iterator[FaultyNode]:
+    with FaultyNode('policy = "round_robin"') as started:
+        yield started
+
+
+def test_broken_streams_reach_the_client_as_errors_and_a_503_is_retried(node: FaultyNode) -> None:
+    for mode, error in (("error", "error event: out of memory"), ("cut", "error event")):
+        node.set_mode(mode, "ref")
+        answers = [ask(node.url, "hello") for _ in range(4)]
+        assert [(a.status, error in a.error) for a in answers if a.error] == [(200, True)] * 2, answers
+
+    node.set_mode("503", "ref")
+    assert {node.served_by(ask(node.url, "hello")) for _ in range(6)} == {"ref2"}
+
+
+def test_a_slow_engine_delays_only_its_own_requests_until_the_timeout() -> None:
+    with FaultyNode('policy = "least_load"\nrequest_timeout = "5s"') as node, ThreadPoolExecutor() as threads:
+        node.set_mode("hold")
+        held = threads.submit(ask, node.url, "hello")
+        wait_until(lambda: node.running() == 1, 30, "the stream has begun")
+        (free,) = (engine for engine in node.engines if not node.running(engine))
+        node.set_mode("ok", free)
+        assert {node.served_by(ask(node.url, "hello")) for _ in range(4)} == {free}
+        assert "error event" in held.result().error
+        assert held.result().seconds >= 5
+        wait_until(lambda: node.running() == 0, 30, "the engine's request is cancelled")
+
+
+def test_streams_survive_a_change_of_the_list(node: FaultyNode) -> None:
+    node.set_mode("hold")
+    with ThreadPoolExecutor(3) as threads:
+        held = [threads.submit(ask, node.url, "hello") for _ in node.engines]
+        wait_until(lambda: node.running() == 2, 30, "each engine has a stream")
+        drain = threads.submit(kvtierctl, node, "drain", "ref")
+        wait_for_workers(node, 1)
+        node.set_mode("ok", "ref2")
+        # Longer than SMG keeps a removed worker, so that the stream outlives the worker's entry.
+        assert not wait([drain], timeout=8).done
+        assert {node.served_by(ask(node.url, "hello")) for _ in range(4)} == {"ref2"}
+        node.set_mode("ok", "ref")
+        assert {node.served_by(future.result()) for future in held} == {"ref", "ref2"}
+        drain.result()
+
+
+def test_a_session_stays_on_its_engine_and_moves_when_that_leaves() -> None:
+    with FaultyNode('policy = "round_robin"\nsticky_sessions = true') as node:
+
+        def engines(key: str) -> set[str]:
+            return {
+                node.served_by(ask(node.url, f"{n}", headers={"X-SMG-Routing-Key": key})) for n in range(5)
+            }
+
+        sessions = {f"user-{number}": engines(f"user-{number}") for number in range(24)}
+        assert {tuple(used) for used in sessions.values()} == {("ref",), ("ref2",)}
+        kvtierctl(node, "drain", "ref")
+        assert all(engines(key) == {"ref2"} for key in sessions)
+
+
+def test_a_thousand_streams_at_once(record_property: Callable[[str, object], None]) -> None:
+    async def crowd() -> list[Answer]:
+        async with session() as client:
+            return await asyncio.gather(*(stream(client, node.url, f"{n}") for n in range(1000)))
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))  # what a daemon usually inherits
+    try:
+        with FaultyNode("") as node, ThreadPoolExecutor() as threads:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+            node.set_mode("hold")
+            answers = threads.submit(asyncio.run, crowd())
+            try:
+                wait_until(lambda: node.running() == 1000, 30, "all streams are open")
+                resident_bytes = psutil.Process(node.pid(GATEWAY)).memory_info().rss
+            finally:
+                node.set_mode("ok")
+            failed = errors(answers.result())
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    record_property(
+        "1,000 open streams", f"{len(failed)} failed, gateway {resident_bytes >> 20} MiB resident"
+    )
+    assert failed == []
