@@ -139,7 +139,7 @@ bench-hangs: setup  ## how soon a hung real vLLM is found, and that a busy one i
 
 lock:  ## renew requirements.lock (needs uv)
 	uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --no-annotate --no-emit-package kvtierd --no-emit-package kvtierd-refengine \
-	  --extra memcache --extra workload --extra stacks --group dev pyproject.toml $(PLUGINS:%=%/pyproject.toml) requirements.build.in -o requirements.lock
+	  --extra memcache --extra workload --extra stacks --extra gateway --group dev pyproject.toml $(PLUGINS:%=%/pyproject.toml) requirements.build.in -o requirements.lock
 
 clean:  ## remove .venv and caches
 	rm -rf $(VENV) .cache .mypy_cache .ruff_cache .pytest_cache
