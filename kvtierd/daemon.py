@@ -87,6 +87,8 @@ class NodeDaemon:
         self._restarter = Restarter(node, self._verbs)
         self._sources = NodeSources(node)
         node.observer.adjust = self._sources.hangs.without_probes
+        node.gateway.hung = self._sources.hangs.reason
+        node.supervisor.stop_gate = node.gateway.why_not_stop
         node.current_snapshot = self._sources.observer.current
         self._actions = NodeActions(node, self._applier, self._verbs)
         # These two need the node's name, so they are made after the first plan.
@@ -215,6 +217,7 @@ class NodeDaemon:
             await self._metrics_server.close()
         if self._controller is not None:
             await self._controller.close()
+        await node.gateway.close()
         await node.mastership.close()
         await self._start_checks.close()
         self._sources.hangs.cancel()
@@ -262,12 +265,14 @@ class NodeDaemon:
             return
         await self.node.mastership.round()
         await self.node.supervisor.step(plan.units)
+        self.node.gateway.round()
         await self._tier.round(steady=self._is_steady())
         self._sources.hangs.round(plan)
         self._engines.round(plan)
         self._clients.round(plan)
         self._run_policy()
         self._restarter.round(self._controller)
+        self.node.gateway.round()  # a restart may have asked for its turn
 
     def _run_policy(self) -> None:
         """Runs the policy controller and the metrics server, after the first attempt to plan."""

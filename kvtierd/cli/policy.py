@@ -43,7 +43,8 @@ def why(
     unit: Annotated[
         str,
         typer.Argument(
-            help="An engine, a pool holder or the MetaService; default: all.", autocompletion=unit_names
+            help="An engine, a pool holder, the MetaService or the gateway; default: all.",
+            autocompletion=unit_names,
         ),
     ] = "",
     settings: SettingsOption = None,
@@ -55,7 +56,7 @@ def why(
     """Explain a unit's state and why kvtierd does or does not act: rule evaluations and recent actions.
 
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
-    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts.
+    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; workers as in status.
     """
     with connect(settings, socket) as client:
         reply = client.why(unit, last=last)
@@ -72,6 +73,12 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
         lines.append(f"{reply.unit} is {reply.state}{f': {reply.reason}' if reply.reason else ''}")
         lines += [f"  {_when(e.at)}  {e.message}" for e in reply.events] or [
             "  nothing happened to it lately"
+        ]
+        lines.append("")
+    if reply.workers:
+        lines.append("gateway:")
+        lines += [
+            f"  {w.unit} on {w.node} is {w.state}{f': {w.reason}' if w.reason else ''}" for w in reply.workers
         ]
         lines.append("")
     if reply.restarts:

@@ -22,6 +22,10 @@ OLD_VIEW_SECONDS = 15.0
 WATCH_SECONDS = 1.0
 _STYLES = {
     "ready": "green",
+    "in": "green",
+    "joining": "cyan",
+    "leaving": "cyan",
+    "out": "yellow",
     "degraded": "yellow",
     "starting": "cyan",
     "stopping": "cyan",
@@ -45,7 +49,8 @@ def status(
     units [{id, kind, name, state, reason, remark, pid, since, restarts, last_lines, ...}]; clients of the endpoint;
     hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,
-    why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run. null is unknown.
+    why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run; pending_restarts;
+    gateway {name, url, nodes, workers [{node, unit, url, role, state, reason, requests}]}. null is unknown.
     """
     with connect(settings, socket) as client:
         if watch and not as_json:
@@ -96,6 +101,8 @@ def render(reply: pb.StatusReply) -> RenderableType:
     if reply.role:
         parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
     parts += ["", _tiers(reply), "", _units(reply)]
+    if reply.HasField("gateway"):
+        parts += ["", styled(_gateway_line(reply.gateway)), _workers(reply.gateway)]
     if reply.clients:
         parts += ["", _clients(reply)]
     if reply.HasField("hugepages"):
@@ -104,6 +111,8 @@ def render(reply: pb.StatusReply) -> RenderableType:
         parts.append(f"hugepages {format_size(pages.page_size_bytes)}: asked {pages.asked_pages}, got {got}")
     if reply.endpoint_mode not in {"", "serve"}:
         parts.append(styled(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
+    if reply.pending_restarts:
+        parts.append(styled(f"restarts pending: {', '.join(reply.pending_restarts)}", style="cyan"))
     parts += [styled(line, style="cyan") for line in _decisions(reply)]
     parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
     parts += [styled(f"! {problem}", style="bold red") for problem in reply.problems]
@@ -206,6 +215,29 @@ def _units(reply: pb.StatusReply) -> Any:
             format_duration(max(0.0, reply.at - unit.since)) if unit.HasField("since") else "-",
             str(unit.restarts),
             why,
+        )
+    return table
+
+
+def _gateway_line(gateway: pb.Gateway) -> str:
+    routed = sum(worker.state == "in" for worker in gateway.workers)
+    where = f"on {', '.join(gateway.nodes)}  {gateway.url}".strip()
+    return f"gateway {gateway.name} {where}  {routed} of {len(gateway.workers)} engines in"
+
+
+def _workers(gateway: pb.Gateway) -> Any:
+    table = _table(
+        "WORKER", "NODE", "STATE", "ROLE", "URL", "REQUESTS", "WHY", right=("REQUESTS",), movable=("WHY", "URL")
+    )  # fmt: skip
+    for worker in gateway.workers:
+        table.add_row(
+            worker.unit.removeprefix("kvtier-"),
+            worker.node,
+            _state(worker.state),
+            worker.role or "-",
+            worker.url or "-",
+            str(worker.requests) if worker.HasField("requests") else "-",
+            worker.reason,
         )
     return table
 

@@ -136,7 +136,9 @@ def drain(
     ] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Wait until an engine is idle, then stop it and report aborted requests. Remove it from your load balancer first.
+    """Wait until an engine is idle, then stop it and report aborted requests.
+
+    With a gateway in the settings it is taken out of that first. Remove it from any other load balancer yourself.
 
     JSON: as start, and note.
     """

@@ -1,7 +1,7 @@
 """Waits until an engine has no requests, up to a deadline, and reports how many are left.
 
-kvtierd is not in the request path, so it cannot reject requests: the engine must be taken out of the load
-balancer first.
+kvtierd is not in the request path, so it cannot reject requests: the engine must be taken out of the gateway
+(``node.gateway`` does that) or load balancer first.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 
 from kvtierd.plan.engine import EngineObservation
 
+DRAIN_SECONDS = 30.0  # before a restart or a stop
 QUIET_SECONDS = 1.0
 POLL_SECONDS = 0.25
 
@@ -40,7 +41,11 @@ class Drained:
 
 
 async def drain(
-    observe: Observe, *, deadline_seconds: float, clock: Callable[[], float] = time.monotonic
+    observe: Observe,
+    *,
+    deadline_seconds: float,
+    clock: Callable[[], float] = time.monotonic,
+    ended: Callable[[], bool] = lambda: False,
 ) -> Drained:
     """Waits until the engine has been without requests for a moment.
 
@@ -48,6 +53,7 @@ async def drain(
         observe: one fresh observation of the engine, ``None`` when it does not answer.
         deadline_seconds: the longest to wait.
         clock: monotonic seconds.
+        ended: whether the engine has exited, which ends the wait.
     """
     started = clock()
     quiet_since: float | None = None
@@ -62,6 +68,6 @@ async def drain(
             quiet_since = (quiet_since if quiet_since is not None else now) if left == 0 else None
         if quiet_since is not None and now - quiet_since >= QUIET_SECONDS:
             return Drained(now - started, 0)
-        if now - started >= deadline_seconds:
+        if now - started >= deadline_seconds or ended():
             return Drained(now - started, left)
         await asyncio.sleep(POLL_SECONDS)

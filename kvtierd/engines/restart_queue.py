@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Set
-from typing import Literal
+from typing import Literal, Protocol
 
 from kvtierd.units.views import UnitView
 
@@ -30,6 +30,7 @@ class Restart:
         force: It begins at once, whatever the constraints.
         budgeted: It counts against the budgets of ``[policy]`` when it begins. A rule's is charged when proposed.
         detail: Why it waits, or how it ended.
+        needs_turn: It waits only for its turn among the nodes behind the gateway.
         before: The unit when this was asked for.
     """
 
@@ -44,6 +45,7 @@ class Restart:
     detail: str = ""
     before: UnitView | None = None
     began_seconds: float = 0.0
+    needs_turn: bool = False
 
     @property
     def pending(self) -> bool:
@@ -74,15 +76,38 @@ class Constraints:
     over_budget: Callable[[str], str] = lambda _: ""
 
 
+class Routing(Protocol):
+    """What the queue needs to know of the gateways."""
+
+    def is_worker(self, unit: str) -> bool:
+        """Whether the engine belongs behind the gateway, listed or not."""
+
+    def is_listed(self, unit: str) -> bool:
+        """Whether it may be serving requests of a gateway."""
+
+    def is_joining(self, unit: str) -> bool:
+        """Whether a gateway is still expected to begin routing to it."""
+
+    def why_not_our_turn(self) -> str:
+        """Why this node may not restart a listed engine now; "" when it may."""
+
+
 class RestartQueue:
     """The pending requests in order of arrival, and each unit's last finished ones.
 
     Args:
         units: The node's units as they are now, by id.
         connected: Whether a unit's instance is known to be registered with the MetaService.
+        routing: The gateways in front of the engines.
     """
 
-    def __init__(self, units: Callable[[], Units], connected: Callable[[UnitView], bool | None]) -> None:
+    def __init__(
+        self,
+        units: Callable[[], Units],
+        connected: Callable[[UnitView], bool | None],
+        routing: Routing | None = None,
+    ) -> None:
+        self._routing = routing
         self._connected = connected
         self._units = units
         self.requests: list[Restart] = []
@@ -133,9 +158,13 @@ class RestartQueue:
             under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
             joins = not restart.force and (stopping or under_way)
             restart.detail = "" if joins else self.why_wait(restart)
+            restart.needs_turn = not (joins or restart.detail or restart.force) and self._is_listed(unit.id)
+            if restart.needs_turn and self._routing is not None:
+                restart.detail = self._routing.why_not_our_turn()
             if restart.detail:
                 continue
             restart.state, restart.began_seconds = "running", now_seconds
+            restart.drain |= self._is_listed(unit.id)
             if restart.cause:
                 self._unproven.append(restart)
             if not joins:
@@ -155,6 +184,7 @@ class RestartQueue:
             why = why or self._group_is_busy(restart, units)
         if unit.serving:
             why = why or _last_of_group(restart, units)
+        why = why or self._gateway_needs(unit.id, units)
         return why or (constraints.over_budget(restart.unit) if restart.budgeted else "")
 
     def may_stop(self, restart: Restart) -> bool:
@@ -193,6 +223,23 @@ class RestartQueue:
             return f"another node restarts an engine of group {group}"
         return ""
 
+    def _is_listed(self, unit: str) -> bool:
+        return self._routing is not None and self._routing.is_listed(unit)
+
+    def _gateway_needs(self, unit: str, units: Units) -> str:
+        """Engines behind a gateway restart one at a time whatever their groups, and the last waits for one that starts."""
+        routing = self._routing
+        if routing is None or not routing.is_listed(unit):
+            return ""
+        others = [u for u in units.values() if u.id != unit and routing.is_worker(u.id)]
+        last = not any(routing.is_listed(u.id) and not routing.is_joining(u.id) for u in others)
+        for other in others:
+            if any(r.state == "running" and r.unit == other.id for r in self.requests):
+                return f"{other.id}, behind the same gateway, is being restarted"
+            if last and (other.state == "starting" or routing.is_joining(other.id)):
+                return f"{other.id}, behind the same gateway, is starting"
+        return ""
+
     def _resolved(self, restart: Restart, unit: UnitView | None) -> bool:
         """The restart has helped, or its unit does not count any more."""
         if unit is None or unit.state == "stopped":
@@ -214,7 +261,8 @@ class RestartQueue:
             elif restart.cause == DISCONNECTED and self._connected(unit):
                 restart.end("dropped", "it has reconnected")
         elif new_instance and unit.serving:
-            restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
+            if self._routing is None or not self._routing.is_joining(unit.id):
+                restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
         elif (unit.state == "failed" and changed) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
             restart.end("failed", f"it is {unit.state}: {unit.reason}")
 

@@ -45,7 +45,7 @@ from kvtierd.settings import Settings, load_settings
 from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import TierMachine
 
-STOP_ORDER = ("engine", "pool", "meta", "endpoint")
+STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -45,6 +45,8 @@ class Gates:
             return "waits until the settings are planned"
         if spec.blocked:
             return spec.blocked
+        if spec.kind == "gateway":
+            return node.gateway.local.why_not_start()
         if spec.kind == "meta" and not node.mastership.may_run_meta:
             return "waits until this node is the master"  # a newly planned unit is not suspended yet
         if spec.kind in {"pool", "engine"} and node.hugepages.problem:

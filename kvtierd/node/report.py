@@ -8,6 +8,7 @@ from typing import Any
 
 from kvtierd import __version__
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.gateway.workers import Confirmation, EngineEntry, worker_state
 from kvtierd.observe.snapshot import ClusterState, Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.resize import pending_notes
@@ -18,7 +19,7 @@ from kvtierd.units.views import UnitView
 MAX_LAST_LINES = 5
 _LOCATIONS = {"L1": "engine (HBM)", "L2": "engine (host DRAM)", "L3": "pool (DRAM)"}
 _POOL_STATES = {"joinable": "ready", "down": "down"}
-_KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3}
+_KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3, "gateway": 4}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -56,6 +57,16 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
     )
+
+
+def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
+    """One engine as the gateways see it; ``answers`` are theirs, by node."""
+    state, reason = worker_state(entry, answers)
+    message = pb.GatewayWorker(node=node, unit=entry.unit, state=state, reason=reason)
+    if (worker := entry.worker) is not None:
+        requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
+        message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))
+    return message
 
 
 def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:

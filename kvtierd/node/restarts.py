@@ -1,17 +1,17 @@
-"""Executes the restarts that ``engines.restart_queue`` releases: drain, quiesce, restart."""
+"""Executes the restarts that ``engines.restart_queue`` releases: leave the gateway, drain, quiesce, restart."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 
+from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.engines.restart_queue import AUTOMATIC, Constraints, Restart, others_in_group
 from kvtierd.errors import KvtierError
 from kvtierd.node.policy.controller import PolicyController
 from kvtierd.node.state import Node
 from kvtierd.node.verbs.service import NodeVerbs
 
-DRAIN_SECONDS = 30.0
 NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
 
@@ -49,10 +49,15 @@ class Restarter:
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
 
     async def _restart(self, restart: Restart) -> None:
+        with self._node.gateway.withdrawn(restart.unit):
+            await self._drain_and_restart(restart)
+
+    async def _drain_and_restart(self, restart: Restart) -> None:
         node, unit = self._node, restart.unit
         try:
             view = node.view(unit)
-            if restart.drain and view is not None and view.state in {"ready", "degraded"}:
+            started = view is not None and view.state in {"ready", "degraded"}
+            if restart.drain and (started or node.gateway.is_listed(unit)):
                 outcome = await self._verbs.drain_only(unit, DRAIN_SECONDS)
                 node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
                 if not node.restarts.may_stop(restart):

@@ -14,6 +14,7 @@ from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.restart_queue import Restart, RestartQueue
 from kvtierd.events import EventLog
 from kvtierd.node.cluster.mastership import Mastership
+from kvtierd.node.gateway import GatewayMembership
 from kvtierd.node.report import NodeState, tier_messages, unit_problems
 from kvtierd.observe.engines import EngineScraper
 from kvtierd.observe.logs.engine_lines import LineObserver
@@ -47,6 +48,7 @@ class Node:
         keeper, endpoint, endpoint_status: The tier keeper, the endpoint's control client and its last status.
         exporter_problem: Why the metrics server is not listening.
         mastership: Its role in its cluster, which may be a cluster of one.
+        gateway: Keeps its engines in the lists of the gateways.
         restarts: The queue of restart requests.
         recovery: Which of the pool's clients here are connected.
         joined_bytes: By unit and instance id, the provider size with which members joined the pool under an earlier plan.
@@ -85,13 +87,17 @@ class Node:
     exporter_problem: str = ""
     restarts: RestartQueue = dataclasses.field(init=False)
     mastership: Mastership = dataclasses.field(init=False)
+    gateway: GatewayMembership = dataclasses.field(init=False)
     recovery: ClientRecovery = dataclasses.field(default_factory=ClientRecovery)
     start_problems: Callable[[], list[str]] = list
     current_snapshot: Callable[[], Snapshot] = lambda: Snapshot(0.0, "")
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def __post_init__(self) -> None:
-        self.restarts = RestartQueue(self.units, lambda view: self.recovery.connected(view.id, view.instance))
+        self.gateway = GatewayMembership(self)
+        self.restarts = RestartQueue(
+            self.units, lambda view: self.recovery.connected(view.id, view.instance), self.gateway
+        )
         self.mastership = Mastership(self)
 
     def units(self) -> dict[str, UnitView]:
@@ -159,6 +165,7 @@ class Node:
         if self.hugepages.problem:
             found.append(self.hugepages.problem.splitlines()[0])
         found += self.cluster_problems
+        found += self.gateway.problems()
         if self.exporter_problem:
             found.append(self.exporter_problem)
         if self.paused is not None:

@@ -22,7 +22,7 @@ def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.Peer
     for event in reversed([e for e in events if e.id > after_id][-limit:]):
         wire = pb.PeerEvent(
             id=event.id, at_unix_seconds=event.at_unix_seconds, severity=event.severity, kind=event.kind,
-            unit=event.unit, message=_one_line(event.message),
+            unit=event.unit, message=one_line(event.message),
         )  # fmt: skip
         free_bytes -= wire.ByteSize() + 8
         if free_bytes < 0:
@@ -48,7 +48,7 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
     return found
 
 
-def _one_line(message: str) -> str:
+def one_line(message: str) -> str:
     """Removes control characters and truncates, as the receiver requires."""
     shown = "".join(c if c.isprintable() else " " for c in readable(message))
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

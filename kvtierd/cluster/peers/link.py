@@ -32,10 +32,12 @@ from kvtierd.cluster.peers.wire import (
     text,
     view_from_wire,
 )
+from kvtierd.cluster.peers.workers import confirmation_from_wire, report_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event
+from kvtierd.gateway.workers import Confirmation, WorkerReport
 
 MAX_ANSWERS = 16  # to one election message
 Reply = TypeVar("Reply")
@@ -189,6 +191,17 @@ class PeerLink:
         reply = await self._call("Events", request, pb.PeerEventsReply, timeout_seconds)
         return self._read(events_from_wire, reply)
 
+    async def report_workers(self, report: WorkerReport, timeout_seconds: float) -> Confirmation:
+        """Reports this node's engines to the peer's gateway. A kvtierd that lacks the call runs no gateway."""
+        request, no_gateway = (
+            report_to_wire(self._cluster, self._node, report),
+            pb.ReportWorkersReply(running=False),
+        )
+        reply = await self._call(
+            "ReportWorkers", request, pb.ReportWorkersReply, timeout_seconds, if_unimplemented=no_gateway
+        )
+        return self._read(confirmation_from_wire, reply)
+
     async def watch(self, timeout_seconds: float) -> AsyncGenerator[Offer]:
         """The peer's views, newest first and then each change; ends with an error when the time is up at the latest.
 
@@ -235,13 +248,23 @@ class PeerLink:
             self._generation = generation
         return self._methods
 
-    async def _call(self, method: str, request: Any, reply: type[Reply], timeout_seconds: float) -> Reply:
+    async def _call(
+        self,
+        method: str,
+        request: Any,
+        reply: type[Reply],
+        timeout_seconds: float,
+        *,
+        if_unimplemented: Reply | None = None,
+    ) -> Reply:
         self.calls[method] += 1
         methods = await self._stub()
         try:
             answer = await getattr(methods, method)(request, timeout=timeout_seconds, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
-            raise self._failed(method, error, timeout_seconds) from None
+            if if_unimplemented is None or error.code() != grpc.StatusCode.UNIMPLEMENTED:
+                raise self._failed(method, error, timeout_seconds) from None
+            answer = if_unimplemented
         self.record_contact()
         self.problem = ""
         return cast("Reply", answer)

@@ -44,10 +44,12 @@ from kvtierd.cluster.peers.wire import (
     view_from_wire,
     view_to_wire,
 )
+from kvtierd.cluster.peers.workers import confirmation_to_wire, report_from_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.events import Event
+from kvtierd.gateway.workers import Confirmation, WorkerReport
 
 SLOW_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped
 STREAMS_PER_PEER = (
@@ -92,6 +94,7 @@ class RpcHandlers:
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
+    report_workers: Callable[[str, WorkerReport], Awaitable[Confirmation]] | None = None
 
 
 class _TokenBucket:
@@ -244,6 +247,18 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except KvtierError as error:
             return pb.ChangeHoldersReply(**_refusal(error))
         return pb.ChangeHoldersReply(unit=unit, memory_bytes=memory_bytes)
+
+    async def ReportWorkers(  # noqa: N802
+        self, request: pb.ReportWorkersRequest, context: Context
+    ) -> pb.ReportWorkersReply:
+        peer = await self._admit(context, request.sender, request.cluster)
+        if self._handlers.report_workers is None:
+            return pb.ReportWorkersReply(running=False)
+        try:
+            report = report_from_wire(request)
+        except ClusterError as error:
+            await self._abort(context, peer, error)
+        return confirmation_to_wire(await self._handlers.report_workers(peer, report))
 
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
         peer = await self._admit(context, request.sender, request.cluster)

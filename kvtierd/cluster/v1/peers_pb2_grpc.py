@@ -69,6 +69,11 @@ class PeersStub:
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersReply.FromString,
                 _registered_method=True)
+        self.ReportWorkers = channel.unary_unary(
+                '/kvtierd.v1.Peers/ReportWorkers',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.ReportWorkersRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.ReportWorkersReply.FromString,
+                _registered_method=True)
 
 
 class PeersServicer:
@@ -123,6 +128,13 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportWorkers(self, request, context):
+        """Reports the sender's engines to a gateway's node. The reply says which of them the gateway routes to.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -160,6 +172,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.ChangeHolders,
                     request_deserializer=kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersReply.SerializeToString,
+            ),
+            'ReportWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportWorkers,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.ReportWorkersRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.ReportWorkersReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -351,6 +368,33 @@ class Peers:
             '/kvtierd.v1.Peers/ChangeHolders',
             kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersRequest.SerializeToString,
             kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Peers/ReportWorkers',
+            kvtierd_dot_v1_dot_peers__pb2.ReportWorkersRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.ReportWorkersReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -120,6 +120,7 @@ class Mastership:
         handlers = coordination.network.handlers
         handlers.prepare, handlers.events = self.prepare, node.events.last
         handlers.change_holders = self.network.handlers.change_holders  # set by the policy controller
+        handlers.report_workers = node.gateway.local.accept
         self._use(coordination)
         self.update_fitness()  # before an election can begin
         coordination.start(node.supervisor.wake, node.events)

@@ -85,6 +85,7 @@ class PolicyVerbs:
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
+        reply.workers.extend(node.gateway.explain(reply.unit))
         now = boottime_seconds()
         about = _targets(reply.unit)
         explained = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]

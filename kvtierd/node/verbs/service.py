@@ -65,6 +65,9 @@ class NodeVerbs:
         """The node as last seen."""
         reply = status_message(self._node.snapshot())
         self.policy.decisions(reply)
+        reply.pending_restarts.extend(sorted({r.unit for r in self._node.restarts.requests if r.pending}))
+        if (gateway := self._node.gateway.status()) is not None:
+            reply.gateway.CopyFrom(gateway)
         return reply
 
     @verb("GetPlan")
@@ -122,6 +125,7 @@ class NodeVerbs:
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             settled = view.state in wanted and _is_outcome(action, before, view)
+            settled &= not node.gateway.is_joining(unit_id)
             held = view.port_held and action != "stop" and (restart is None or restart.state != "waiting")
             if settled or held or time.monotonic() >= deadline:
                 if restart is not None and restart.state == "waiting" and restart.detail:
@@ -138,15 +142,16 @@ class NodeVerbs:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
         node = self._node
         unit_id = node.resolve(unit)
-        outcome = await self.drain_only(unit_id, deadline_seconds)
-        node.events.add(
-            "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
-        )
-        stopped = await self._control(unit_id, "stop", STOP_WAIT_SECONDS)
+        with node.gateway.withdrawn(unit_id):
+            outcome = await self.drain_only(unit_id, deadline_seconds)
+            node.events.add(
+                "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
+            )
+            stopped = await self._control(unit_id, "stop", STOP_WAIT_SECONDS)
         return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
 
     async def drain_only(self, unit_id: str, deadline_seconds: float) -> Drained:
-        """The waiting part of a drain.
+        """The waiting part of a drain. Call it inside ``node.gateway.withdrawn``.
 
         Raises:
             UnitError: it is not an engine of the plan.
@@ -157,6 +162,8 @@ class NodeVerbs:
             raise UnitError(
                 f"{unit_id} is not an engine: only engines have requests to drain", code="unit.not-engine"
             )
+        if node.gateway.is_listed(unit_id):
+            return await node.gateway.drain(unit_id, deadline_seconds)
 
         async def sample() -> EngineObservation | None:
             return await node.observer.observe_now(unit_id)

@@ -1,0 +1,82 @@
+"""Converts worker reports and their confirmations to and from protobuf, with size limits and validation."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, get_args
+
+from kvtierd.cluster.peers.events import one_line
+from kvtierd.cluster.peers.wire import MAX_ENGINES, bounded, malformed, text
+from kvtierd.cluster.v1 import peers_pb2 as pb
+from kvtierd.gateway.workers import Confirmation, EngineEntry, Listing, RestartClaim, WorkerReport
+from kvtierd.plan.gateway import Worker
+
+_URL = re.compile(r"https?://([\w.-]+|\[[\da-fA-F:.]+\]):\d{1,5}")
+
+
+def report_to_wire(cluster: str, sender: str, report: WorkerReport) -> pb.ReportWorkersRequest:
+    request = pb.ReportWorkersRequest(cluster=cluster, sender=sender, restart=report.restart)
+    for entry in report.engines[:MAX_ENGINES]:
+        wire = request.engines.add(
+            unit=entry.unit, instance=entry.instance, listing=entry.listing, reason=one_line(entry.reason)
+        )
+        if (worker := entry.worker) is not None:
+            wire.id, wire.url, wire.model, wire.role = worker.id, worker.url, worker.model, worker.role
+            wire.bootstrap_port = worker.bootstrap_port or 0
+            wire.local_only = worker.local_only
+    return request
+
+
+def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
+    """Raises ``ClusterError`` ``cluster.malformed``: one bad worker would make a gateway refuse its whole list."""
+    ids = [wire.id for wire in request.engines if wire.id]
+    if len(set(ids)) != len(ids):
+        raise malformed("two workers with one id")
+    engines = tuple(
+        EngineEntry(
+            text("unit", wire.unit),
+            text("instance", wire.instance),
+            _worker(wire) if wire.id else None,
+            _one_of("listing", wire.listing, Listing),
+            text("reason", wire.reason),
+        )
+        for wire in bounded("engines", request.engines, MAX_ENGINES)
+    )
+    return WorkerReport(engines, _one_of("restart", request.restart, RestartClaim))
+
+
+def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
+    return pb.ReportWorkersReply(
+        routed=answer.routed,
+        excluded={worker: one_line(why) for worker, why in answer.excluded.items()},
+        running=answer.running,
+        problem=one_line(answer.problem),
+        turn=answer.turn,
+    )
+
+
+def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
+    """Raises ``ClusterError`` ``cluster.malformed``."""
+    excluded = {worker: text("reason", why) for worker, why in reply.excluded.items()}
+    return Confirmation(
+        dict(reply.routed), excluded, reply.running, text("problem", reply.problem), text("turn", reply.turn)
+    )
+
+
+def _worker(wire: pb.ReportedEngine) -> Worker:
+    if not _URL.fullmatch(text("url", wire.url)) or wire.bootstrap_port > 65535:
+        raise malformed(f"the address of worker {wire.id[:80]!r}")
+    return Worker(
+        id=text("id", wire.id),
+        url=wire.url,
+        model=text("model", wire.model),
+        role=_one_of("role", wire.role, Worker.model_fields["role"].annotation),
+        bootstrap_port=wire.bootstrap_port or None,
+        local_only=wire.local_only,
+    )
+
+
+def _one_of(what: str, value: str, literal: object) -> Any:
+    if value not in get_args(literal):
+        raise malformed(f"a {what} {value[:40]!r}")
+    return value

@@ -1,0 +1,173 @@
+"""Decides which engines a gateway lists, and which node may restart one. Pure: no I/O, no clock.
+
+Each node reports its own engines; a gateway's list is made from the last report of every node.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Literal
+
+from kvtierd.plan.gateway import Worker
+from kvtierd.units.views import UnitView
+
+Listing = Literal["in", "fallback", "out"]
+RestartClaim = Literal["", "waiting", "running"]
+
+ADOPTED_SECONDS = 90.0  # for the token proof of an adopted engine
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class EngineEntry:
+    """One engine in a node's report.
+
+    Attributes:
+        worker: Set once this instance has been listed, and kept: a new plan does not move a running engine.
+        listing: "fallback": it may still answer, and is listed only while no healthy engine has its role.
+        reason: Why it is not "in".
+    """
+
+    unit: str
+    instance: str = ""
+    worker: Worker | None = None
+    listing: Listing = "out"
+    reason: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class WorkerReport:
+    """A node's engines, and whether it wants to restart one or is doing so."""
+
+    engines: tuple[EngineEntry, ...] = ()
+    restart: RestartClaim = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Confirmation:
+    """The answer of a gateway's node to a report.
+
+    Attributes:
+        routed: The reported workers that the gateway routes to, by id, with their requests in flight.
+        excluded: By id, why a worker that its node offers is not listed.
+        running: Whether a gateway runs there. One that starts later reads the current list.
+        problem: Why it is unknown what the gateway routes to.
+        turn: The node that may restart an engine now.
+    """
+
+    routed: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    excluded: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    running: bool = True
+    problem: str = ""
+    turn: str = ""
+
+    def confirms(self, entry: EngineEntry) -> bool:
+        """Whether the gateway has nothing left to do about this engine."""
+        if entry.worker is None:
+            return True
+        wanted = self.running and entry.listing != "out" and entry.worker.id not in self.excluded
+        return not self.problem and (entry.worker.id in self.routed) == wanted
+
+
+def engine_entry(
+    view: UnitView,
+    planned: Worker | str,
+    before: EngineEntry | None,
+    *,
+    now_unix_seconds: float,
+    draining: bool = False,
+    hung: bool = False,
+) -> EngineEntry:
+    """An engine's next entry.
+
+    Args:
+        planned: The worker that it would become now, or why it is none.
+        before: Its last entry, which an earlier daemon may have saved.
+    """
+    if view.pid is None or before is None or before.instance != view.instance:
+        before = EngineEntry(view.id, view.instance or "")
+
+    def entry(listing: Listing, reason: str) -> EngineEntry:
+        return dataclasses.replace(before, listing=listing, reason=reason)
+
+    worker = before.worker or planned
+    if isinstance(worker, str):
+        return entry("out", worker)
+    if view.pid is None or view.state == "stopping":
+        return entry("out", f"it is {_STATES.get(view.state, view.state)}")
+    if draining or hung:
+        return entry("out", "it is hung" if hung else "it is being drained")
+    if view.serving:
+        return EngineEntry(view.id, before.instance, worker, "in")
+    if view.state in {"ready", "degraded"}:
+        return entry("out" if before.listing == "out" else "fallback", "it fails its health checks")
+    if before.listing == "out":
+        return entry("out", "it has not generated a token yet")
+    if view.state == "starting" and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
+        return entry("fallback", "it has not generated a token since kvtierd started")
+    return before
+
+
+_STATES: Mapping[str, str] = {"planned": "not started yet", "backoff": "down", "failed": "down"}
+
+
+def worker_list(
+    reports: Mapping[str, WorkerReport], here: str, model: str | None, *, disaggregated: bool = False
+) -> tuple[list[Worker], dict[str, str]]:
+    """The workers of the gateway on node ``here``, and by id why other offered ones are left out.
+
+    While no engine has ``model``, as when it is being changed in the settings, one other model is served.
+    """
+    offered, excluded = [], {}
+    for node, entry in ((node, entry) for node, report in reports.items() for entry in report.engines):
+        if (worker := entry.worker) is None or entry.listing == "out":
+            continue
+        if worker.local_only and node != here:
+            excluded[worker.id] = f"it listens on loopback, which the gateway on {here} cannot reach"
+        elif (worker.role != "both") != disaggregated:
+            excluded[worker.id] = f"the gateway on {here} takes no engine of role {worker.role}"
+        else:
+            offered.append((entry, worker))
+    models = {worker.model for _, worker in offered}
+    served = model if model in models else min(models, default="")
+    healthy_roles = {w.role for e, w in offered if e.listing == "in" and w.model == served}
+    by_url: dict[str, Worker] = {}
+    for entry, worker in sorted(offered, key=lambda pair: (pair[0].listing != "in", pair[1].id)):
+        if worker.model != served:
+            excluded[worker.id] = f"its model is {worker.model!r}, and the gateway serves {served!r}"
+        elif entry.listing == "fallback" and worker.role in healthy_roles:
+            excluded[worker.id] = entry.reason
+        elif by_url.setdefault(worker.url, worker) is not worker:
+            excluded[worker.id] = f"another worker has the address {worker.url}"
+    return sorted(by_url.values(), key=lambda w: w.id), excluded
+
+
+def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
+    """The node that may restart an engine. The holder keeps the turn for as long as it claims it."""
+    if claims.get(holder):
+        return holder
+    return min((n for n in claims if claims[n]), key=lambda n: (claims[n] != "running", n), default="")
+
+
+def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tuple[str, str]:
+    """An engine's state for operators and its reason, from the answers of the gateways by node."""
+    if entry.worker is None:
+        return "out", entry.reason
+    worker_id = entry.worker.id
+    routed = any(worker_id in answer.routed for answer in answers.values())
+    if entry.listing == "out":
+        return "leaving" if routed else "out", entry.reason
+    missing = []
+    for node, answer in answers.items():
+        if answer.problem:
+            missing.append(("unknown", f"no answer from the gateway on {node}"))
+        elif not answer.running:
+            missing.append(("out", f"no gateway runs on {node}"))
+        elif worker_id in answer.excluded:
+            missing.append(("out", answer.excluded[worker_id]))
+        elif worker_id not in answer.routed:
+            missing.append(
+                ("joining", f"listed, but the gateway on {node} has not found {entry.worker.url} healthy")
+            )
+    state = "in" if routed else missing[0][0] if missing else "unknown"
+    return state, "; ".join(dict.fromkeys(why for _, why in missing)) or entry.reason
