@@ -36,8 +36,9 @@ def pip_command(*arguments: str) -> str:
 def install_hint(*extras: str, plugin: str = "") -> str:
     """One command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
     if is_packaged():
-        # py-spy is in no package.
-        return pip_command(*_requirements(extras)) if extras == ("stacks",) else _package_hint(plugin)
+        if extras == ("stacks",):  # py-spy is in no package
+            return pip_command(*_requirements(extras))
+        return _package_hint(extras, plugin)
     origin = json.loads(_metadata("direct_url.json") or "{}")  # PEP 610
     url = origin.get("url", "")
     parts = urlsplit(url)
@@ -60,11 +61,13 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     return pip_command(f"kvtierd{chosen} @ {url}", *plugins)
 
 
-def _package_hint(plugin: str) -> str:
+def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
     import platform
 
     machine = platform.machine()
-    names = {"kvtierd": machine}
+    names = {} if extras == ("gateway",) else {"kvtierd": machine}
+    if "gateway" in extras:
+        names["kvtierd-gateway"] = machine
     if plugin:
         names[f"kvtierd-plugin-{plugin}"] = machine if plugin == "refengine" else "noarch"
     if Path("/var/lib/dpkg/info/kvtierd.list").exists():

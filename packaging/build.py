@@ -37,6 +37,9 @@ hierarchical cache. SGLang itself is not in here."""
 REFENGINE = """\
 A small engine that needs no NPU: for kvtierctl demo, for tests and as an
 example. Not for serving."""
+GATEWAY = """\
+SMG, which kvtierd runs when its settings have a [gateway] table: one
+address for the clients of all engines of a model."""
 PLUGINS = {
     "vllm": ("Runs vLLM and vLLM Ascend under kvtierd", VLLM),
     "sglang": ("Runs SGLang under kvtierd", SGLANG),
@@ -133,6 +136,26 @@ def build(
         root = work / arch / plugin.name
         stage.stage_distributions(root, [*libraries, *own], arch)
         write(plugin, forms, release, [root], work, out)
+    build_gateway(arch, forms, release, work, out, cache, base)
+
+
+def build_gateway(
+    arch: str, forms: list[str], release: Release, work: Path, out: Path, cache: Path, base: frozenset[str]
+) -> None:
+    """SMG and its dependencies, except those in ``base``, the full package.
+
+    It works with the minimal package too, which lacks PyYAML: only ``smg serve`` imports that.
+    """
+    package = Package(
+        "kvtierd-gateway", arch, "Gateway in front of the engines of kvtierd", GATEWAY,
+        depends_on_base=True, postremove="gateway-postremove",
+    )  # fmt: skip
+    names = closure.closure(["smg"]) - base
+    libraries = wheels.download(closure.locked(SOURCE / "requirements.lock", names), arch, cache)
+    root = work / arch / package.name
+    stage.stage_distributions(root, libraries, arch)
+    contents.stage_components(root, package.name)
+    write(package, forms, release, [root], work, out)
 
 
 def write(

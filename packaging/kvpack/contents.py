@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import datetime
+import json
 import re
 from pathlib import Path
 
 from kvpack import completion, conffile, man
-from kvpack.stage import write_gzip, write_text
+from kvpack.stage import SITE, write_gzip, write_text
 
 SYSTEM = {
     "kvtierd.service": "usr/lib/systemd/system/kvtierd.service",
@@ -78,7 +79,21 @@ def stage_format(
         write_text(root / "usr/share/lintian/overrides" / package, overrides.read_text(encoding="utf-8"))
 
 
+def stage_components(root: Path, package: str) -> None:
+    """Lists what is linked into the staged wheels, with licences, from their CycloneDX SBOMs."""
+    lines = set()
+    for sbom in (root / SITE).glob("*.dist-info/sboms/*.cyclonedx.json"):
+        for component in json.loads(sbom.read_bytes())["components"]:
+            licences = ", ".join(each["expression"] for each in component["licenses"])
+            lines.add(f"{component['name']} {component['version']}: {licences}\n")
+    text = f"{BUNDLED[package]}\n\n{''.join(sorted(lines))}"
+    write_text(root / "usr/share/doc" / package / "components.txt", text)
+
+
 BUNDLED = {
+    "kvtierd-gateway": "SMG (Apache-2.0, source: https://github.com/smg-project/smg) and setproctitle (BSD-3-Clause):"
+    " each with its licence in *.dist-info beside it. The Rust crates linked into SMG have their own licences,"
+    " some of them copyleft, listed in components.txt.",
     "kvtierd": "Libraries from the Python package index: each with its own licence, in *.dist-info beside it."
     " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2.",
     "kvtierd-plugin-refengine": "Libraries from the Python package index, such as NumPy and aiohttp:"

@@ -43,6 +43,7 @@ class Package:
     with_scripts: bool = False
     depends_on_base: bool = False
     conflicts: tuple[str, ...] = ()
+    postremove: str = ""  # the only script of a package without kvtierd's, for both formats
 
     def description_text(self) -> str:
         return f"{self.summary}\n{self.description}"
@@ -164,6 +165,8 @@ def configuration(
         if form == "rpm":
             posttrans = {"posttrans": str(_script(scripts, RPM_POSTTRANS, form, work))}
             config["rpm"] = {**config["rpm"], "scripts": posttrans}  # type: ignore[dict-item]
+    elif package.postremove:
+        config["scripts"] = {"postremove": str(_script(scripts, package.postremove, form, work))}
     return config
 
 

@@ -47,7 +47,7 @@ def test_all_packages_are_there(dist: Path) -> None:
         p.name.split("_")[0] if p.suffix == ".deb" else p.name.split("-0")[0].split("-1")[0]
         for p in dist.glob("kvtierd*")
     }
-    assert names == {"kvtierd", *PLUGINS, "kvtierd-plugin-refengine"}
+    assert names == {"kvtierd", *PLUGINS, "kvtierd-plugin-refengine", "kvtierd-gateway"}
     assert len(list(dist.glob("kvtierd_*.deb"))) == len(list(dist.glob("kvtierd-[0-9]*.rpm"))) == 2
     for name in PLUGINS:
         assert len(list(dist.glob(f"{name}?*"))) == 2  # no machine code: one of each for every machine
@@ -62,7 +62,7 @@ def test_a_checkout_at_another_depth_gives_the_same_bytes(
     with deb(dist).open("rb") as archive:  # the time in the first member's header
         monkeypatch.setenv("SOURCE_DATE_EPOCH", archive.read(36)[24:].decode().strip())
     again = build_packages(out, "--arch", "x86_64", source=copy)
-    assert len(again) == 10
+    assert len(again) == 12
     for path in again:
         first = hashlib.sha256((dist / path.relative_to(out)).read_bytes()).hexdigest()
         assert hashlib.sha256(path.read_bytes()).hexdigest() == first, path.name
@@ -140,6 +140,26 @@ def test_the_architectures_have_machine_code_of_their_own(dist: Path, tmp_path: 
         for arch in ("amd64", "arm64")
     ]
     assert modules[0] == modules[1]
+
+
+@pytest.mark.parametrize(
+    ("arch", "rpm_arch", "machine"), [("amd64", "x86_64", 62), ("arm64", "aarch64", 183)]
+)
+def test_the_gateway_package_has_smg_and_its_licences(
+    dist: Path, tmp_path: Path, arch: str, rpm_arch: str, machine: int
+) -> None:
+    subprocess.run(
+        ["dpkg-deb", "--extract", str(deb(dist, "kvtierd-gateway", arch)), str(tmp_path)], check=True
+    )
+    site = tmp_path / SITE.lstrip("/")
+    assert {path.read_bytes()[18] for path in site.rglob("*.so")} == {machine}
+    # Only these: a library that another package has too would be a file conflict.
+    assert {path.name.split("-")[0] for path in site.iterdir()} == {"smg", "setproctitle"}
+    assert len(list(site.glob("*.dist-info/licenses/LICENSE"))) == 2
+    assert "\ntokio 1." in (tmp_path / "usr/share/doc/kvtierd-gateway/components.txt").read_text()
+    needs("rpm", "rpm")
+    listed = subprocess.check_output(["rpm", "-qlp", str(rpm(dist, "kvtierd-gateway", rpm_arch))], text=True)
+    assert {f"/{path.relative_to(tmp_path)}" for path in site.rglob("*")} <= set(listed.splitlines())
 
 
 def test_both_formats_install_the_same(dist: Path) -> None:

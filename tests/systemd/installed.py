@@ -34,10 +34,10 @@ args = {{ preset = "tiny" }}
 """
 
 
-def debs(directory: Path) -> list[Path]:
+def debs(directory: Path, names: tuple[str, ...] = PACKAGES) -> list[Path]:
     """This machine's .deb files of one version."""
     machine = DEB_ARCH[os.uname().machine]
-    return [p for n in PACKAGES for p in directory.glob(f"{n}*.deb") if p.stem.endswith(("_all", machine))]
+    return [p for n in names for p in directory.glob(f"{n}*.deb") if p.stem.endswith(("_all", machine))]
 
 
 class Host:
