@@ -197,7 +197,9 @@ class RestartQueue:
             or not (restart.pending and _same_instance(restart, unit))
         ):
             return False
-        why = _last_of_group(restart, units) if unit.serving and not restart.force else ""
+        why = ""
+        if unit.serving and not restart.force:
+            why = _last_of_group(restart, units) or self._gateway_needs(unit.id, units)
         for other in self.requests:
             if why and other.unit == restart.unit and other.state == "running":
                 other.state, other.detail, other.budgeted = "waiting", why, False
@@ -236,7 +238,7 @@ class RestartQueue:
         for other in others:
             if any(r.state == "running" and r.unit == other.id for r in self.requests):
                 return f"{other.id}, behind the same gateway, is being restarted"
-            if last and (other.state == "starting" or routing.is_joining(other.id)):
+            if last and (other.state in {"starting", "backoff"} or routing.is_joining(other.id)):
                 return f"{other.id}, behind the same gateway, is starting"
         return ""
 

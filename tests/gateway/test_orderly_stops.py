@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
-from gateway_clients import Load, errors, reference_texts
-from gateway_lab import TINY, GatewayNode, edit_settings, kvtierctl
+from cluster_lab import Cluster, Loopback
+from gateway_clients import Load, ask, errors, reference_texts
+from gateway_lab import GATEWAY, TINY, GatewayNode, edit_settings, kvtierctl, unused_ports, wait_for_workers
 from lab import wait_until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def states(node: GatewayNode) -> dict[str, str]:
@@ -36,3 +42,48 @@ def test_restart_stop_drain_and_removal_lose_no_request() -> None:
         kvtierctl(node, "stop", "--all")
         kinds = [event.kind for event in node.client.events(last=1000)]
         assert (kinds.count("engine.drained"), kinds.count("gateway.unconfirmed")) == (5, 0)
+
+
+def test_an_aborted_drain_goes_back_in_and_a_frozen_gateway_blocks_no_stop() -> None:
+    with GatewayNode(count=1) as node:
+        texts, pid = reference_texts(node.engines["ref"]), node.pid("kvtier-engine-ref")
+        with Load(node.engines["ref"], texts, pause_seconds=0):  # past the gateway, so the drain lasts
+            node.client.control_unit("ref", "ACTION_RESTART", 0.0)
+            wait_until(lambda: states(node) == {"ref": "out"}, 30, "ref is out")
+            node.stop_daemon()
+        prompt = next(iter(texts))
+        wait_until(lambda: not ask(node.url, prompt).error, 30, "ref is back in, without a daemon")
+        node.start_daemon()
+        node.wait_ready()
+        assert node.pid("kvtier-engine-ref") == pid
+        os.kill(node.pid(GATEWAY), signal.SIGSTOP)  # the supervisor kills it later
+        kvtierctl(node, "stop", "ref")
+        assert "gateway.unconfirmed" in [event.kind for event in node.client.events(last=1000)]
+
+
+def test_nodes_take_turns_and_the_list_outlives_their_daemons() -> None:
+    cluster = Cluster(3, hosts=Loopback(net=123))
+    port, metrics_port = unused_ports(2, *cluster.nodes.values())
+    gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
+    for name, node in cluster.nodes.items():
+        edit_settings(node, "[[engine]]\n", f'{gateway}\n[[engine]]\nhost = "{cluster.addresses[name]}"\n')
+    with cluster:
+        a, url, fewest = cluster["a"], f"http://127.0.0.1:{port}", 3
+        wait_for_workers(a, 3, 150)
+        with Load(url, reference_texts(url), pause_seconds=0.3) as load, ThreadPoolExecutor() as threads:
+            restarts = [
+                threads.submit(n.client.control_unit, "ref", "ACTION_RESTART", 200.0)
+                for n in cluster.nodes.values()
+            ]
+            while not all(restart.done() for restart in restarts):
+                fewest = min(fewest, sum(w.state == "in" for w in a.status().gateway.workers))
+                time.sleep(0.2)
+        assert [restart.result().unit.restarts for restart in restarts] == [1, 1, 1]
+        assert (fewest, errors(load.answers)) == (2, [])
+        file = Path(json.loads(a.client.get_plan().plan_json)["gateway"]["workers_file"])
+        written = file.stat().st_mtime_ns
+        cluster["b"].stop_daemon(signal.SIGKILL)
+        a.stop_daemon(signal.SIGKILL)
+        a.start_daemon()
+        wait_for_workers(a, 3)
+        assert file.stat().st_mtime_ns == written

@@ -24,6 +24,8 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
 from kvtierd.events import Event
+from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport
+from kvtierd.plan.gateway import Worker
 
 NAMES = ("a", "b", "c")
 
@@ -522,3 +524,37 @@ async def test_a_master_has_a_pool_holder_added_or_removed(secure):
         ("b", 4, "t2", 0, "kvtier-pool-added-0"),
         ("b", 4, "t3", 0, "kvtier-engine-e"),
     ]
+
+
+def worker_report(**fields):
+    worker = Worker(
+        **{"id": "b/e/1", "url": "http://[::1]:1", "role": "prefill", "bootstrap_port": 9} | fields
+    )
+    return WorkerReport((EngineEntry("e", "1", worker, "in"), EngineEntry("f", reason="stopped")), "waiting")
+
+
+async def test_workers_are_reported_and_a_bad_address_is_refused(tmp_path):
+    received, answer = [], Confirmation({"b/e/1": 2}, {"x": "why"}, turn="b")
+
+    async def accept(sender, report):
+        received.append((sender, report))
+        return answer
+
+    async with serving(tmp_path, trustme.CA()) as served:
+        served.network.handlers.report_workers = accept
+        link = served.link_of("b").links["a"]
+        assert await link.report_workers(worker_report(local_only=True), 30) == answer
+        with pytest.raises(ClusterError):
+            await link.report_workers(worker_report(url="no url"), 30)
+    assert received == [("b", worker_report(local_only=True))]
+
+
+async def test_a_peer_without_the_call_has_no_gateway_and_no_problem(tmp_path, monkeypatch):
+    async def unimplemented(_self, _request, context):
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+
+    monkeypatch.setattr("kvtierd.cluster.peers.server._Servicer.ReportWorkers", unimplemented)
+    async with serving(tmp_path, trustme.CA()) as served:
+        link = served.link_of("b").links["a"]
+        assert await link.report_workers(worker_report(), 30) == Confirmation(running=False)
+        assert not link.problem

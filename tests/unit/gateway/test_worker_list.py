@@ -1,0 +1,132 @@
+"""The pure list of workers: examples, and what holds for any history of the engines."""
+
+import dataclasses
+import random
+
+import pytest
+
+from kvtierd.gateway.workers import (
+    ADOPTED_SECONDS,
+    Confirmation,
+    EngineEntry,
+    WorkerReport,
+    engine_entry,
+    restart_turn,
+    worker_list,
+    worker_state,
+)
+from kvtierd.plan.gateway import Worker
+from kvtierd.units.views import UnitView
+
+
+def worker(name, **fields):
+    return Worker(**{"id": name, "url": f"http://{name}:1", "model": "m"} | fields)
+
+
+def listed(name, **fields):
+    return EngineEntry(name, "1", worker(name, **fields), "in")
+
+
+def view(state, instance="1", *, serving=False):
+    pid = None if state in {"stopped", "backoff"} else 1
+    return UnitView(
+        "a", "engine", "a", state, "", pid, 0.0, 0, None, (), False, instance, None, serving=serving
+    )
+
+
+def ids(*engines, node="here", **options):
+    return [w.id for w in worker_list({node: WorkerReport(engines)}, "here", "m", **options)[0]]
+
+
+# event -> the unit's state, whether it serves, whether it must be out
+EVENTS = {
+    "new instance": ("starting", False, True),
+    "proven": ("ready", True, False),
+    "pool lost": ("degraded", True, False),
+    "probe missed": ("degraded", False, False),
+    "adopted": ("starting", False, False),
+    "hung": ("degraded", False, True),
+    "drain": ("ready", True, True),
+    "stop": ("stopping", False, True),
+    "crash": ("backoff", False, True),
+}
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_history(seed):
+    rng, disaggregated = random.Random(seed), bool(seed % 2)
+    roles = {name: rng.choice(["prefill", "decode"]) if disaggregated else "both" for name in "abcd"}
+    instances, entries, answering, healthy = dict.fromkeys(roles, 0), {}, set(), set()
+    for _ in range(200):
+        name, event = rng.choice("abcd"), rng.choice(list(EVENTS))
+        state, serving, out = EVENTS[event]
+        instances[name] += event == "new instance"
+        if out:
+            answering.discard(name)
+        if out or event == "probe missed":
+            healthy.discard(name)
+        elif serving:
+            answering.add(name)
+            healthy.add(name)
+        entries[name] = engine_entry(
+            view(state, str(instances[name]), serving=serving),
+            worker(name, id=f"{name}{instances[name]}", role=roles[name]),
+            entries.get(name),
+            now_unix_seconds=1,
+            draining=event == "drain",
+            hung=event == "hung",
+        )
+        found = ids(*rng.sample(list(entries.values()), len(entries)), disaggregated=disaggregated)
+        names = {worker_id[0] for worker_id in found}
+        assert found == sorted(f"{n}{instances[n]}" for n in names)
+        assert healthy <= names <= answering
+        assert {roles[n] for n in names} == {roles[n] for n in answering}
+        assert not {roles[n] for n in names - healthy} & {roles[n] for n in healthy}
+        assert all(entries[n].reason for n in entries.keys() - names)
+
+
+@pytest.mark.parametrize("planned", [worker("moved"), "its model has changed"])
+def test_a_new_plan_does_not_change_a_running_worker(planned):
+    assert engine_entry(view("ready", serving=True), planned, listed("a"), now_unix_seconds=0) == listed("a")
+
+
+def test_an_adopted_engine_that_is_not_proven_in_time_is_only_a_fallback():
+    entry = engine_entry(view("starting"), worker("a"), listed("a"), now_unix_seconds=ADOPTED_SECONDS + 1)
+    assert (ids(entry), ids(entry, listed("b"))) == (["a"], ["b"])
+
+
+@pytest.mark.parametrize(
+    "odd", [{"model": "other"}, {"role": "decode"}, {"url": "http://a:1"}, {"local_only": True}]
+)
+def test_a_worker_that_does_not_fit_is_excluded(odd):
+    workers, excluded = worker_list({"peer": WorkerReport((listed("a"), listed("b", **odd)))}, "here", "m")
+    assert (workers, list(excluded)) == ([worker("a")], ["b"])
+
+
+def test_a_changed_model_neither_empties_the_list_nor_mixes_models():
+    assert ids(listed("a", model="x", local_only=True), listed("b", model="y")) == ["a"]
+
+
+def test_the_turn():
+    assert restart_turn({"a": "waiting", "b": "waiting"}, "b") == "b"
+    assert restart_turn({"a": "waiting", "b": "running"}, "") == "b"
+    assert restart_turn({"a": "waiting", "b": ""}, "b") == "a"
+    assert restart_turn({"a": ""}, "a") == ""
+
+
+@pytest.mark.parametrize(
+    ("listing", "answer", "state", "confirmed"),
+    [
+        ("in", Confirmation({"a": 0}), "in", True),
+        ("in", Confirmation(), "joining", False),
+        ("in", Confirmation(excluded={"a": "why"}), "out", True),
+        ("in", Confirmation(running=False), "out", True),
+        ("in", Confirmation(problem="silent"), "unknown", False),
+        ("out", Confirmation({"a": 0}), "leaving", False),
+        ("out", Confirmation(problem="silent"), "out", False),
+        ("out", Confirmation(), "out", True),
+    ],
+)
+def test_states_and_confirmations(listing, answer, state, confirmed):
+    entry = dataclasses.replace(listed("a"), listing=listing)
+    assert (worker_state(entry, {"g": answer})[0], answer.confirms(entry)) == (state, confirmed)

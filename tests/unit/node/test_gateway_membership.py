@@ -1,0 +1,113 @@
+"""A node's engines, its restart queue and the worker file. The gateway's answers are mocked."""
+
+import json
+import types
+
+import pytest
+from waiting import until
+
+from kvtierd.engines.restart_queue import Restart
+from kvtierd.gateway.smg import SmgDriver
+from kvtierd.node import gateway, local_gateway
+from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
+
+from .node_lab import change_plan, event_kinds, make_node
+
+A, B, GATEWAY = "kvtier-engine-a", "kvtier-engine-b", "kvtier-gateway-main"
+
+
+class Lab:
+    """``frozen``: the ids that the gateway routes to, whatever its file says."""
+
+    def __init__(self, directory):
+        self.file, self.frozen = directory / "workers.json", None
+        self.new_daemon()
+
+    def new_daemon(self):
+        plugins = types.SimpleNamespace(gateways={"smg": SmgDriver()}, drivers={})
+        self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins)
+        workers = {unit: Worker(id=unit[-1], url=f"http://{unit}:1") for unit in (A, B)}
+        change_plan(
+            self.node,
+            gateway=GatewayPlan(
+                driver="smg", nodes=("a",), workers=workers, unit=GATEWAY, workers_file=str(self.file)
+            ),
+        )
+
+    def written(self):
+        return [worker["id"] for worker in json.loads(self.file.read_text())["workers"]]
+
+    async def list_workers(self, *_, **__):
+        return dict.fromkeys(self.frozen or self.written(), WorkerState(routable=True))
+
+    async def reach(self, *states):
+        self.node.gateway.round()
+        await until(lambda: tuple(w.state for w in self.node.gateway.status().workers) == states)
+
+    def step(self):
+        self.node.gateway.round()
+        return [restart.unit for restart in self.node.restarts.step(0)]
+
+
+@pytest.fixture
+async def lab(tmp_path, monkeypatch):
+    made = Lab(tmp_path)
+    monkeypatch.setattr(local_gateway, "list_workers", made.list_workers)
+    monkeypatch.setattr(gateway, "POLL_SECONDS", 0.001)
+    monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 600)
+    await made.reach("in", "in")
+    yield made
+    await made.node.gateway.close()
+
+
+async def test_the_next_restart_waits_until_the_gateway_routes_to_the_last(lab):
+    first, _ = (lab.node.queue_restart(Restart(unit, "operator", "", drain=False)) for unit in (A, B))
+    assert (lab.step(), first.drain) == ([A], True)
+    lab.frozen = ["b/1"]
+    lab.node.supervisor.show(A, run="2")
+    assert (lab.step(), first.state) == ([], "running")
+    lab.frozen = None
+    await lab.reach("in", "in")
+    assert (lab.step(), first.state) == ([B], "done")
+
+
+async def test_a_draining_engine_goes_back_in_when_the_other_one_crashes(lab):
+    restart = lab.node.queue_restart(Restart(A, "operator", ""))
+    assert lab.step() == [A]
+    with lab.node.gateway.withdrawn(A):
+        lab.node.supervisor.show(B, "backoff", pid=None)
+        await lab.reach("out", "out")
+        assert not lab.node.restarts.may_stop(restart)
+    await lab.reach("in", "out")
+
+
+async def test_a_stop_waits_for_the_confirmation_but_not_for_ever(lab, monkeypatch):
+    monkeypatch.setattr(gateway, "DRAIN_SECONDS", 0)
+    lab.frozen = lab.written()
+    assert lab.node.gateway.why_not_stop(A)
+    lab.node.supervisor.show(A, "stopping")
+    await lab.reach("leaving", "in")
+    await until(lambda: lab.written() == ["b/1"])
+    assert lab.node.gateway.why_not_stop(A)
+    monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 0)
+    await until(lambda: not lab.node.gateway.why_not_stop(A))
+    assert event_kinds(lab.node) == ["gateway.unconfirmed", "engine.drained"]
+
+
+@pytest.mark.parametrize(("damaged", "state"), [(False, "in"), (True, "out")])
+async def test_the_next_daemon_lists_adopted_engines_and_repairs_the_file(lab, tmp_path, damaged, state):
+    await lab.node.gateway.close()
+    lab.file.write_text("{")
+    if damaged:
+        (tmp_path / "gateway-workers.json").write_text('{"nodes": {"a": {"engines": [1]}}}')
+    lab.new_daemon()
+    lab.node.supervisor.show(A, "planned")
+    await lab.reach(state, "in")
+
+
+async def test_without_a_gateway_nothing_is_written_or_delayed(tmp_path):
+    node = make_node(tmp_path, A)
+    node.gateway.round()
+    assert (node.gateway.why_not_stop(A), node.gateway.status()) == (None, None)
+    await node.gateway.close()
+    assert not list(tmp_path.glob("gateway*"))
