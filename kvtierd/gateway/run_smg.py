@@ -1,17 +1,317 @@
-"""Starts SMG with keys read from files, so that none is in a command line or an environment."""
+"""Runs SMG with keys read from files, and replaces it without closing its ports. Usage: ``run_smg.py CONFIG``.
 
+The main process owns the listening sockets and runs SMG in a child. On a request from ``kvtierd.units.in_place`` it
+starts a second child and, once that accepts connections, lets the first finish its requests.
+
+SMG neither inherits a socket nor sets SO_REUSEPORT, and it listens before it knows its workers. So a child starts it on
+temporary loopback ports, waits for the workers, and then swaps the shared sockets in.
+
+This runs in the gateway's interpreter, which need not have kvtierd. After an upgrade an older main process starts this
+file as its child, so the child's arguments and the use of its channel must stay compatible.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
 import json
+import os
+import re
+import resource
+import select
+import signal
+import socket
+import stat
+import struct
+import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
+from typing import Any, NoReturn
+
+EXIT_CONFIG = 78  # a restart cannot help
+START_SECONDS = 25.0
+ALL_WORKERS_SECONDS = 2.0  # a start waits this long for all listed workers,
+ANY_WORKER_SECONDS = 5.0  # and this long for the first
+MAX_MESSAGE_BYTES = 65536
+LOOPBACK = "127.0.0.1"
+OK = "ok"
+_EPOLL_CTL_ADD, _EPOLL_CTL_DEL = 1, 2
+
+
+class StartError(Exception):
+    """SMG did not start; ``status`` is the exit status to report."""
+
+    def __init__(self, message: str, status: int = EXIT_CONFIG) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def _log(text: object) -> None:
+    sys.stderr.write(f"ERROR: {text}\n")
+
+
+def _read_config(path: str) -> Any:
+    try:
+        return json.loads(Path(path).read_bytes())
+    except (OSError, ValueError) as error:
+        raise StartError(f"{path} cannot be read ({error}); kvtierctl reload writes it again") from None
+
+
+# --- the main process ---
+
+
+def _addresses(config_path: str) -> list[tuple[str, int]]:
+    options = _read_config(config_path)["options"]
+    return [(options["host"], options["port"]), (options["prometheus_host"], options["prometheus_port"])]
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server(
+            (host, port), family=family, backlog=4096, dualstack_ipv6=host == "::"
+        )
+    except OSError as error:
+        raise StartError(f"cannot listen: {error.strerror}; check [gateway] host and port", 1) from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    listener.setblocking(False)
+    return listener
+
+
+class Launcher:
+    """The main process. A child reports on its channel how its start went, and drains when the channel is closed."""
+
+    def __init__(self, argv: list[str]) -> None:
+        self._addresses = _addresses(argv[-1])
+        self._listeners = [_listen(*address) for address in self._addresses]
+        self._control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._control.bind(f"\0kvtierd-restart-{os.getpid()}")
+        self._control.listen()
+        self._draining: list[subprocess.Popen[bytes]] = []
+        self._child, self._channel = self._start(argv)
+
+    def run(self) -> NoReturn:
+        """Serves restart requests until SIGTERM or the end of the current child."""
+        try:
+            while True:
+                readable, _, _ = select.select(
+                    [self._channel, self._control], [], [], 1 if self._draining else None
+                )
+                self._draining = [child for child in self._draining if child.poll() is None]
+                if self._channel in readable:
+                    _log(f"SMG ended with status {self._child.wait()}")
+                    sys.exit(1)
+                if readable:
+                    with contextlib.suppress(OSError, ValueError), self._control.accept()[0] as peer:
+                        self._answer(peer)
+        finally:
+            crashed = self._child.poll() is not None
+            for each in (*self._listeners, self._control, self._channel):
+                each.close()
+            for child in () if crashed else (self._child, *self._draining):
+                child.wait()  # bounded by the unit's stop timeout
+
+    def _answer(self, peer: socket.socket) -> None:
+        _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        if uid not in {0, os.geteuid()}:
+            return
+        peer.settimeout(2)
+        argv = json.loads(peer.recv(MAX_MESSAGE_BYTES))
+        try:
+            if _addresses(argv[-1]) != self._addresses:
+                return  # no answer: kvtierd stops and starts the unit
+            started = self._start(argv)
+        except StartError as error:
+            peer.send(str(error).encode())
+            return
+        self._channel.close()
+        self._draining.append(self._child)
+        self._child, self._channel = started
+        peer.send(OK.encode())
+
+    def _start(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+        channel, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        fds = [each.fileno() for each in (theirs, *self._listeners)]
+        try:
+            with theirs:
+                child = subprocess.Popen([*argv, *map(str, fds)], pass_fds=fds)
+        except OSError as error:
+            channel.close()
+            raise StartError(f"{argv[0]} cannot be run: {error.strerror}; check [gateway] python") from None
+        answer = f"SMG did not start within {START_SECONDS:g} s"
+        if select.select([channel], [], [], START_SECONDS)[0]:
+            answer = channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
+        if answer == OK:
+            return child, channel
+        channel.close()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(2)
+        child.kill()
+        raise StartError(answer or "SMG ended during its start", max(child.wait(), 1))
+
+
+# --- a child ---
+
+
+def _read_key(path: str) -> str:
+    """Follows the rules of ``kvtierd.secret_files``, which masks the key in the log."""
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            mode = os.fstat(file.fileno()).st_mode
+            words = file.read(4096).split() if stat.S_ISREG(mode) else []
+    except OSError as error:
+        raise StartError(f"the gateway's user cannot read {path}: {error.strerror}") from None
+    if mode & 0o077:
+        raise StartError(f"other users can access {path}: set its mode to 0600")
+    if not words or not re.fullmatch(rb"[\w.~+/=-]{16,}", words[-1]):
+        raise StartError(f"{path} must end with a key of at least 16 letters, digits and -._~+/=")
+    return words[-1].decode()
+
+
+def _install_hint() -> str:
+    try:
+        from kvtierd.extras import install_hint
+    except ImportError:
+        return f"{sys.executable} -m pip install smg"
+    return install_hint("gateway")
+
+
+def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
+    import http.client
+    import ssl
+
+    def ready_count() -> int:
+        connection = http.client.HTTPConnection(LOOPBACK, options["port"], timeout=2)
+        if options["server_cert_path"]:
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the server is this process
+            connection = http.client.HTTPSConnection(LOOPBACK, options["port"], timeout=2, context=tls)
+        with contextlib.closing(connection):
+            connection.request("GET", "/workers", headers={"Authorization": f"Bearer {admin_key}"})
+            return sum(
+                worker["status"] == "ready" for worker in json.load(connection.getresponse())["workers"]
+            )
+
+    def listed_count() -> int:
+        try:
+            return len(json.loads(Path(options["discovery_file"]).read_bytes())["workers"])
+        except (OSError, ValueError, LookupError, TypeError):
+            return 0
+
+    since = None
+    while True:  # the main process enforces the deadline
+        with contextlib.suppress(OSError):
+            ready = ready_count()
+            since = since or time.monotonic()
+            limit_seconds = ALL_WORKERS_SECONDS if ready else ANY_WORKER_SECONDS
+            if ready >= listed_count() or time.monotonic() - since > limit_seconds:
+                return
+        time.sleep(0.02)
+
+
+def _find_listener(port: int) -> tuple[int, int, bytes] | None:
+    """This process's listener on a port: its descriptor, its epoll descriptor and its ``struct epoll_event``."""
+    layout = "=IQ" if os.uname().machine == "x86_64" else "@IQ"  # packed only there
+    for info in Path("/proc/self/fdinfo").iterdir():
+        with contextlib.suppress(OSError):  # closed meanwhile
+            for fd, events, data in re.findall(r"tfd: *(\d+) events: *(\w+) data: *(\w+)", info.read_text()):
+                if _listens_on(int(fd), port):
+                    return int(fd), int(info.name), struct.pack(layout, int(events, 16), int(data, 16))
+    return None
+
+
+def _listens_on(fd: int, port: int) -> bool:
+    try:
+        found = socket.socket(fileno=fd)
+    except OSError:
+        return False
+    try:
+        listening = found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+        return bool(listening) and found.getsockname() == (LOOPBACK, port)
+    finally:
+        found.detach()
+
+
+def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
+    """Moves a listening socket to the descriptor and the epoll registration of one of SMG's."""
+    fd, epoll_fd, event = listener
+    epoll_ctl = ctypes.CDLL(None, use_errno=True).epoll_ctl  # select.epoll cannot set an event's data
+    epoll_ctl(epoll_fd, _EPOLL_CTL_DEL, fd, None)
+    os.dup2(new_fd, fd)
+    os.close(new_fd)
+    if epoll_ctl(epoll_fd, _EPOLL_CTL_ADD, fd, event):
+        raise OSError(ctypes.get_errno(), "epoll_ctl failed")
+
+
+def _share_ports(channel: socket.socket, fds: list[int], options: dict[str, Any], admin_key: str) -> None:
+    """Runs beside SMG: gives it the shared sockets, and takes them away when it has to drain."""
+    try:
+        listeners = []
+        for port in (options["port"], options["prometheus_port"]):
+            while (listener := _find_listener(port)) is None:
+                time.sleep(0.02)
+            listeners.append(listener)
+        _wait_for_workers(options, admin_key)
+        for index, listener in enumerate(listeners):
+            _swap(listener, fds[index])
+        channel.send(OK.encode())
+        channel.recv(1)
+        for listener in listeners:  # SMG would go on accepting for 5 s after SIGTERM
+            _swap(listener, _listen(LOOPBACK, 0).detach())
+    finally:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
+    try:
+        from smg.router import Router
+        from smg.router_args import RouterArgs
+    except ImportError as error:
+        raise StartError(f"SMG is not installed ({error}); to install it: {_install_hint()}") from None
+    config = _read_config(config_path)
+    options, admin_key = config["options"], _read_key(config["admin_key_file"])
+    options["control_plane_api_keys"] = [("kvtierd", "kvtierd", admin_key, "admin")]
+    options["api_key"] = config["api_key_file"] and _read_key(config["api_key_file"])
+    # Bound but not listening: that reserves the ports, and SMG can still bind them.
+    with socket.socket() as api, socket.socket() as metrics:
+        for name, reserved in (("port", api), ("prometheus_port", metrics)):
+            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reserved.bind((LOOPBACK, 0))
+            options[name] = reserved.getsockname()[1]
+        options["host"] = LOOPBACK
+        threading.Thread(target=_share_ports, args=(channel, fds, options, admin_key), daemon=True).start()
+        try:
+            Router.from_args(RouterArgs(**options)).start()
+        except TypeError as error:
+            raise StartError(f"this version of SMG is not supported ({error}); use 1.13") from None
+        except ValueError as error:
+            raise StartError(f"SMG rejects the settings in [gateway]: {error}") from None
+        except RuntimeError as error:
+            raise StartError(f"SMG failed: {error}", 1) from None
+
+
+def main() -> None:
+    """A child has further arguments: the descriptors of its channel and of the listening sockets."""
+    config_path, fds = sys.argv[1], [int(word) for word in sys.argv[2:]]
+    channel = socket.socket(fileno=fds[0]) if fds else None
+    try:
+        if channel is not None:
+            _serve(config_path, channel, fds[1:])
+            return
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # a request takes two descriptors
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        Launcher([sys.executable, "-I", "-u", *sys.argv]).run()
+    except StartError as error:
+        if channel is None:
+            _log(error)
+        else:
+            channel.send(str(error).encode())
+        sys.exit(error.status)
+
 
 if __name__ == "__main__":
-    from smg.router import Router
-    from smg.router_args import RouterArgs
-
-    config = json.loads(Path(sys.argv[1]).read_text())
-    args = RouterArgs(**config["options"])
-    admin_key = Path(config["admin_key_file"]).read_text().strip()
-    args.control_plane_api_keys = [("kvtierd", "kvtierd", admin_key, "admin")]
-    if config["api_key_file"]:
-        args.api_key = Path(config["api_key_file"]).read_text().strip()
-    Router.from_args(args).start()
+    main()

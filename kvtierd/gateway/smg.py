@@ -39,10 +39,10 @@ class SmgDriver:
         return GatewayLaunch(
             # -I keeps the launcher's directory off sys.path, where this module would hide the package smg.
             argv=(context.python, "-I", "-u", LAUNCHER, file.path),
-            env={"NO_COLOR": "1"},
             files=(file,),
             health_path="/liveness",
             workers_call=HttpCall(method="GET", path="/workers", bearer_file=context.admin_key_file),
+            restarts_in_place=True,
             stop=StopPolicy(timeout_seconds=30),
         )
 
@@ -123,4 +123,5 @@ def _options(context: GatewayContext) -> dict[str, Any]:
         "disable_tokenizer_autoload": True,  # it would download from a model hub
         "history_backend": "none",  # keeps no prompts
         "log_level": "warn",
+        "log_json": True,  # its text format always has colour codes
     }

@@ -91,6 +91,8 @@ def plan_engine(
             raise ValueError("launch() gave an empty command line")
         metrics_url = driver.metrics_url(context)
         talk = _http_calls(driver, context, serves_http=launch.serves_http)
+        if engine.api_key_file:
+            talk = _with_key(talk, engine.api_key_file)
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
         remarks.note(
             PLUGIN_FAILED,
@@ -151,6 +153,22 @@ def _http_calls(driver: EngineDriver, context: EngineContext, *, serves_http: bo
         l3_attach=attach,
         l3_detach=detach,
         l3_fixed=fixed,
+    )
+
+
+def _with_key(talk: EngineTalk, key_file: str) -> EngineTalk:
+    """Adds the engine's API key to the calls that have no key of their own."""
+
+    def keyed(call: HttpCall) -> HttpCall:
+        return call.model_copy(update={"bearer_file": call.bearer_file or key_file})
+
+    return talk.model_copy(
+        update={
+            "generation": talk.generation and keyed(talk.generation),
+            "flush": {tiers: tuple(map(keyed, calls)) for tiers, calls in talk.flush.items()},
+            "l3_attach": tuple(map(keyed, talk.l3_attach)),
+            "l3_detach": tuple(map(keyed, talk.l3_detach)),
+        }
     )
 
 
@@ -216,7 +234,7 @@ def engine_unit(
         user=engine.user,
         devices=engine.devices,
         files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
-        secret_files=tuple(f.path for f in files if f.secret),
+        secret_files=(*(f.path for f in files if f.secret), *filter(None, [engine.api_key_file])),
         after=after,
         ports=(*((planned.context.port,) if launch.serves_http else ()), *launch.extra_ports.values()),
         namespace=toolchain.namespace,

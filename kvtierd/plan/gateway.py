@@ -50,6 +50,7 @@ class GatewayLaunch(Record):
         env: In addition to ``PATH`` and ``LANG``.
         health_path: Answers a GET with 200 while the gateway works, without a key and also without workers.
         workers_call: Lists its workers, for ``read_workers``.
+        restarts_in_place: Its main process speaks the protocol of ``kvtierd.units.in_place``.
     """
 
     argv: tuple[str, ...] = Field(min_length=1)
@@ -57,6 +58,7 @@ class GatewayLaunch(Record):
     files: tuple[FileSpec, ...] = ()
     health_path: str
     workers_call: HttpCall
+    restarts_in_place: bool = False
     stop: StopPolicy = StopPolicy()
     notes: tuple[Note, ...] = ()
     refusals: tuple[Refusal, ...] = ()

@@ -81,6 +81,7 @@ def plan_gateway(
         ),
         restart=RestartPolicy(first_seconds=0.1, longest_seconds=5, limit=720, fatal_exit_codes=FATAL_EXITS),
         stop=launch.stop,
+        restarts_in_place=launch.restarts_in_place,
     )
     local = {
         "unit": unit_id,
@@ -153,6 +154,12 @@ def _plan_workers(
             excluded[unit_id] = why
             continue
         del excluded[unit_id]
+        if engine.api_key_file and not settings.api_key_file:
+            node.remarks.refuse(
+                "gateway.engine-key",
+                f"engine {engine.name} requires an API key, and the gateway has none",
+                "set [gateway] api_key_file to a file with the same key",
+            )
         by_node_address = engine.host in _WILDCARDS and not node.standalone
         workers[unit_id] = Worker(
             id=f"{node.name}/{engine.name}",

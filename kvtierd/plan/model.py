@@ -242,6 +242,8 @@ class UnitSpec(Record):
     l2_bytes: int | None = None  # engines: host memory of their own that L2 takes
     blocked: str | None = None  # why it cannot start now (a device is in use)
     resources: Resources = NO_RESOURCES
+    # Its main process speaks the protocol of ``kvtierd.units.in_place``.
+    restarts_in_place: bool = Field(default=False, exclude_if=lambda value: not value)
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down
     )

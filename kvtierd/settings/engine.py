@@ -42,6 +42,11 @@ class EngineSettings(RunnerSettings):
         description="user that runs the engine; default: the user of kvtierd",
         examples=["kvtier-engine"],
     )
+    api_key_file: AbsolutePath | None = Field(
+        None,
+        description="file with the API key that the engine is configured to require; kvtierd sends it with its requests",
+        examples=["/etc/kvtierd/gateway.key"],
+    )
     group: UnitName | None = Field(
         None, description="name of a group of interchangeable engines; a rolling restart keeps one of them ready",
         examples=["chat"],

@@ -40,6 +40,9 @@ class Managed:
     restart_requested: str | None = None
     start_requested: bool = False
     automatic_requests: int = 0  # restarts that the policy or client recovery asked for
+    in_place_restarts: int = 0  # finished attempts, for the current process
+    in_place_declined: bool = False  # the requested restart needs a stop and a start
+    failed_restart_digest: str = ""  # the specification that a restart in place could not start
     stopped_for_now: bool = False
     suspended: str = ""  # why the node's cluster role does not need it now
     started_spec: UnitSpec | None = None
@@ -59,6 +62,13 @@ class Managed:
         return self.process is not None and self.process.running
 
     @property
+    def instance(self) -> str | None:
+        """Changes with every restart, also one in place."""
+        if self.process is None:
+            return None
+        return self.process.instance + (f"+{self.in_place_restarts}" if self.in_place_restarts else "")
+
+    @property
     def run_spec(self) -> UnitSpec:
         """What the current or last process was started with; the plan's specification when that is not known."""
         started, process = self.started_spec, self.process
@@ -74,6 +84,13 @@ class Managed:
     def busy(self) -> bool:
         """Whether decisions must wait for an action or a sample in progress."""
         return self.action is not None or self.sampling is not None or not self.sampled
+
+    def set_process(self, process: UnitProcess | None) -> None:
+        """Stores a sample. A backend does not know of restarts in place, so its digest may be out of date."""
+        started = self.started_spec
+        if process is not None and started is not None and started.restarts_in_place:
+            process = dataclasses.replace(process, spec_digest=started.digest)
+        self.process = process
 
     def set_status(self, status: UnitStatus, now_unix_seconds: float) -> None:
         """Sets the next status. An adopted state is dated from the start or exit of the process."""

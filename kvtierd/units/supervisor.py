@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +21,7 @@ from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.diagnosis import START_LINES
+from kvtierd.units.in_place import can_restart_in_place, restart_in_place
 from kvtierd.units.intents import StopIntents
 from kvtierd.units.lifecycle import advance, start_ends_at
 from kvtierd.units.managed import Managed
@@ -28,6 +30,7 @@ from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
+    Cause,
     KillTree,
     LifecycleEvent,
     StartProcess,
@@ -108,7 +111,8 @@ class Supervisor:
             managed = self._units.setdefault(
                 process.unit_id, Managed(placeholder_spec(process.unit_id), planned=True)
             )
-            managed.process, managed.started_spec = process, self._started.load(process.unit_id)
+            managed.started_spec = self._started.load(process.unit_id)
+            managed.set_process(process)
         return tuple(process for process in found if process.running)
 
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
@@ -120,6 +124,7 @@ class Supervisor:
         for managed in list(self._units.values()):
             self._follow_plan(managed)
             self._prober.start_if_due(managed)
+            self._begin_restart_in_place(managed)
             self._decide(managed, views)
             views[managed.spec.id] = self._view(managed)
         for managed in [unit for unit in self._units.values() if not unit.planned]:
@@ -165,7 +170,7 @@ class Supervisor:
     def request_restart(self, unit_id: str, reason: str, *, automatic: bool = False) -> None:
         """Stops and starts the unit in the next pass; a stopped or failed one is just started.
 
-        ``automatic``: no operator asked for it.
+        A working unit that can restart in place does that instead. ``automatic``: no operator asked for it.
         """
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
@@ -264,6 +269,60 @@ class Supervisor:
         if changed and process is not None and process.spec_digest == spec.digest:
             self._set_started_spec(managed, spec)
 
+    def _begin_restart_in_place(self, managed: Managed) -> None:
+        spec, process, reason = managed.spec, managed.process, managed.restart_requested
+        if managed.failed_restart_digest and (
+            not managed.running or managed.failed_restart_digest != spec.digest
+        ):
+            self._set_restart_error(managed, spec, None)
+        if reason is None or process is None or managed.busy or managed.in_place_declined:
+            return
+        status = managed.status
+        working = process.running and status.state is not UnitState.STOPPING and status.failing_since is None
+        if (
+            working
+            and not status.in_start
+            and self._wanted(managed)
+            and can_restart_in_place(managed.run_spec, spec)
+        ):
+            managed.sampled, managed.restart_requested = False, None
+            managed.action = asyncio.create_task(
+                self._restart_in_place(managed, spec, process, reason), name=f"restart {spec.id}"
+            )
+
+    async def _restart_in_place(
+        self, managed: Managed, spec: UnitSpec, process: UnitProcess, reason: str
+    ) -> None:
+        """Updates the status together with the instance, since callers take a new instance for the outcome."""
+        try:
+            replaced = await restart_in_place(spec, process.pid)
+        except UnitError as error:
+            self._set_restart_error(managed, spec, error.message)
+            self._emit(spec.id, LifecycleEvent("degraded", error.message, "error"))
+            managed.status = dataclasses.replace(
+                managed.status, state=UnitState.DEGRADED, reason=error.message
+            )
+        else:
+            if not replaced:
+                managed.restart_requested, managed.in_place_declined = reason, True
+                return
+            self._set_started_spec(managed, spec)
+            managed.set_process(process)
+            self._set_restart_error(managed, spec, None)
+            self._emit(spec.id, LifecycleEvent("ready", f"restarted in place: {reason}", "info"))
+            status = dataclasses.replace(
+                managed.status, state=UnitState.READY, reason="", stale=False, since=self._clock(),
+                restarts=managed.status.restarts + 1,
+            )  # fmt: skip
+            managed.set_status(status, self._wall_clock())
+        finally:
+            self._wake.set()
+        managed.in_place_restarts += 1
+
+    def _set_restart_error(self, managed: Managed, spec: UnitSpec, error: str | None) -> None:
+        managed.failed_restart_digest = spec.digest if error else ""
+        self.set_problem(spec.id, "restart", error)
+
     def _set_started_spec(self, managed: Managed, spec: UnitSpec) -> None:
         if spec != managed.started_spec:
             self._started.save(spec)
@@ -296,7 +355,8 @@ class Supervisor:
             _log.exception("sampling a unit failed", unit=unit_id)
             self.set_problem(unit_id, "backend", f"{type(error).__name__}: {error}")
             return
-        managed.process, managed.sampled = process, True
+        managed.set_process(process)
+        managed.sampled = True
         self.set_problem(unit_id, "backend", None)
 
     async def _held_port(self, managed: Managed) -> str | None:
@@ -351,7 +411,9 @@ class Supervisor:
             gate=self._why_not_start(spec, views) if desired_run and not managed.running else None,
             port_conflict=managed.port_conflict,
             run_spec=managed.spec_to_probe(),
-            stop_gate=None if desired_run else self.stop_gate(spec.id) or self._still_used_by(spec.id),
+            stop_gate=None
+            if desired_run and managed.status.cause is not Cause.WANTED
+            else self.stop_gate(spec.id) or self._still_used_by(spec.id),
             problems=tuple(self._problems.get(spec.id, {}).values()),
             fatal_sign=managed.fatal_sign[1]
             if managed.fatal_sign is not None
@@ -387,6 +449,7 @@ class Supervisor:
                     self._set_started_spec(managed, spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
+                    managed.in_place_restarts, managed.in_place_declined = 0, False
                 case StopProcess():
                     stop = managed.run_spec.stop
                     managed.process = await self._backend.stop(
@@ -484,7 +547,7 @@ class Supervisor:
             next_try_in_seconds=None if next_try is None else max(0.0, next_try - self._clock()),
             last_lines=managed.last_lines,
             stale=status.stale,
-            instance=process.instance if process is not None else None,
+            instance=managed.instance,
             last_exit=status.last_exit,
             serving=status.state in {UnitState.READY, UnitState.DEGRADED}
             and status.failing_since is None

@@ -9,6 +9,7 @@ from mentions import Mentions
 from kvtierd.checks import Check, ok
 from kvtierd.doctor.registry import all_checks, built_in
 from kvtierd.errors import PluginError
+from kvtierd.gateway.smg import SmgDriver
 from kvtierd.hookspecs import ENTRY_POINT_GROUP, hookimpl
 from kvtierd.plugins import DRIVER_MEMBERS, load_plugins
 
@@ -194,3 +195,13 @@ def test_a_check_without_a_proper_id_is_a_fault_of_its_plugin(plugin, id_):
     found = load_plugins([with_checks(plugin, "a", [id_])])
     assert "has no id" in found.plugins[0].problem
     assert found.checks == ()
+
+
+@pytest.mark.parametrize(("name", "problem"), [("other", False), ("smg", True)])
+def test_a_plugin_adds_a_gateway_driver_under_a_new_name(plugin, name, problem):
+    entry, driver = plugin("a", None), SmgDriver()
+    driver.name, driver.render_workers = name, lambda _: "from the plugin"
+    entry.load().kvtierd_gateway_drivers = hookimpl(lambda: [driver])
+    found = load_plugins([entry])
+    assert bool(found.plugins[0].problem) == problem
+    assert (found.gateways[name].render_workers([]) == "from the plugin") != problem

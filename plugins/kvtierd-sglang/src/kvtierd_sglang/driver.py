@@ -47,6 +47,7 @@ from kvtierd_sglang.storage import (
 )
 
 _BOOTSTRAP_PORT: Final = 8998
+_BOOTSTRAP_PURPOSE: Final = "meeting point of prefill and decode"
 _RENDEZVOUS_PORT: Final = 20000
 _HEALTH_SECONDS: Final = 5.0  # /health always takes 1 s: it generates a token and polls once a second
 _ARGUMENTS_EXIT: Final = 2
@@ -124,6 +125,7 @@ class SglangDriver:
             env=self._env(context, tiers, remarks),
             files=tuple(files),
             extra_ports=ports,
+            bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),
             serves_http=serves_http,
             clients=ranks_here if tiers.l3 and self.uses_memcache else 0,
             readiness=Readiness(
@@ -256,7 +258,7 @@ class SglangDriver:
         if context.role == "prefill":
             given = "disaggregation-bootstrap-port" in options.flags
             port = options.number("disaggregation-bootstrap-port", default=_BOOTSTRAP_PORT + context.index)
-            ports["meeting point of prefill and decode"] = port
+            ports[_BOOTSTRAP_PURPOSE] = port
             argv += [] if given else ["--disaggregation-bootstrap-port", str(port)]
         return argv
 

@@ -1,0 +1,103 @@
+"""The gateway as a unit of a real daemon, with the real SMG: restarts and faults."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import venv
+
+import psutil
+import pytest
+from gateway_clients import Load, ask, errors, reference_texts
+from gateway_lab import GATEWAY, GatewayNode, edit_settings, kvtierctl, unused_ports
+from lab import wait_until
+
+
+@pytest.fixture(scope="module")
+def node():
+    with GatewayNode(count=1) as started:
+        started.wait_ready()
+        engine = started.pid("kvtier-engine-ref")
+        yield started
+        assert started.pid("kvtier-engine-ref") == engine
+
+
+def unit(node):
+    return next(unit for unit in node.status().units if unit.id == GATEWAY)
+
+
+def wait_for_restart(node, before) -> None:
+    wait_until(
+        lambda: (now := unit(node)).restarts > before.restarts and now.state == "ready", 60, "a restart"
+    )
+    assert not ask(node.url, "hello").error
+
+
+def test_restart_and_apply_refuse_no_connection(node) -> None:
+    main = psutil.Process(node.pid(GATEWAY))
+    [first] = main.children()
+    with Load(node.url, reference_texts(node.engines["ref"])) as load:
+        kvtierctl(node, "restart", "gateway")
+        before = unit(node)
+        edit_settings(node, "[gateway]\n", '[gateway]\npolicy = "round_robin"\n')
+        kvtierctl(node, "apply", "--yes")
+        wait_for_restart(node, before)
+        wait_until(lambda: len(main.children()) == 1, 60, "the old servers have ended")
+        load.wait_for_more(20)
+    assert not errors(load.answers)
+    assert not first.is_running()
+    assert not unit(node).stale
+
+    node.stop_daemon()
+    node.start_daemon()
+    node.wait_ready()
+    assert (unit(node).pid, unit(node).stale) == (main.pid, False)
+
+
+@pytest.mark.parametrize("victim", ["launcher", "server"])
+def test_a_killed_gateway_comes_back_with_its_workers(node, victim) -> None:
+    before = unit(node)
+    main = psutil.Process(before.pid)
+    (main if victim == "launcher" else main.children()[-1]).kill()
+    wait_for_restart(node, before)
+
+
+def test_a_frozen_gateway_is_killed_and_started(node) -> None:
+    before = unit(node)
+    psutil.Process(before.pid).children()[-1].send_signal(signal.SIGSTOP)
+    wait_for_restart(node, before)
+
+
+def test_it_waits_for_a_taken_port(node) -> None:
+    kvtierctl(node, "stop", "gateway")
+    with socket.create_server(("127.0.0.1", int(node.url.rpartition(":")[2]))):
+        kvtierctl(node, "start", "gateway", "--wait", "0")
+        wait_until(lambda: f"pid {psutil.Process().pid}" in unit(node).reason, 30, "the holder is named")
+    wait_until(lambda: unit(node).state == "ready", 60, "the gateway starts")
+
+
+def test_a_new_port_stops_and_starts_it(node) -> None:
+    before, [port] = unit(node), unused_ports(1, node)
+    edit_settings(node, f"port = {node.url.rpartition(':')[2]}", f"port = {port}")
+    node.url = f"http://127.0.0.1:{port}"
+    kvtierctl(node, "apply", "--yes")
+    wait_for_restart(node, before)
+    assert unit(node).pid != before.pid
+
+
+def test_without_the_package_the_old_server_stays_and_a_start_fails_for_good(node, tmp_path) -> None:
+    venv.create(tmp_path, symlinks=True)
+    line = f'python = "{tmp_path}/bin/python"\n'
+    edit_settings(node, "[gateway]\n", f"[gateway]\n{line}")
+    kvtierctl(node, "apply", "--yes")
+    wait_until(lambda: "pip install smg" in unit(node).reason, 60, "the failure is shown")
+    assert (unit(node).state, unit(node).stale) == ("degraded", True)
+    assert not ask(node.url, "hello").error
+
+    psutil.Process(unit(node).pid).kill()
+    wait_until(lambda: unit(node).state == "failed", 60, "the start fails")
+    assert "pip install smg" in unit(node).reason
+
+    edit_settings(node, line, "")
+    kvtierctl(node, "apply", "--yes")
+    wait_until(lambda: unit(node).state == "ready", 60, "the gateway starts")

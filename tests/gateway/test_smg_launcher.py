@@ -1,0 +1,267 @@
+"""The real SMG as the driver launches it, without a daemon. The worker is a mock whose streams the test can hold."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import http.client
+import http.server
+import json
+import os
+import signal
+import ssl
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import psutil
+import pytest
+from lab import wait_until
+
+from kvtierd.errors import UnitError
+from kvtierd.files import write_atomic
+from kvtierd.gateway import client
+from kvtierd.gateway.smg import SmgDriver
+from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
+from kvtierd.plan.model import UnitSpec
+from kvtierd.provision.carry_out import sync_files
+from kvtierd.secret_files import new_secret
+from kvtierd.settings import GatewaySettings
+from kvtierd.units.in_place import restart_in_place
+from kvtierd.workload.demo import free_ports
+
+DRIVER = SmgDriver()
+END = b'data: {"choices":[{"text":"b","finish_reason":"stop"}]}\n\ndata: [DONE]\n\n'
+
+
+class Engine(http.server.BaseHTTPRequestHandler):
+    def log_message(self, *_) -> None:
+        pass
+
+    def do_GET(self) -> None:
+        self.send_response(200 if self.path in {"/health", "/v1/models"} else 404)
+        self.end_headers()
+        self.wfile.write(b'{"data":[{"id":"m","owned_by":"vllm"}]}')
+
+    def do_POST(self) -> None:
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.keys.append(self.headers["Authorization"])
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream")
+        self.end_headers()
+        self.wfile.write(b'data: {"choices":[{"text":"a"}]}\n\n')
+        if body["prompt"] == "hold":
+            self.server.release.wait(100)
+        self.wfile.write(END)
+
+
+class Gateway:
+    def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
+        self.root, self.stack, self.tls = root, stack, None
+        self.engine, self.worker = self.add_engine("first")
+        self.write(DRIVER.render_workers([self.worker]))
+        self.admin_key = self.new_key("admin.key")
+
+    def add_engine(self, name: str, **fields):
+        engine = self.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Engine))
+        engine.keys, engine.release = [], threading.Event()
+        threading.Thread(target=engine.serve_forever, args=(0.02,), daemon=True).start()
+        self.stack.callback(engine.shutdown)
+        self.stack.callback(engine.release.set)
+        return engine, Worker(id=name, url=f"http://127.0.0.1:{engine.server_port}", **fields)
+
+    def new_key(self, name: str) -> str:
+        key = new_secret()
+        write_atomic(str(self.root / name), key.encode(), mode=0o600)
+        return key
+
+    def write(self, text: str) -> None:
+        write_atomic(str(self.root / "workers.json"), text.encode(), mode=0o644)
+
+    def start(self, *, disaggregated: bool = False, **settings) -> None:
+        self.port, metrics_port = free_ports(2)
+        context = GatewayContext(
+            settings=GatewaySettings(port=self.port, **settings), python=sys.executable, metrics_port=metrics_port,
+            conf_dir=str(self.root), workers_file=f"{self.root}/workers.json",
+            admin_key_file=f"{self.root}/admin.key", disaggregated=disaggregated,
+        )  # fmt: skip
+        launch = DRIVER.launch(context)
+        sync_files(launch.files)
+        self.spec = UnitSpec(id="kvtier-gateway-main", kind="gateway", name="main", argv=launch.argv)
+        self.plan = GatewayPlan(
+            driver="smg", nodes=(), url=f"{'https' if self.tls else 'http'}://127.0.0.1:{self.port}",
+            metrics_url=f"http://127.0.0.1:{metrics_port}/metrics", workers_call=launch.workers_call,
+        )  # fmt: skip
+        with (self.root / "log").open("w") as log:
+            self.process = psutil.Popen(launch.argv, env={}, stdout=log, stderr=log, start_new_session=True)
+        self.stack.callback(self.process.communicate)
+        self.stack.callback(os.killpg, self.process.pid, signal.SIGKILL)
+        wait_until(lambda: self.workers() is not None, 30, "the gateway answers")
+
+    def workers(self) -> set[str] | None:
+        with contextlib.suppress(client.GatewayError):
+            states = asyncio.run(client.list_workers(self.plan, DRIVER))
+            return {name for name, state in states.items() if state.routable}
+        return None
+
+    def connect(self) -> http.client.HTTPConnection:
+        if self.tls:
+            return http.client.HTTPSConnection("localhost", self.port, timeout=60, context=self.tls)
+        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
+
+    def post(self, connection, prompt: str = "hi", *, key: str = "", path: str = "/v1/completions"):
+        headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {})
+        connection.request(
+            "POST", path, json.dumps({"model": "m", "prompt": prompt, "stream": True}), headers
+        )
+        return connection.getresponse()
+
+    def status(self, prompt: str = "hi", **options) -> int:
+        with contextlib.closing(self.connect()) as connection:
+            response = self.post(connection, prompt, **options)
+            response.read()
+            return response.status
+
+    def hold(self):
+        return self.post(self.stack.enter_context(contextlib.closing(self.connect())), "hold")
+
+    def restart(self) -> None:
+        assert asyncio.run(restart_in_place(self.spec, self.process.pid))
+
+    def log(self) -> str:
+        return (self.root / "log").read_text()
+
+
+@pytest.fixture
+def gateway(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Gateway(tmp_path, stack)
+
+
+def test_restarts_cut_no_stream_and_refuse_no_connection(gateway, record_property) -> None:
+    gateway.start()
+    held, done = gateway.hold(), threading.Event()
+
+    def ask_on() -> int:
+        """Without keep-alive: an old server closes its connections between requests, which can race with the next."""
+        count = 0
+        while not done.is_set():
+            with contextlib.closing(gateway.connect()) as connection:
+                assert gateway.post(connection).read().endswith(END)
+            count += 1
+        return count
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        counts = [pool.submit(ask_on) for _ in range(3)]
+        try:
+            for _ in range(3):
+                gateway.restart()
+            wait_until(lambda: len(gateway.process.children()) == 2, 60, "only the stream's server drains")
+        finally:
+            done.set()
+        record_property(
+            "new connections during 3 restarts of the gateway, none failed or refused",
+            sum(c.result() for c in counts),
+        )
+    gateway.engine.release.set()
+    assert held.read().endswith(END)
+    wait_until(lambda: len(gateway.process.children()) == 1, 30, "the first server ends")
+
+
+@pytest.mark.parametrize("text", ["", '{"version": 1, "work', '{"version": 0, "workers": []}'])
+def test_a_bad_list_leaves_the_last_good_one(gateway, text) -> None:
+    gateway.start()
+    gateway.write(text)
+    wait_until(lambda: "invalid discovery manifest" in gateway.log(), 30, "the list is rejected")
+    assert gateway.status() == 200
+
+
+@pytest.mark.parametrize("text", ["{", DRIVER.render_workers([])], ids=["broken", "empty"])
+def test_it_starts_without_workers_and_takes_the_next_list(gateway, text) -> None:
+    gateway.write(text)
+    gateway.start()
+    assert gateway.status() == 404  # SMG knows no model yet
+    gateway.write(DRIVER.render_workers([gateway.worker]))
+    wait_until(lambda: gateway.status() == 200, 30, "the worker is used")
+
+
+@pytest.mark.parametrize("policy", ["cache_aware", "round_robin", "least_load"])
+def test_sticky_sessions_work_with_every_policy(gateway, policy) -> None:
+    other, worker = gateway.add_engine("second")
+    gateway.write(DRIVER.render_workers([gateway.worker, worker]))
+    gateway.start(policy=policy, sticky_sessions=True)
+    wait_until(lambda: gateway.workers() == {"first", "second"}, 30, "both are in")
+    headers = {"Content-Type": "application/json", "X-SMG-Routing-Key": "session"}
+    with contextlib.closing(gateway.connect()) as connection:
+        for prompt in "abcdefgh":
+            connection.request(
+                "POST",
+                "/v1/completions",
+                json.dumps({"model": "m", "prompt": prompt, "stream": True}),
+                headers,
+            )
+            connection.getresponse().read()
+    assert {len(gateway.engine.keys), len(other.keys)} == {0, 8}
+
+
+def test_a_request_reaches_a_prefill_and_a_decode_worker(gateway) -> None:
+    prefill, first = gateway.add_engine("p", role="prefill", bootstrap_port=free_ports(1)[0])
+    decode, second = gateway.add_engine("d", role="decode")
+    gateway.write(DRIVER.render_workers([first, second]))
+    gateway.start(disaggregated=True)
+    wait_until(lambda: gateway.workers() == {"p", "d"}, 30, "both are in")
+    assert gateway.status() == 200
+    assert len(prefill.keys) == len(decode.keys) == 1
+
+
+def test_keys_are_required_hidden_and_changed_by_a_restart(gateway) -> None:
+    key = gateway.new_key("api.key")
+    gateway.start(api_key_file=f"{gateway.root}/api.key")
+    assert (gateway.status(), gateway.status(key=key)) == (401, 200)
+    assert gateway.engine.keys == [f"Bearer {key}"]
+    assert gateway.status(path="/workers", key=key) == 401
+
+    (gateway.root / "api.key").write_text("")
+    with pytest.raises(UnitError, match=r"api\.key"):
+        gateway.restart()
+    assert (gateway.status(), gateway.status(key=key)) == (401, 200)
+
+    new_key = gateway.new_key("api.key")
+    gateway.restart()
+    wait_until(lambda: gateway.status(key=key) == 401, 30, "the old key is refused")
+    wait_until(lambda: gateway.status(key=new_key) == 200, 30, "the new key works")
+    public = str([(p.cmdline(), p.environ()) for p in (gateway.process, gateway.process.children()[-1])])
+    public += gateway.log() + (gateway.root / "smg.json").read_text()
+    assert not [secret for secret in (key, new_key, gateway.admin_key) if secret in public]
+
+
+def test_https_and_a_broken_certificate(gateway) -> None:
+    cert, key = f"{gateway.root}/cert.pem", f"{gateway.root}/key.pem"
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost"]
+    subprocess.run([*command, "-keyout", key, "-out", cert], check=True, capture_output=True)
+    gateway.tls = ssl.create_default_context(cafile=cert)
+    gateway.start(tls_cert_file=cert, tls_key_file=key)
+    gateway.restart()
+    Path(cert).write_text("broken")
+    with pytest.raises(UnitError, match="TLS"):
+        gateway.restart()
+    assert gateway.status() == 200
+
+
+def test_limits_and_their_metrics(gateway) -> None:
+    gateway.start(max_requests=1, queue_size=0, max_body="1KiB")
+    assert gateway.status(path="/workers") == 401
+    assert gateway.status("x" * 2000) == 413
+    assert gateway.hold().status == 200
+    assert gateway.status() == 429
+    # SMG counts a stream when it ends.
+    seen = asyncio.run(client.observe(gateway.plan, DRIVER))
+    assert (seen.requests, seen.rejected, seen.failed, seen.in_flight, seen.healthy_workers) == (
+        2,
+        1,
+        0,
+        1,
+        1,
+    )

@@ -1,0 +1,107 @@
+"""The gateway in a plan: its unit, and which engines are workers."""
+
+import pytest
+from plan_lab import FakeDriver, configured, engine, host, plan
+from pydantic import ValidationError
+
+from kvtierd.gateway.smg import SmgDriver
+from kvtierd.plan.inventory import PortOwner
+from kvtierd.units.in_place import can_restart_in_place
+
+HOST = ".json"
+GATEWAY, FIRST, SECOND = "kvtier-gateway-main", "kvtier-engine-e0", "kvtier-engine-e1"
+PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.2"}]
+CLUSTER = {"mode": "static", "master": "a", "peers": PEERS, "insecure": True}
+
+
+def planned(gateway, *engines, launch=None, driver=None, inventory=None, **sections):
+    listed = [engine(name=f"e{n}", port=8113 + n, devices=[n], **e) for n, e in enumerate(engines or [{}])]
+    return plan(
+        configured(engine=listed, gateway=gateway, **sections),
+        inventory or host(HOST),
+        {"fake": FakeDriver(**launch or {})},
+        node="a",
+        gateways={"smg": driver or SmgDriver()},
+    )
+
+
+def codes(remarks):
+    return [remark.code for remark in remarks if remark.code.startswith(("gateway.", "port.taken"))]
+
+
+def test_a_gateway_changes_no_other_unit_and_waits_for_none():
+    without, with_one = planned(None), planned({})
+    assert with_one.units[:-1] == without.units
+    assert with_one.unit(GATEWAY).after == ()
+    assert {port.address for port in with_one.ports if port.unit == GATEWAY} == {"127.0.0.1"}
+    assert "gateway" not in without.model_dump_json()
+    assert "restarts_in_place" not in without.model_dump_json()
+
+
+def test_only_its_own_settings_restart_it():
+    unit = planned({}).unit(GATEWAY)
+    assert planned({}, {}, {}).unit(GATEWAY).digest == unit.digest
+    changed = planned({"policy": "least_load", "python": "/other/python"}).unit(GATEWAY)
+    assert changed.digest != unit.digest
+    assert can_restart_in_place(unit, changed)
+    assert not can_restart_in_place(unit, planned({"user": "nobody"}).unit(GATEWAY))
+
+
+def test_two_models_under_one_name_are_never_mixed():
+    engines = [{"model": model, "args": {"served-model-name": "chat"}} for model in ("/x", "/y")]
+    assert codes(planned({}, *engines).refusals) == ["gateway.model"]
+    assert codes(planned({"model": "chat"}, *engines).refusals) == ["gateway.model"]
+    chosen = planned({"model": "/y"}, *engines).gateway
+    assert (list(chosen.workers), list(chosen.excluded)) == ([SECOND], [FIRST])
+
+
+def test_a_headless_part_is_no_worker():
+    assert list(planned({}, launch={"serves_http": False}).gateway.excluded) == [FIRST]
+
+
+def test_roles():
+    paired = planned({}, {"role": "prefill"}, {}, {"role": "decode"}, launch={"bootstrap_port": 8998}).gateway
+    assert (paired.disaggregated, list(paired.excluded)) == (True, [SECOND])
+    assert paired.workers[FIRST].bootstrap_port == 8998
+    unpaired = planned({}, {"role": "prefill"}, {}).gateway
+    assert (unpaired.disaggregated, list(unpaired.workers)) == (False, [SECOND])
+
+
+def test_an_engine_on_loopback_serves_only_its_own_node():
+    everywhere = planned({}, {}, {"host": "0.0.0.0"}, cluster=CLUSTER)
+    assert [(w.url, w.local_only) for w in everywhere.gateway.workers.values()] == [
+        ("http://127.0.0.1:8113", True),
+        ("http://10.0.0.1:8114", False),
+    ]
+    assert codes(everywhere.notes) == ["gateway.loopback"]
+    elsewhere = planned({"nodes": ["b"]}, cluster=CLUSTER).gateway
+    assert (elsewhere.unit, list(elsewhere.excluded)) == (None, [FIRST])
+
+
+def test_keys():
+    keyed = {"api_key_file": "/key"}
+    assert codes(planned({"host": "0.0.0.0"}).notes) == ["gateway.open"]
+    assert codes(planned({}, keyed).refusals) == ["gateway.engine-key"]
+    talk = planned(keyed, keyed).unit(FIRST).talk
+    assert talk.generation.bearer_file == talk.flush["L1"][0].bearer_file == "/key"
+
+
+def test_a_taken_port_is_refused():
+    inventory = host(HOST, ports_in_use=(PortOwner(port=8080, address="127.0.0.1", pid=7),))
+    assert codes(planned({}, inventory=inventory).refusals) == ["port.taken"]
+
+
+@pytest.mark.parametrize(
+    ("plugin", "code"), [("smg", "gateway.plugin-failed"), ("x", "gateway.plugin-missing")]
+)
+def test_a_faulty_driver_costs_only_the_gateway(plugin, code):
+    result = planned({"plugin": plugin}, driver=object())
+    assert (codes(result.notes), result.refusals, result.units) == ([code], (), planned(None).units)
+
+
+@pytest.mark.parametrize(
+    "table", [{"host": "name"}, {"tls_key_file": "/k"}, {"nodes": ["c"]}, {"max_requests": 0}]
+)
+def test_wrong_settings(table):
+    with pytest.raises(ValidationError, match="gateway"):
+        configured(gateway=table, cluster=CLUSTER)
