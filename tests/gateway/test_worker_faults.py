@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 
 PLUGIN = f"""
     from kvtierd.hookspecs import hookimpl
+    from kvtierd.plan.engine import ProfileSource
     from kvtierd_refengine.plugin import RefengineDriver
 
     class Driver(RefengineDriver):
@@ -28,7 +29,7 @@ PLUGIN = f"""
         package = None
 
         def profile(self, version):
-            return None
+            return ProfileSource()
 
         def launch(self, context):
             argv = (context.python, {str(Path(__file__).with_name("faulty_engine.py"))!r}, str(context.port))
