@@ -235,6 +235,8 @@ class _Collector:
         urls = [(u.metrics_url, u.id) for u in plan.units if u.metrics_url] if plan else []
         if plan is not None and plan.meta is not None and plan.tls is None:
             urls.append((f"{plan.meta.metrics_url}/metrics", "MetaService"))
+        if plan is not None and plan.gateway is not None and plan.gateway.unit:
+            urls.append((plan.gateway.metrics_url, plan.gateway.unit))
         return urls
 
     async def _command(self, argv: tuple[str, ...]) -> str:
@@ -314,11 +316,16 @@ def _age(path: Path) -> float:
 
 
 def _known_secrets(context: CheckContext) -> set[str]:
-    """Secrets from the settings and from the readable secret files under the state directory."""
+    """Secrets from the settings, the gateway's key files and the readable secret files under the state directory."""
     settings = context.settings
     if settings is None:
         return set()
     found = secrets_in(settings.model_dump(mode="json"))
+    if (gateway := settings.gateway) is not None:
+        # Not read_secret: an operator's key is masked whatever its mode and characters.
+        for name in filter(None, (gateway.api_key_file, gateway.tls_key_file)):
+            lines = (context.view.text(name) or "").splitlines()
+            found |= {line.strip() for line in lines if not line.startswith("-----")}
     for path in _files(Path(settings.paths.state), DEPTH):
         if any(word in path.name.lower() for word in ("key", "secret", "token")):
             try:

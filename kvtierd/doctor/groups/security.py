@@ -75,6 +75,9 @@ def _key_files(settings: Settings) -> dict[str, str]:
         files[cluster.etcd.tls.key] = "[cluster.etcd] tls"
     if settings.observe.tls is not None:
         files[settings.observe.tls.key] = "[observe] tls"
+    for name in ("api_key_file", "tls_key_file"):
+        if settings.gateway is not None and (path := getattr(settings.gateway, name)):
+            files.setdefault(path, f"[gateway] {name}")
     for engine in settings.engine:
         for name, value in engine.args.items():
             if KEY_OPTION.fullmatch(name) and isinstance(value, str) and value.startswith("/"):

@@ -86,6 +86,22 @@ def test_no_planted_secret_is_in_it_and_what_helps_is(host):
     assert not any("link.log" in name or "pipe.log" in name or "admin.key" in name for name in files)
 
 
+def test_no_key_of_the_gateway_is_in_it(host):
+    (host / "conf.d/20.toml").write_text(
+        '[gateway]\napi_key_file = "/clients"\ntls_cert_file = "/c.pem"\ntls_key_file = "/k.pem"\n'
+    )
+    keys = ("short!one", "MIGHAgEAMBMGByqG", "kGenerated0123456789")
+    (host / "root/clients").write_text(f"{keys[0]}\n")
+    (host / "root/k.pem").write_text(f"-----BEGIN PRIVATE KEY-----\n{keys[1]}\n-----END PRIVATE KEY-----\n")
+    (host / "state/gateway").mkdir()
+    (host / "state/gateway/admin.key").touch(0o600)
+    (host / "state/gateway/admin.key").write_text(f"{keys[2]}\n")
+    (host / "logs/units/gateway.log").write_text(f"saw {' and '.join(keys)}\n")
+    files = content(bundle_of(host).path)
+    assert files["logs/units/gateway.log"] == "saw *** and *** and ***\n"
+    assert [name for name, text in files.items() if any(key in text for key in keys)] == []
+
+
 def test_it_is_private_and_its_manifest_says_what_is_not_there(host):
     bundle = bundle_of(host)
     assert stat.S_IMODE(bundle.path.stat().st_mode) == 0o600

@@ -1,0 +1,152 @@
+"""Checks of the gateway: its package, key files, certificate, exposure and workers."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
+from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS
+from kvtierd.doctor.host_files import present
+from kvtierd.extras import install_hint
+from kvtierd.plan.addresses import is_loopback
+from kvtierd.settings import GatewaySettings
+
+GROUP = Group("gateway")
+NOT_HERE: Final = "no gateway runs on this node"
+
+
+async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
+    gateway = context.settings.gateway if context.settings is not None else None
+    if gateway is None or not gateway.nodes:
+        return gateway
+    plan = await context.plan()
+    return gateway if plan is not None and plan.node in gateway.nodes else None
+
+
+@GROUP.check(
+    "installed",
+    title="Gateway package",
+    why="SMG is an optional package. Without it the gateway cannot start; the engines are not affected.",
+    fix="install the package kvtierd-gateway, or kvtierd's extra gateway",
+)
+async def installed(context: CheckContext) -> Outcome:
+    """The gateway's interpreter can import SMG."""
+    gateway = await _local_gateway(context)
+    if gateway is None:
+        return absent(NOT_HERE)
+    if gateway.plugin != "smg":
+        return absent(f"the gateway's driver is {gateway.plugin}")
+    python = gateway.python or sys.executable
+    result = await context.run(python, "-IBc", "import smg.router", user=gateway.user)
+    if result.ok:
+        return ok(f"{python} has SMG")
+    if result.timed_out:
+        return unknown(result.describe())
+    reason = result.stderr.strip().rpartition("\n")[2] or result.error or result.describe()
+    hint = "install smg there, or remove [gateway] python" if gateway.python else install_hint("gateway")
+    return fail(f"{python} cannot import SMG: {reason}", hint)
+
+
+@GROUP.check(
+    "files",
+    title="Gateway key files",
+    why="The gateway reads these files when it starts, so a running one fails only at its next restart.",
+    fix="create the file with mode 0600, owned by [gateway] user",
+)
+async def files(context: CheckContext) -> Outcome:
+    """The key and certificate files exist, are not empty, and the gateway's user can read them."""
+    gateway = await _local_gateway(context)
+    if gateway is None:
+        return absent(NOT_HERE)
+    paths = [path for path in (gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file) if path]
+    if not paths:
+        return absent("[gateway] names no files")
+    found = []
+    for path in paths:
+        if not present(context.view, path):
+            found.append(fail(f"{path} does not exist"))
+        elif not context.read(path).strip():
+            found.append(fail(f"{path} is empty"))
+        elif gateway.user and not (result := await context.run("test", "-r", path, user=gateway.user)).ok:
+            hint = f"chown {gateway.user} {path}, and let that user enter its directory"
+            denied = fail(f"{gateway.user} cannot read {path}", hint)
+            found.append(denied if result.code == 1 else unknown(result.describe()))
+    return worst(found, ", ".join(paths))
+
+
+@GROUP.check(
+    "certificate",
+    title="Gateway certificate",
+    why="Clients reject an expired certificate, and HTTPS does not work with the key of another one.",
+    fix="replace [gateway] tls_cert_file and tls_key_file, then run kvtierctl restart gateway",
+)
+async def certificate(context: CheckContext) -> Outcome:
+    """The certificate matches its key and is valid for 30 more days."""
+    gateway = await _local_gateway(context)
+    if gateway is None or gateway.tls_cert_file is None or gateway.tls_key_file is None:
+        return absent("no gateway with HTTPS runs on this node")
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    cert_file, key_file = gateway.tls_cert_file, gateway.tls_key_file
+    try:
+        cert = x509.load_pem_x509_certificate(context.read(cert_file).encode())
+    except ValueError:
+        return fail(f"{cert_file} is not a PEM certificate")
+    try:
+        key = load_pem_private_key(context.read(key_file).encode(), password=None)
+    except (ValueError, TypeError):
+        return fail(f"{key_file} is not an unencrypted PEM private key")
+    if key.public_key() != cert.public_key():
+        return fail(f"{key_file} is not the key of {cert_file}")
+    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
+    if not start.timestamp() <= context.now_unix <= end.timestamp():
+        return fail(f"{cert_file} is valid only from {start:%F} to {end:%F}")
+    detail = f"{cert_file} expires on {end:%F}"
+    return warn(detail) if end.timestamp() - context.now_unix < EXPIRES_SOON_SECONDS else ok(detail)
+
+
+@GROUP.check(
+    "exposure",
+    title="Gateway authentication",
+    why="Without a key the gateway serves anyone who reaches it. Without TLS, key and prompts can be read in transit.",
+    fix='set api_key_file, tls_cert_file and tls_key_file under [gateway], or host = "127.0.0.1"',
+)
+async def exposure(context: CheckContext) -> Outcome:
+    """The gateway listens on loopback, or has an API key and TLS."""
+    gateway = await _local_gateway(context)
+    if gateway is None:
+        return absent(NOT_HERE)
+    detail = f"it listens on {gateway.host}"
+    if is_loopback(gateway.host):
+        return ok(detail)
+    guards = {"an API key": gateway.api_key_file, "TLS": gateway.tls_cert_file}
+    if missing := [name for name, file in guards.items() if not file]:
+        return warn(f"{detail} without {' or '.join(missing)}")
+    return ok(f"{detail} with an API key and TLS")
+
+
+@GROUP.check(
+    "workers",
+    title="Gateway workers",
+    why="An engine that is not in the gateway gets no requests from it. Without workers every request fails.",
+    fix="kvtierctl why ENGINE says why an engine is not in",
+)
+async def workers(context: CheckContext) -> Outcome:
+    """The gateway routes to at least one engine, or to one of each role. Needs the daemon."""
+    if await _local_gateway(context) is None:
+        return absent(NOT_HERE)
+    status = context.daemon.status.get("gateway") if context.daemon is not None else None
+    if not status:
+        return absent("no kvtierd with a gateway answers here")
+    engines = status.get("workers", [])
+    routed = [engine for engine in engines if engine["state"] == "in"]
+    others = [
+        f"{e['unit']} on {e['node']}: {e.get('reason') or e['state']}" for e in engines if e not in routed
+    ]
+    detail = "; ".join([f"it routes to {len(routed)} of {len(engines)} engines", *others[:8]])
+    roles = {engine["role"] for engine in routed}
+    if "both" in roles or {"prefill", "decode"} <= roles:
+        return ok(detail)
+    return fail(f"it needs a prefill and a decode engine; {detail}" if routed else detail)
