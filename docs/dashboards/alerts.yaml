@@ -163,6 +163,41 @@ groups:
           summary: the first token of {{ $labels.engine }} on {{ $labels.instance }} takes three times as long as in the last day
           runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdfirsttokenslow
 
+  - name: kvtierd-gateway
+    rules:
+      - alert: KvtierdGatewayDown
+        expr: kvtierd_gateway_up == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: the gateway on {{ $labels.instance }} is down or its metrics cannot be read
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewaydown
+      - alert: KvtierdGatewayNoWorkers
+        expr: kvtierd_gateway_healthy_workers == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: the gateway on {{ $labels.instance }} has no healthy worker
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewaynoworkers
+      - alert: KvtierdGatewayRequestsFail
+        expr: >-
+          rate(kvtierd_gateway_failed_requests_total[5m])
+          > 0.01 * rate(kvtierd_gateway_requests_total[5m])
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: the gateway on {{ $labels.instance }} fails more than 1 % of its requests
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewayrequestsfail
+      - alert: KvtierdGatewayOverloaded
+        expr: >-
+          rate(kvtierd_gateway_rejected_requests_total[5m])
+          > 0.01 * rate(kvtierd_gateway_requests_total[5m])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: the gateway on {{ $labels.instance }} rejects more than 1 % of its requests
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewayoverloaded
+
   - name: kvtierd-hosts
     rules:
       - alert: KvtierdHostMemoryShort

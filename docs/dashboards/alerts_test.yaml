@@ -416,3 +416,63 @@ tests:
             exp_annotations:
               summary: 'the master a:9476 has not heard of the memory of host-b for 1m 40s'
               runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpeersilent
+  - name: 'KvtierdGatewayDown'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_gateway_up{instance="a:9476",unit="kvtier-gateway-main"}', values: '1x3 0x40' }
+      - { series: 'kvtierd_gateway_up{instance="b:9476",unit="kvtier-gateway-main"}', values: '1x44' }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvtierdGatewayDown, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: KvtierdGatewayDown
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
+            exp_annotations:
+              summary: 'the gateway on a:9476 is down or its metrics cannot be read'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewaydown
+  - name: 'KvtierdGatewayNoWorkers'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_gateway_healthy_workers{instance="a:9476",unit="kvtier-gateway-main"}', values: '2x3 0x40' }
+      - { series: 'kvtierd_gateway_healthy_workers{instance="b:9476",unit="kvtier-gateway-main"}', values: '1x44' }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvtierdGatewayNoWorkers, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: KvtierdGatewayNoWorkers
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
+            exp_annotations:
+              summary: 'the gateway on a:9476 has no healthy worker'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewaynoworkers
+  - name: 'KvtierdGatewayRequestsFail'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_gateway_failed_requests_total{instance="a:9476",unit="kvtier-gateway-main"}', values: '0+2x40' }
+      - { series: 'kvtierd_gateway_requests_total{instance="a:9476",unit="kvtier-gateway-main"}', values: '0+100x40' }
+      - { series: 'kvtierd_gateway_failed_requests_total{instance="b:9476",unit="kvtier-gateway-main"}', values: '0+1x40' }
+      - { series: 'kvtierd_gateway_requests_total{instance="b:9476",unit="kvtier-gateway-main"}', values: '0+200x40' }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvtierdGatewayRequestsFail, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: KvtierdGatewayRequestsFail
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
+            exp_annotations:
+              summary: 'the gateway on a:9476 fails more than 1 % of its requests'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewayrequestsfail
+  - name: 'KvtierdGatewayOverloaded'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_gateway_rejected_requests_total{instance="a:9476",unit="kvtier-gateway-main"}', values: '0+2x40' }
+      - { series: 'kvtierd_gateway_requests_total{instance="a:9476",unit="kvtier-gateway-main"}', values: '0+100x40' }
+      - { series: 'kvtierd_gateway_rejected_requests_total{instance="b:9476",unit="kvtier-gateway-main"}', values: '0+1x40' }
+      - { series: 'kvtierd_gateway_requests_total{instance="b:9476",unit="kvtier-gateway-main"}', values: '0+200x40' }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvtierdGatewayOverloaded, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: KvtierdGatewayOverloaded
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'warning' }
+            exp_annotations:
+              summary: 'the gateway on a:9476 rejects more than 1 % of its requests'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewayoverloaded

@@ -21,6 +21,7 @@ from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
     EngineIdentity,
     EngineSnapshot,
+    GatewaySnapshot,
     HostSnapshot,
     PoolSnapshot,
     PoolWindow,
@@ -95,6 +96,7 @@ class NodeSample:
     host: HostSnapshot | None = None
     peers: tuple[HostSnapshot, ...] = ()
     engines_elsewhere: tuple[EngineIdentity, ...] = ()
+    gateway: GatewaySnapshot | None = None
 
 
 class SnapshotBuilder:
@@ -132,6 +134,7 @@ class SnapshotBuilder:
             host=sample.host,
             peers=sample.peers,
             engines_elsewhere=sample.engines_elsewhere,
+            gateway=sample.gateway,
             tiers=_sum_windows(engines),
             saved_tokens=self._saved_tokens,
             problems=tuple(problems[-MAX_PROBLEMS:]),

@@ -1,8 +1,8 @@
 """Polls a node's sources and produces its snapshots.
 
-The MetaService's metrics, its log, the host's files and npu-smi are polled independently, each with a deadline. A poll
-that is still running is neither awaited again nor started twice. Engine and pool state are collected elsewhere and read
-through ``Sources``.
+The MetaService's metrics, its log, the gateway, the host's files and npu-smi are polled independently, each with a
+deadline. A poll that is still running is neither awaited again nor started twice. Engine and pool state are collected
+elsewhere and read through ``Sources``.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from kvtierd.http_get import TlsFiles
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
+from kvtierd.observe.gateway import GatewayScraper, GatewayTarget
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
@@ -34,6 +35,7 @@ log = structlog.get_logger(__name__)
 META_SECONDS: Final = 2.0
 META_TIMEOUT_SECONDS: Final = 2.0
 HOST_SECONDS: Final = 5.0
+GATEWAY_SECONDS: Final = 5.0
 WAIT_SECONDS: Final = 0.25
 """How long a snapshot waits for the polls that its step started."""
 MAX_LOG_BLOCKS_PER_POLL: Final = 64
@@ -53,6 +55,7 @@ class Sources:
         headroom_bytes, holders, room_bytes: See ``HostSnapshot``.
         peers, engines_elsewhere: See ``Snapshot``.
         meta_tls: Client certificate for an ``https://`` metrics URL.
+        gateway: ``None`` unless this node runs one.
     """
 
     node: Callable[[], str]
@@ -65,6 +68,7 @@ class Sources:
     peers: Callable[[], Sequence[HostSnapshot]] = tuple
     engines_elsewhere: Callable[[], Sequence[EngineIdentity]] = tuple
     meta_tls: Callable[[], TlsFiles | None] = lambda: None
+    gateway: Callable[[], GatewayTarget | None] = lambda: None
 
 
 class Observer:
@@ -96,12 +100,14 @@ class Observer:
         self._clock = clock
         self._builder = SnapshotBuilder()
         self._meta = _MetaScraper()
+        self._gateway = GatewayScraper()
         self._log = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
         self._npus = NpuWatch(self._view)
         self._host: HostSnapshot | None = None
         self._state: tuple[PoolState | None, float | None] = (None, None)
         self._polls = {
             "meta": _Poller(meta_seconds),
+            "gateway metrics": _Poller(GATEWAY_SECONDS),
             "log": _Poller(0.0),
             "host": _Poller(host_seconds),
         }
@@ -117,6 +123,11 @@ class Observer:
             tls = self._read_source("tls", self._sources.meta_tls, None)
             client = MetaClient(url, timeout_seconds=META_TIMEOUT_SECONDS, tls=tls)
             started += self._polls["meta"].start_if_due(now, lambda: self._meta.poll(client, self._clock))
+        gateway = self._read_source("gateway", self._sources.gateway, None)
+        if gateway is not None and gateway.instance is not None:
+            started += self._polls["gateway metrics"].start_if_due(
+                now, lambda: self._gateway.poll(gateway, self._clock)
+            )
         log_file = Path(pool.log_file) if pool is not None and pool.log_file else None
         started += self._polls["log"].start_if_due(now, lambda: self._log.poll(log_file, now))
         started += self._polls["host"].start_if_due(now, lambda: self._poll_host(node))
@@ -131,6 +142,7 @@ class Observer:
         """A snapshot of the latest samples, without I/O. It works between steps and before the first."""
         now = self._clock()
         master, is_master = self._read_source("cluster", self._sources.cluster, ("", False))
+        gateway = self._read_source("gateway", self._sources.gateway, None)
         return self._builder.take(
             NodeSample(
                 now_seconds=now,
@@ -140,6 +152,7 @@ class Observer:
                 engines=tuple(self._read_source("engines", self._sources.engines, ())),
                 pool=self._pool_sample(now),
                 host=self._host_now(),
+                gateway=self._gateway.snapshot(gateway) if gateway is not None else None,
                 peers=tuple(self._read_source("peers", self._sources.peers, ())),
                 engines_elsewhere=tuple(
                     self._read_source("engines elsewhere", self._sources.engines_elsewhere, ())

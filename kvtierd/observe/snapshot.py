@@ -251,6 +251,29 @@ class HostSnapshot:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class GatewaySnapshot:
+    """The gateway on this node.
+
+    Attributes:
+        url: The clients' API as seen from this host.
+        up: It runs, and its last scrape succeeded.
+        problem: Why the scrape fails, or "".
+        requests, failed, rejected, retries: Totals; see ``GatewayObservation``.
+    """
+
+    unit: str
+    url: str = ""
+    up: bool = False
+    problem: str = ""
+    healthy_workers: int | None = None
+    in_flight: int | None = None
+    requests: int | None = None
+    failed: int | None = None
+    rejected: int | None = None
+    retries: int | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a node at one moment.
 
@@ -263,6 +286,7 @@ class Snapshot:
         saved_tokens: Total of prompt tokens served from cache.
         engines_elsewhere: The engines of other nodes.
         problems: The latest implausible values, as ``source: description``.
+        gateway: ``None`` unless this node runs one.
     """
 
     now_seconds: float
@@ -277,6 +301,7 @@ class Snapshot:
     saved_tokens: int | None = None
     engines_elsewhere: tuple[EngineIdentity, ...] = ()
     problems: tuple[str, ...] = ()
+    gateway: GatewaySnapshot | None = None
 
     @property
     def present_tiers(self) -> tuple[Tier, ...]:

@@ -141,7 +141,7 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
         text = await page.run("return document.body.innerText")
         for words in (
             "joinable", "80.0 %", "25.0 %", "kvtier-engine-e1", "degraded", "slow", "event 8", "master of the cluster",
-            "123,456", "50.0 GiB of 64.0 GiB", "1.5", "90 ms", "1.2 s", "npu 1 is not well",
+            "123,456", "50.0 GiB of 64.0 GiB", "1.5", "90 ms", "1.2 s", "npu 1 is not well", "127.0.0.1:8080", "9,876",
         ):  # fmt: skip
             assert words in text, words
         lines = await page.run(

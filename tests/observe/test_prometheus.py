@@ -249,7 +249,7 @@ def test_alerts_and_dashboards_use_metrics_that_there_are():
     assert len(used) > 50
 
 
-@pytest.mark.parametrize("name", ["cluster", "node", "engine"])
+@pytest.mark.parametrize("name", ["cluster", "node", "engine", "gateway"])
 def test_a_dashboard_is_what_grafana_takes(name):
     board = json.loads((DASHBOARDS / f"{name}.json").read_text())
     assert board["uid"] == f"kvtierd-{name}"

@@ -125,6 +125,14 @@ DECLARED: Final[Mapping[str, MetricSpec]] = {
     "kvtierd_pool_flagged_values_total": _counter(
         "Values in the MetaService's metrics that were dropped as implausible."
     ),
+    # -- the gateway; on the nodes that run one
+    "kvtierd_gateway_up": _gauge("1 while the gateway runs and its metrics can be read.", "unit"),
+    "kvtierd_gateway_healthy_workers": _gauge("Engines that the gateway considers healthy.", "unit"),
+    "kvtierd_gateway_running_requests": _gauge("Requests in flight through the gateway.", "unit"),
+    "kvtierd_gateway_requests_total": _counter("Client requests that the gateway answered.", "unit"),
+    "kvtierd_gateway_failed_requests_total": _counter("Requests answered with a 5xx status.", "unit"),
+    "kvtierd_gateway_rejected_requests_total": _counter("Requests answered with status 429.", "unit"),
+    "kvtierd_gateway_retries_total": _counter("Attempts that the gateway repeated.", "unit"),
     # -- the host
     "kvtierd_host_memory_available_bytes": _gauge("MemAvailable of the host."),
     "kvtierd_host_memory_capacity_bytes": _gauge("MemTotal of the host."),

@@ -18,6 +18,7 @@ from kvtierd.observe.export.declared import DECLARED, WINDOW_NAMES
 from kvtierd.observe.snapshot import (
     ClusterState,
     EngineSnapshot,
+    GatewaySnapshot,
     HostSnapshot,
     PoolSnapshot,
     Snapshot,
@@ -126,6 +127,8 @@ def _samples(state: ExporterState, limit: _CardinalityLimit) -> Iterator[_Series
         yield from _engine(engine, now)
     if snapshot.pool is not None:
         yield from _pool(snapshot.pool, now, limit)
+    if snapshot.gateway is not None:
+        yield from _gateway(snapshot.gateway)
     if snapshot.host is not None:
         yield from _host(snapshot.host, now, limit)
     for peer in limit.first("peers", snapshot.peers):
@@ -216,6 +219,17 @@ def _pool(pool: PoolSnapshot, now: float, limit: _CardinalityLimit) -> Iterator[
         labels = (segment.name, segment.medium, segment.node)
         yield _Series("kvtierd_pool_segment_capacity_bytes", segment.total_bytes, labels)
         yield _Series("kvtierd_pool_segment_used_bytes", segment.used_bytes, labels)
+
+
+def _gateway(gateway: GatewaySnapshot) -> Iterator[_Series]:
+    name = (gateway.unit,)
+    yield _Series("kvtierd_gateway_up", float(gateway.up), name)
+    yield _Series("kvtierd_gateway_healthy_workers", gateway.healthy_workers, name)
+    yield _Series("kvtierd_gateway_running_requests", gateway.in_flight, name)
+    yield _Series("kvtierd_gateway_requests_total", gateway.requests, name)
+    yield _Series("kvtierd_gateway_failed_requests_total", gateway.failed, name)
+    yield _Series("kvtierd_gateway_rejected_requests_total", gateway.rejected, name)
+    yield _Series("kvtierd_gateway_retries_total", gateway.retries, name)
 
 
 def _host(host: HostSnapshot, now: float, limit: _CardinalityLimit) -> Iterator[_Series]:

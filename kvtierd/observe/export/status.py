@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import collections
+import dataclasses
 import json
 from typing import Any, Final
 
 from kvtierd.observe.export.declared import WINDOW_NAMES
 from kvtierd.observe.export.families import ExporterState
-from kvtierd.observe.snapshot import TIERS, EngineSnapshot, PoolSnapshot, Snapshot
+from kvtierd.observe.snapshot import TIERS, EngineSnapshot, GatewaySnapshot, PoolSnapshot, Snapshot
 from kvtierd.readable import readable
 
 HISTORY_SECONDS: Final = 3600.0
@@ -73,6 +74,7 @@ def _status(state: ExporterState, history: History) -> dict[str, Any]:
         "tiers": _tiers(snapshot) if snapshot is not None else [],
         "saved_tokens": snapshot.saved_tokens if snapshot is not None else None,
         "pool": _pool(snapshot.pool) if snapshot is not None and snapshot.pool is not None else None,
+        **({"gateway": _gateway(snapshot.gateway)} if snapshot is not None and snapshot.gateway else {}),
         "units": [
             {
                 "id": unit.id,
@@ -128,6 +130,10 @@ def _pool(pool: PoolSnapshot) -> dict[str, Any]:
         "turnovers_per_hour": _rounded(minute.turnovers_per_hour) if minute is not None else None,
         "failed_allocations": minute.failed_allocations if minute is not None else None,
     }
+
+
+def _gateway(gateway: GatewaySnapshot) -> dict[str, Any]:
+    return dataclasses.asdict(gateway) | {"problem": _text(gateway.problem)}
 
 
 def _engine(engine: EngineSnapshot) -> dict[str, Any]:

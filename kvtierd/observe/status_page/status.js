@@ -73,6 +73,19 @@ function row(cells) {
   }
   return tr;
 }
+function card([name, value]) {
+  const div = el("div");
+  div.append(el("span", name, "dim"), el("b", value));
+  return div;
+}
+function showGateway(g) {
+  $("gateway-box").hidden = !g;
+  if (!g) return;
+  $("gateway-url").textContent = g.url;
+  $("gateway-problem").textContent = !g.up ? g.problem || "is not up" : g.healthy_workers === 0 ? "has no healthy worker" : "";
+  fill("gateway", [["Healthy workers", g.healthy_workers], ["In flight", g.in_flight], ["Requests", g.requests],
+    ["Failed (5xx)", g.failed], ["Rejected (429)", g.rejected], ["Retries", g.retries]].map(([k, v]) => card([k, number(v)])));
+}
 const GOOD = {ready: "ok", joinable: "ok", failed: "bad", down: "bad"};
 function show(s) {
   document.title = "kvtierd " + s.node;
@@ -95,7 +108,8 @@ function show(s) {
   if (p && p.hung_seconds > 5) cards.push(["MetaService silent for", seconds(p.hung_seconds)]);
   if (!p) cards.push(["Pool in use", s.cluster.master && s.cluster.role !== "master" ? "see " + s.cluster.master : NONE]);
   cards.push(["Prompt tokens from cache", number(s.saved_tokens)]);
-  fill("pool", cards.map(([k, v]) => { const d = el("div"); d.append(el("span", k, "dim"), el("b", v)); return d; }));
+  fill("pool", cards.map(card));
+  showGateway(s.gateway);
   const charts = s.tiers.map(t => chart(h, t.name, t.name + " hit rate, " + t.where, 1, v => 100 * v + " %"));
   if (p) charts.push(chart(h, "evicted", "Evicted keys per second", axisTop(h.evicted), v => number(v, 1)));
   fill("charts", charts);

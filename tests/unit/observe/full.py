@@ -12,6 +12,7 @@ from kvtierd.observe.snapshot import (
     WINDOWS_SECONDS,
     ClusterState,
     EngineSnapshot,
+    GatewaySnapshot,
     HostSnapshot,
     NpuSnapshot,
     NumaSnapshot,
@@ -83,6 +84,7 @@ def snapshot(**more):
         "engines": (engine(0), engine(1)), "host": host(),
         "peers": (host(node="host-1", at_seconds=NOW - 3, room_bytes=8 * GIB),),
         "tiers": dict.fromkeys(WINDOWS_SECONDS, tiers), "saved_tokens": 123_456,
+        "gateway": GatewaySnapshot("kvtier-gateway-main", "http://127.0.0.1:8080", True, "", 2, 5, 9876, 3, 4, 6),
     }  # fmt: skip
     return Snapshot(**(figures | more))
 
