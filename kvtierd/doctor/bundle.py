@@ -325,7 +325,7 @@ def _known_secrets(context: CheckContext) -> set[str]:
         # Not read_secret: an operator's key is masked whatever its mode and characters.
         for name in filter(None, (gateway.api_key_file, gateway.tls_key_file)):
             lines = (context.view.text(name) or "").splitlines()
-            found |= {line.strip() for line in lines if not line.startswith("-----")}
+            found |= {word for line in lines if not line.startswith("-----") for word in line.split()[-1:]}
     for path in _files(Path(settings.paths.state), DEPTH):
         if any(word in path.name.lower() for word in ("key", "secret", "token")):
             try:

@@ -3,7 +3,7 @@
 if { [ "$1" = remove ] || [ "$1" = 0 ]; } && systemd_runs; then
     for unit in $(systemctl show --property Id --value 'kvtier-gateway-*.service'); do
         pid=$(systemctl show --property MainPID --value "$unit") || continue
-        if grep -qs ' /usr/lib/kvtierd/lib/.*/smg/' "/proc/$pid/maps"; then
+        if grep -aqs '^/usr/lib/kvtierd/bin/python.*/run_smg.py' "/proc/$pid/cmdline"; then
             systemctl stop "$unit" || true
         fi
     done

@@ -37,7 +37,9 @@ def host(dists: tuple[Path, Path]) -> Iterator[Host]:
             made.install("this")
             made.allow_emulation()
             made.stand_in_for_hugepages()
-            (guest.shared / "kvtierd.toml").write_text(f"{SETTINGS}[gateway]\nport = {PORT}\n")
+            (guest.shared / "kvtierd.toml").write_text(
+                f"{SETTINGS}[gateway]\nport = {PORT}\nuser = 'kvtier-engine'\n"
+            )
             made.run("cp", "/mnt/kvtierd.toml", "/etc/kvtierd/kvtierd.toml")
             made.run("systemctl", "enable", "--now", "kvtierd")
             yield made
@@ -52,7 +54,7 @@ def running(host: Host, pids: dict[str, int]) -> set[str]:
 
 def test_no_request_through_the_gateway_fails_during_an_upgrade(host: Host) -> None:
     started = host.pids()
-    assert "/usr/lib/kvtierd/lib/" in host.run("grep", "smg_rs", f"/proc/{started[UNIT]}/maps")
+    assert host.run("cat", f"/proc/{started[UNIT]}/cmdline").startswith("/usr/lib/kvtierd/bin/python")
     argv = host.guest.argv(sys.executable, "-c", CLIENT)
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
         assert client.stdin is not None
@@ -64,7 +66,8 @@ def test_no_request_through_the_gateway_fails_during_an_upgrade(host: Host) -> N
         host.install("next")
         host.until_another_daemon(old, 60)
         assert host.pids() == started
-        time.sleep(5)  # the new daemon's list of workers reaches the gateway
+        host.run("kvtierctl", "restart", "gateway-main")  # runs the new package's SMG
+        time.sleep(5)  # requests for the new SMG
         client.stdin.close()
         results = client.stdout.read().splitlines()
     print(f"{len(results)} requests")
@@ -74,10 +77,26 @@ def test_no_request_through_the_gateway_fails_during_an_upgrade(host: Host) -> N
     assert not [word for word in ("EPERM", "Permission denied", "Traceback") if word in journal], journal
 
 
+def test_doctor_and_the_exporter_see_it(host: Host) -> None:
+    assert "routes to 1 of 1" in host.run("kvtierctl", "doctor", "--only", "gateway", "--all")
+    scrape = (
+        "from urllib.request import urlopen; print(urlopen('http://127.0.0.1:9476/metrics').read().decode())"
+    )
+    deadline = time.monotonic() + 30
+    while f'gateway_healthy_workers{{unit="{UNIT}"}} 1' not in (
+        text := host.run(sys.executable, "-c", scrape)
+    ):
+        assert time.monotonic() < deadline, text
+        time.sleep(1)
+
+
 def test_removing_its_package_stops_only_the_gateway(host: Host) -> None:
     started = host.pids()
     host.run(*APT_GET, "remove", "kvtierd-gateway")
     assert running(host, started) == started.keys() - {UNIT}
+    doctor = host.guest.run("kvtierctl", "doctor", "--only", "gateway.installed", "--json", check=False)
+    assert doctor.returncode == 1
+    assert "apt install ./kvtierd-gateway_" in doctor.stdout
     host.install("next")
     host.run("kvtierctl", "start", "gateway-main")
     assert {unit for unit, pid in host.pids().items() if pid != started[unit]} == {UNIT}

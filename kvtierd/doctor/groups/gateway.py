@@ -7,9 +7,10 @@ from typing import Final
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS
-from kvtierd.doctor.host_files import present
+from kvtierd.doctor.host_files import local_path, present
 from kvtierd.extras import install_hint
 from kvtierd.plan.addresses import is_loopback
+from kvtierd.secret_files import MIN_SECRET_CHARS, read_secret
 from kvtierd.settings import GatewaySettings
 
 GROUP = Group("gateway")
@@ -55,7 +56,7 @@ async def installed(context: CheckContext) -> Outcome:
     fix="create the file with mode 0600, owned by [gateway] user",
 )
 async def files(context: CheckContext) -> Outcome:
-    """The key and certificate files exist, are not empty, and the gateway's user can read them."""
+    """The gateway's user can read its key and certificate files, and the API key is private and long enough."""
     gateway = await _local_gateway(context)
     if gateway is None:
         return absent(NOT_HERE)
@@ -68,11 +69,22 @@ async def files(context: CheckContext) -> Outcome:
             found.append(fail(f"{path} does not exist"))
         elif not context.read(path).strip():
             found.append(fail(f"{path} is empty"))
+        elif path == gateway.api_key_file and (problem := _key_problem(context, path)):
+            hint = f"use a regular file of mode 0600 with at least {MIN_SECRET_CHARS} letters, digits and -._~+/="
+            found.append(fail(f"the gateway rejects {path}: {problem}", hint))
         elif gateway.user and not (result := await context.run("test", "-r", path, user=gateway.user)).ok:
             hint = f"chown {gateway.user} {path}, and let that user enter its directory"
             denied = fail(f"{gateway.user} cannot read {path}", hint)
             found.append(denied if result.code == 1 else unknown(result.describe()))
     return worst(found, ", ".join(paths))
+
+
+def _key_problem(context: CheckContext, path: str) -> str:
+    try:
+        read_secret(str(local_path(context.view, path)))
+    except (OSError, ValueError) as error:
+        return str(error)
+    return ""
 
 
 @GROUP.check(

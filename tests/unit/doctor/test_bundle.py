@@ -91,7 +91,7 @@ def test_no_key_of_the_gateway_is_in_it(host):
         '[gateway]\napi_key_file = "/clients"\ntls_cert_file = "/c.pem"\ntls_key_file = "/k.pem"\n'
     )
     keys = ("short!one", "MIGHAgEAMBMGByqG", "kGenerated0123456789")
-    (host / "root/clients").write_text(f"{keys[0]}\n")
+    (host / "root/clients").write_text(f"clients: {keys[0]}\n")
     (host / "root/k.pem").write_text(f"-----BEGIN PRIVATE KEY-----\n{keys[1]}\n-----END PRIVATE KEY-----\n")
     (host / "state/gateway").mkdir()
     (host / "state/gateway/admin.key").touch(0o600)

@@ -27,9 +27,12 @@ def test_a_certificate_by_its_remaining_days_and_with_wrong_keys(host, days, sev
         assert host.find("gateway.certificate", settings=TLS).severity == "fail"
 
 
-@pytest.mark.parametrize(("text", "code", "severity"), [("k", 0, "ok"), ("k", 1, "fail"), ("\n", 0, "fail")])
-def test_a_key_must_be_readable_by_the_gateways_user(host, text, code, severity):
-    host.put("/etc/key", text)
+@pytest.mark.parametrize(
+    ("text", "code", "severity"),
+    [("k" * 16, 0, "ok"), ("k" * 16, 1, "fail"), ("k", 0, "fail"), ("\n", 0, "fail")],
+)
+def test_a_key_must_be_long_and_readable_by_the_gateways_user(host, text, code, severity):
+    host.put("/etc/key", text).chmod(0o600)
     host.command("test", "-r", "/etc/key", code=code)
     assert host.find("gateway.files", settings=f'{KEY}user = "web"\n').severity == severity
 
