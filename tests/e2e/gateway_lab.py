@@ -6,6 +6,7 @@ import subprocess
 import sys
 from typing import Any
 
+import psutil
 from lab import wait_until
 
 from kvtierd.errors import KvtierError
@@ -45,6 +46,20 @@ def wait_for_workers(node: DemoNode, count: int, seconds: float = 60) -> None:
             return False
 
     wait_until(reached, seconds, f"the gateway routes to {count} engines")
+
+
+def smg_process(node: DemoNode) -> psutil.Process:
+    """The unit's own process is the launcher; SMG is its child."""
+    launcher = next(unit.pid for unit in node.status().units if unit.id == GATEWAY)
+    (child,) = psutil.Process(launcher).children()
+    return child
+
+
+def replace_gateway(node: DemoNode) -> None:
+    """Restarts it and waits until the old SMG has ended, which is when it closes its connections."""
+    old = smg_process(node)
+    kvtierctl(node, "restart", GATEWAY)
+    wait_until(lambda: not old.is_running(), 90, "the old SMG has ended")
 
 
 class GatewayNode(DemoNode):

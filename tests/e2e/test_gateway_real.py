@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from gateway_clients import REFUSED, Load, errors, reference_texts
-from gateway_lab import GATEWAY, GatewayNode, kvtierctl
+from gateway_clients import IDLE_CLOSED, Load, errors, reference_texts
+from gateway_lab import GatewayNode, kvtierctl, replace_gateway
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -19,7 +19,7 @@ def node() -> Iterator[GatewayNode]:
 
 
 def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(node: GatewayNode) -> None:
-    units = (GATEWAY, "kvtier-engine-ref", "kvtier-engine-ref2")
+    units = ("kvtier-engine-ref", "kvtier-engine-ref2")
     before = {node.pid(unit) for unit in units}
     expected = reference_texts(node.engines["ref"])
 
@@ -33,9 +33,9 @@ def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(node: Ga
     assert errors(load.answers) == []
 
     with Load(node.url, expected, clients=2) as load:
-        kvtierctl(node, "restart", GATEWAY)
+        replace_gateway(node)
         node.wait_ready()
         load.wait_for_more(10)
-    assert set(errors(load.answers)) <= {REFUSED}
+    assert errors(load.answers) in ([], [IDLE_CLOSED])  # one client keeps its connection
     assert not load.answers[-1].error
     assert before.isdisjoint(node.pid(unit) for unit in units)

@@ -6,19 +6,21 @@ import itertools
 import shutil
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from cluster_lab import Cluster, ClusterNode, Loopback, wait_until
-from gateway_clients import REFUSED, Answer, Load, errors, reference_texts
-from gateway_lab import edit_settings, kvtierctl, unused_ports, wait_for_workers
+from gateway_clients import IDLE_CLOSED, REFUSED, Answer, Load, errors, reference_texts
+from gateway_lab import edit_settings, kvtierctl, replace_gateway, unused_ports, wait_for_workers
 
 import kvtierd
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 REQUESTS = 10_000
+CLIENTS = 8
 NEW_VERSION = f"{kvtierd.__version__}.post1"
 
 
@@ -68,11 +70,13 @@ class GatewayCluster(Cluster):
         wait_until(ready, 150, self.told)
         wait_for_workers(self["a"], 3)
 
-    def replace_unit(self, node: ClusterNode, unit: str, *verb: str) -> None:
+    def replace_engine(self, node: ClusterNode, *verb: str) -> None:
         """Runs the verb, which must lead to a new process."""
-        before = node.pid(unit)
+        before = node.pid("engine-ref")
         kvtierctl(node, *verb)
-        wait_until(lambda: (u := node.unit(unit)) and u.state == "ready" and u.pid != before, 90, self.told)
+        wait_until(
+            lambda: (u := node.unit("engine-ref")) and u.state == "ready" and u.pid != before, 90, self.told
+        )
 
     def replace_daemon(self, node: ClusterNode, number: signal.Signals) -> None:
         before = node.pid("engine-ref"), node.pid("gateway-main")
@@ -91,19 +95,19 @@ def lab(tmp_path: Path) -> Iterator[GatewayCluster]:
 
 def restart_engines(lab: GatewayCluster) -> None:
     for node in lab.nodes.values():
-        lab.replace_unit(node, "engine-ref", "restart", "ref")
+        lab.replace_engine(node, "restart", "ref")
 
 
 def apply_new_settings(lab: GatewayCluster) -> None:
     for node in lab.nodes.values():
         edit_settings(node, 'l1 = "640KiB"', 'l1 = "1MiB"')
-        lab.replace_unit(node, "engine-ref", "apply", "--yes")
+        lab.replace_engine(node, "apply", "--yes")
 
 
 def drain_engines(lab: GatewayCluster) -> None:
     for node in lab.nodes.values():
         kvtierctl(node, "drain", "ref")
-        lab.replace_unit(node, "engine-ref", "start", "ref")
+        lab.replace_engine(node, "start", "ref")
 
 
 def kill_daemons(lab: GatewayCluster) -> None:
@@ -126,7 +130,7 @@ def upgrade_packages(lab: GatewayCluster) -> None:
 
 
 def restart_gateway(lab: GatewayCluster) -> None:
-    lab.replace_unit(lab["a"], "gateway-main", "restart", "kvtier-gateway-main")
+    replace_gateway(lab["a"])
 
 
 STEPS = {
@@ -134,8 +138,8 @@ STEPS = {
     "3 daemons killed and started": kill_daemons,
     "3 engines changed by apply": apply_new_settings,
     "master moved": move_master,
-    "gateway restarted": restart_gateway,
     "3 packages upgraded": upgrade_packages,
+    "gateway restarted": restart_gateway,
     "3 engines drained and started": drain_engines,
 }
 
@@ -152,14 +156,14 @@ def test_no_request_fails_while_everything_is_replaced(
 ) -> None:
     expected = reference_texts(f"http://{lab.addresses['a']}:{lab['a'].engine_port}")
     times = [time.monotonic()]
-    with Load(lab.url, expected, clients=8, pause_seconds=0.06) as load:
+    with Load(lab.url, expected, clients=CLIENTS, pause_seconds=0.06) as load:
         for step in STEPS.values():
             step(lab)
             lab.settle()
             load.wait_for_more(50)
             times.append(time.monotonic())
         # Requests at rest would prove nothing, so the count is filled up under further restarts.
-        while len(load.answers) - errors(load.answers).count(REFUSED) < REQUESTS:
+        while len(load.answers) < REQUESTS:
             restart_engines(lab)
     times.append(time.monotonic())
 
@@ -169,7 +173,7 @@ def test_no_request_fails_while_everything_is_replaced(
     ):
         if answers := [answer for answer in load.answers if start <= answer.sent_at < end]:
             record_property(f"{name} ({end - start:.0f} s)", summary(answers))
-            failed[name] = set(errors(answers))
+            failed[name] = Counter(errors(answers))
     record_property("all replacements", summary(load.answers))
-    failed["gateway restarted"].discard(REFUSED)
+    failed["gateway restarted"] -= Counter({IDLE_CLOSED: CLIENTS // 2})  # each kept connection is closed once
     assert not any(failed.values()), f"{failed}\n{lab.told()}"

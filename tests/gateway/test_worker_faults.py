@@ -11,10 +11,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from pathlib import Path
 
-import psutil
 import pytest
 from gateway_clients import Answer, ask, errors, session, stream
-from gateway_lab import GATEWAY, GatewayNode, kvtierctl, wait_for_workers
+from gateway_lab import GatewayNode, kvtierctl, smg_process, wait_for_workers
 from lab import install_plugin, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -146,13 +145,11 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
             answers = threads.submit(asyncio.run, crowd())
             try:
                 wait_until(lambda: node.running() == 1000, 30, "all streams are open")
-                resident_bytes = psutil.Process(node.pid(GATEWAY)).memory_info().rss
+                resident_bytes = smg_process(node).memory_info().rss
             finally:
                 node.set_mode("ok")
             failed = errors(answers.result())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    record_property(
-        "1,000 open streams", f"{len(failed)} failed, gateway {resident_bytes >> 20} MiB resident"
-    )
+    record_property("1,000 open streams", f"{len(failed)} failed, SMG {resident_bytes >> 20} MiB resident")
     assert failed == []
