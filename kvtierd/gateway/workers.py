@@ -34,6 +34,11 @@ class EngineEntry:
     listing: Listing = "out"
     reason: str = ""
 
+    @property
+    def key(self) -> tuple[str, str]:
+        """Identifies this run of the engine on its node."""
+        return self.unit, self.instance
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WorkerReport:

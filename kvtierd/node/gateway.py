@@ -63,9 +63,9 @@ class GatewayMembership:
         self._claim: RestartClaim = ""
         self._claimed_seconds = 0.0
         self._recipients: dict[str, _Recipient] = {}
-        self._withdrawn: list[str] = []  # instances, once for each step that holds them out
-        self._drained: set[str] = set()  # of those
-        self._stops: dict[str, asyncio.Task[None]] = {}  # by instance
+        self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that holds them out
+        self._drained: set[tuple[str, str]] = set()  # of those
+        self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._closed = False
 
     @property
@@ -88,7 +88,7 @@ class GatewayMembership:
                 self._changed_seconds[unit] = now
         if not claim:
             self._claimed_seconds = now
-        running = {entry.instance for entry in self._entries.values() if entry.worker is not None}
+        running = {entry.key for entry in self._entries.values() if entry.worker is not None}
         self._stops = {i: task for i, task in self._stops.items() if i in running or not task.done()}
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
@@ -111,7 +111,7 @@ class GatewayMembership:
                 self._planned_worker(plan, view),
                 before.get(view.id),
                 now_unix_seconds=time.time(),
-                draining=view.instance in self._withdrawn,
+                draining=(view.id, view.instance) in self._withdrawn,
                 hung=bool(self.hung(view.id)),
             )
             for view in self._node.supervisor.views()
@@ -213,7 +213,7 @@ class GatewayMembership:
 
     def is_listed(self, unit: str) -> bool:
         entry = self._entries.get(unit)
-        return entry is not None and (entry.listing != "out" or entry.instance in self._withdrawn)
+        return entry is not None and (entry.listing != "out" or entry.key in self._withdrawn)
 
     def is_joining(self, unit: str) -> bool:
         entry = self._entries.get(unit)
@@ -238,13 +238,13 @@ class GatewayMembership:
         if not self.is_listed(unit):
             yield
             return
-        instance, withdrawn = self._entries[unit].instance, self._withdrawn
-        withdrawn.append(instance)
+        key, withdrawn = self._entries[unit].key, self._withdrawn
+        withdrawn.append(key)
         try:
             self.round()
             yield
         finally:
-            withdrawn.remove(instance)
+            withdrawn.remove(key)
             self._drained.intersection_update(withdrawn)
             self._node.supervisor.wake()
 
@@ -273,8 +273,8 @@ class GatewayMembership:
         outcome = await drain(
             lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=ended
         )
-        if entry is not None and entry.instance in self._withdrawn:
-            self._drained.add(entry.instance)
+        if entry is not None and entry.key in self._withdrawn:
+            self._drained.add(entry.key)
         return outcome
 
     def why_not_stop(self, unit: str) -> str | None:
@@ -282,11 +282,11 @@ class GatewayMembership:
         if not self._recipients:
             self.round()  # the daemon's first pass may already stop an adopted engine
         entry = self._entries.get(unit)
-        if entry is None or entry.instance in self._drained:
+        if entry is None or entry.key in self._drained:
             return None
-        if entry.instance not in self._stops and self.is_listed(unit):
-            self._stops[entry.instance] = asyncio.create_task(self._drain_to_stop(unit), name=f"drain {unit}")
-        task = self._stops.get(entry.instance)
+        if entry.key not in self._stops and self.is_listed(unit):
+            self._stops[entry.key] = asyncio.create_task(self._drain_to_stop(unit), name=f"drain {unit}")
+        task = self._stops.get(entry.key)
         return None if task is None or task.done() else "it is being drained"
 
     async def _drain_to_stop(self, unit: str) -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 from cluster_lab import Cluster, Loopback
 from gateway_clients import Load, ask, errors, reference_texts
@@ -56,7 +56,8 @@ def test_an_aborted_drain_goes_back_in_and_a_frozen_gateway_blocks_no_stop() -> 
         node.start_daemon()
         node.wait_ready()
         assert node.pid("kvtier-engine-ref") == pid
-        os.kill(node.pid(GATEWAY), signal.SIGSTOP)  # the supervisor kills it later
+        for smg in psutil.Process(node.pid(GATEWAY)).children():
+            smg.suspend()  # the supervisor kills it later
         kvtierctl(node, "stop", "ref")
         assert "gateway.unconfirmed" in [event.kind for event in node.client.events(last=1000)]
 
