@@ -34,6 +34,8 @@ EXIT_CONFIG = 78  # a restart cannot help
 START_SECONDS = 25.0
 ALL_WORKERS_SECONDS = 2.0  # a start waits this long for all listed workers,
 ANY_WORKER_SECONDS = 5.0  # and this long for the first
+KEEP_ALIVE_SECONDS = 600.0  # how long a replaced server takes requests on its open connections
+MAX_OLD_SERVERS = 4  # that do so
 MAX_MESSAGE_BYTES = 65536
 LOOPBACK = "127.0.0.1"
 OK = "ok"
@@ -110,7 +112,10 @@ class Launcher:
             crashed = self._child.poll() is not None
             for each in (*self._listeners, self._control, self._channel):
                 each.close()
-            for child in () if crashed else (self._child, *self._draining):
+            children = (self._child, *self._draining)
+            for child in children:
+                child.terminate()
+            for child in () if crashed else children:
                 child.wait()  # bounded by the unit's stop timeout
 
     def _answer(self, peer: socket.socket) -> None:
@@ -128,6 +133,8 @@ class Launcher:
             return
         self._channel.close()
         self._draining.append(self._child)
+        for child in self._draining[:-MAX_OLD_SERVERS][-1:]:
+            child.terminate()  # its streams still finish
         self._child, self._channel = started
         peer.send(OK.encode())
 
@@ -158,7 +165,7 @@ class Launcher:
 def _read_key(path: str) -> str:
     """Follows the rules of ``kvtierd.secret_files``, which masks the key in the log."""
     try:
-        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             words = file.read(4096).split() if stat.S_ISREG(mode) else []
     except OSError as error:
@@ -168,6 +175,10 @@ def _read_key(path: str) -> str:
     if not words or not re.fullmatch(rb"[\w.~+/=-]{16,}", words[-1]):
         raise StartError(f"{path} must end with a key of at least 16 letters, digits and -._~+/=")
     return words[-1].decode()
+
+
+def _api_key(config: dict[str, Any]) -> str | None:
+    return _read_key(config["api_key_file"]) if config["api_key_file"] else None
 
 
 def _install_hint() -> str:
@@ -217,21 +228,35 @@ def _find_listener(port: int) -> tuple[int, int, bytes] | None:
     for info in Path("/proc/self/fdinfo").iterdir():
         with contextlib.suppress(OSError):  # closed meanwhile
             for fd, events, data in re.findall(r"tfd: *(\d+) events: *(\w+) data: *(\w+)", info.read_text()):
-                if _listens_on(int(fd), port):
+                if _is_on_port(int(fd), port, listening=True):
                     return int(fd), int(info.name), struct.pack(layout, int(events, 16), int(data, 16))
     return None
 
 
-def _listens_on(fd: int, port: int) -> bool:
-    try:
+def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
+    with contextlib.suppress(OSError):  # no socket, or closed meanwhile
         found = socket.socket(fileno=fd)
-    except OSError:
-        return False
-    try:
-        listening = found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-        return bool(listening) and found.getsockname() == (LOOPBACK, port)
-    finally:
-        found.detach()
+        try:
+            listens = bool(found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+            return listens == listening and found.getsockname()[1:2] == (port,)
+        finally:
+            found.detach()
+    return False
+
+
+def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
+    """Keeps serving open connections, unless the key has changed.
+
+    On SIGTERM, SMG closes keep-alive connections without notice, which fails a request that is being sent just then.
+    """
+    deadline = time.monotonic() + KEEP_ALIVE_SECONDS
+    with contextlib.suppress(StartError):
+        while time.monotonic() < deadline and _api_key(_read_config(config_path)) == api_key:
+            if not any(
+                _is_on_port(int(fd.name), port, listening=False) for fd in Path("/proc/self/fd").iterdir()
+            ):
+                return
+            time.sleep(1)
 
 
 def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
@@ -245,9 +270,12 @@ def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
         raise OSError(ctypes.get_errno(), "epoll_ctl failed")
 
 
-def _share_ports(channel: socket.socket, fds: list[int], options: dict[str, Any], admin_key: str) -> None:
+def _share_ports(
+    config_path: str, channel: socket.socket, fds: list[int], options: dict[str, Any], admin_key: str
+) -> None:
     """Runs beside SMG: gives it the shared sockets, and takes them away when it has to drain."""
     try:
+        _, client_port = _addresses(config_path)[0]
         listeners = []
         for port in (options["port"], options["prometheus_port"]):
             while (listener := _find_listener(port)) is None:
@@ -258,8 +286,9 @@ def _share_ports(channel: socket.socket, fds: list[int], options: dict[str, Any]
             _swap(listener, fds[index])
         channel.send(OK.encode())
         channel.recv(1)
-        for listener in listeners:  # SMG would go on accepting for 5 s after SIGTERM
+        for listener in listeners:
             _swap(listener, _listen(LOOPBACK, 0).detach())
+        _wait_for_clients(config_path, client_port, options["api_key"])
     finally:
         os.kill(os.getpid(), signal.SIGTERM)
 
@@ -273,7 +302,7 @@ def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
     config = _read_config(config_path)
     options, admin_key = config["options"], _read_key(config["admin_key_file"])
     options["control_plane_api_keys"] = [("kvtierd", "kvtierd", admin_key, "admin")]
-    options["api_key"] = config["api_key_file"] and _read_key(config["api_key_file"])
+    options["api_key"] = _api_key(config)
     # Bound but not listening: that reserves the ports, and SMG can still bind them.
     with socket.socket() as api, socket.socket() as metrics:
         for name, reserved in (("port", api), ("prometheus_port", metrics)):
@@ -281,7 +310,9 @@ def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
             reserved.bind((LOOPBACK, 0))
             options[name] = reserved.getsockname()[1]
         options["host"] = LOOPBACK
-        threading.Thread(target=_share_ports, args=(channel, fds, options, admin_key), daemon=True).start()
+        threading.Thread(
+            target=_share_ports, args=(config_path, channel, fds, options, admin_key), daemon=True
+        ).start()
         try:
             Router.from_args(RouterArgs(**options)).start()
         except TypeError as error:

@@ -42,9 +42,9 @@ def test_restart_and_apply_refuse_no_connection(node) -> None:
         edit_settings(node, "[gateway]\n", '[gateway]\npolicy = "round_robin"\n')
         kvtierctl(node, "apply", "--yes")
         wait_for_restart(node, before)
-        wait_until(lambda: len(main.children()) == 1, 60, "the old servers have ended")
         load.wait_for_more(20)
     assert not errors(load.answers)
+    wait_until(lambda: len(main.children()) == 1, 60, "the old servers have ended")
     assert not first.is_running()
     assert not unit(node).stale
 

@@ -140,21 +140,22 @@ def gateway(tmp_path):
         yield Gateway(tmp_path, stack)
 
 
-def test_restarts_cut_no_stream_and_refuse_no_connection(gateway, record_property) -> None:
+def test_restarts_cut_no_stream_and_fail_no_request(gateway, record_property) -> None:
     gateway.start()
     held, done = gateway.hold(), threading.Event()
 
-    def ask_on() -> int:
-        """Without keep-alive: an old server closes its connections between requests, which can race with the next."""
+    def ask_on(keep_alive: bool) -> int:
         count = 0
-        while not done.is_set():
-            with contextlib.closing(gateway.connect()) as connection:
+        with contextlib.closing(gateway.connect()) as connection:
+            while not done.is_set():
                 assert gateway.post(connection).read().endswith(END)
-            count += 1
+                count += 1
+                if not keep_alive:
+                    connection.close()
         return count
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        counts = [pool.submit(ask_on) for _ in range(3)]
+        counts = [pool.submit(ask_on, keep_alive) for keep_alive in (True, True, False)]
         try:
             for _ in range(3):
                 gateway.restart()
@@ -162,12 +163,21 @@ def test_restarts_cut_no_stream_and_refuse_no_connection(gateway, record_propert
         finally:
             done.set()
         record_property(
-            "new connections during 3 restarts of the gateway, none failed or refused",
+            "requests during 3 restarts of the gateway, none failed or refused",
             sum(c.result() for c in counts),
         )
     gateway.engine.release.set()
     assert held.read().endswith(END)
-    wait_until(lambda: len(gateway.process.children()) == 1, 30, "the first server ends")
+
+
+def test_a_stop_lets_streams_finish(gateway) -> None:
+    gateway.start()
+    held = gateway.hold()
+    gateway.process.terminate()
+    wait_until(lambda: gateway.workers() is None, 30, "the port is closed")
+    gateway.engine.release.set()
+    assert held.read().endswith(END)
+    wait_until(lambda: gateway.process.status() == psutil.STATUS_ZOMBIE, 30, "the launcher ends")
 
 
 @pytest.mark.parametrize("text", ["", '{"version": 1, "work', '{"version": 0, "workers": []}'])
@@ -228,10 +238,13 @@ def test_keys_are_required_hidden_and_changed_by_a_restart(gateway) -> None:
         gateway.restart()
     assert (gateway.status(), gateway.status(key=key)) == (401, 200)
 
+    kept_open = gateway.stack.enter_context(contextlib.closing(gateway.connect()))
+    gateway.post(kept_open, key=key).read()
     new_key = gateway.new_key("api.key")
     gateway.restart()
     wait_until(lambda: gateway.status(key=key) == 401, 30, "the old key is refused")
     wait_until(lambda: gateway.status(key=new_key) == 200, 30, "the new key works")
+    assert kept_open.sock.recv(1) == b""
     public = str([(p.cmdline(), p.environ()) for p in (gateway.process, gateway.process.children()[-1])])
     public += gateway.log() + (gateway.root / "smg.json").read_text()
     assert not [secret for secret in (key, new_key, gateway.admin_key) if secret in public]

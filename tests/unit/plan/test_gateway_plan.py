@@ -8,7 +8,7 @@ from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.inventory import PortOwner
 from kvtierd.units.in_place import can_restart_in_place
 
-HOST = ".json"
+HOST = "a2-2cards"
 GATEWAY, FIRST, SECOND = "kvtier-gateway-main", "kvtier-engine-e0", "kvtier-engine-e1"
 PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.2"}]
 CLUSTER = {"mode": "static", "master": "a", "peers": PEERS, "insecure": True}
