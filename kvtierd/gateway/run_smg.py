@@ -163,7 +163,7 @@ class Launcher:
 
 
 def _read_key(path: str) -> str:
-    """Follows the rules of ``kvtierd.secret_files``, which masks the key in the log."""
+    """Follows the rules of ``kvtierd.secret_files``."""
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode

@@ -234,7 +234,7 @@ def engine_unit(
         user=engine.user,
         devices=engine.devices,
         files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
-        secret_files=(*(f.path for f in files if f.secret), *filter(None, [engine.api_key_file])),
+        secret_files=tuple(f.path for f in files if f.secret),
         after=after,
         ports=(*((planned.context.port,) if launch.serves_http else ()), *launch.extra_ports.values()),
         namespace=toolchain.namespace,

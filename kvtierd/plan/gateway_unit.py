@@ -71,7 +71,7 @@ def plan_gateway(
         env={**node.toolchain.base_env, **launch.env},
         user=settings.user,
         files=tuple(f.path for f in files),
-        secret_files=(*(f.path for f in files if f.secret), *filter(None, [settings.api_key_file])),
+        # No secret_files: a gateway must not print its keys, and the systemd backend refuses units that may.
         ports=(settings.port, context.metrics_port),
         readiness=Readiness(
             probes=(HttpProbe(url=url + launch.health_path, tls=tls),),

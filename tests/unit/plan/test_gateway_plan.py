@@ -82,6 +82,7 @@ def test_keys():
     keyed = {"api_key_file": "/key"}
     assert codes(planned({"host": "0.0.0.0"}).notes) == ["gateway.open"]
     assert codes(planned({}, keyed).refusals) == ["gateway.engine-key"]
+    assert not any(unit.secret_files for unit in planned(keyed, keyed).units)  # systemd would refuse them
     talk = planned(keyed, keyed).unit(FIRST).talk
     assert talk.generation.bearer_file == talk.flush["L1"][0].bearer_file == "/key"
 
