@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import ssl
 import sys
+import time
+from pathlib import Path
 from typing import Final
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
-from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS
+from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, validity
 from kvtierd.doctor.host_files import local_path, present
 from kvtierd.extras import install_hint
 from kvtierd.plan.addresses import is_loopback
@@ -14,6 +18,7 @@ from kvtierd.secret_files import MIN_SECRET_CHARS, read_secret
 from kvtierd.settings import GatewaySettings
 
 GROUP = Group("gateway")
+X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 NOT_HERE: Final = "no gateway runs on this node"
 
 
@@ -98,25 +103,34 @@ async def certificate(context: CheckContext) -> Outcome:
     gateway = await _local_gateway(context)
     if gateway is None or gateway.tls_cert_file is None or gateway.tls_key_file is None:
         return absent("no gateway with HTTPS runs on this node")
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
     cert_file, key_file = gateway.tls_cert_file, gateway.tls_key_file
+    cert, key = local_path(context.view, cert_file), local_path(context.view, key_file)
     try:
-        cert = x509.load_pem_x509_certificate(context.read(cert_file).encode())
-    except ValueError:
-        return fail(f"{cert_file} is not a PEM certificate")
-    try:
-        key = load_pem_private_key(context.read(key_file).encode(), password=None)
-    except (ValueError, TypeError):
-        return fail(f"{key_file} is not an unencrypted PEM private key")
-    if key.public_key() != cert.public_key():
-        return fail(f"{key_file} is not the key of {cert_file}")
-    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
-    if not start.timestamp() <= context.now_unix <= end.timestamp():
-        return fail(f"{cert_file} is valid only from {start:%F} to {end:%F}")
-    detail = f"{cert_file} expires on {end:%F}"
-    return warn(detail) if end.timestamp() - context.now_unix < EXPIRES_SOON_SECONDS else ok(detail)
+        times = await context.look("gateway.certificate", lambda: _server_validity(cert, key))
+    except ssl.SSLError:
+        return fail(f"{cert_file} and {key_file} are not a server certificate and its unencrypted key (PEM)")
+    except OSError as error:
+        return unknown(f"{cert_file} or {key_file} cannot be read: {error.strerror}")
+    start, end = (time.strftime("%F", time.gmtime(each)) for each in times)
+    if not times[0] <= context.now_unix <= times[1]:
+        return fail(f"{cert_file} is valid only from {start} to {end}")
+    detail = f"{cert_file} expires on {end}"
+    return warn(detail) if times[1] - context.now_unix < EXPIRES_SOON_SECONDS else ok(detail)
+
+
+def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
+    """The validity period, from an in-memory handshake with a client that trusts the certificate itself."""
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server.load_cert_chain(cert, key, password=lambda: b"")
+    client.load_verify_locations(cert)
+    client.check_hostname = False
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    sides = client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)
+    for side in sides * 3:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return validity(sides[0].getpeercert() or {})
 
 
 @GROUP.check(
