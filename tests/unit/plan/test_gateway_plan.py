@@ -8,7 +8,7 @@ from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.inventory import PortOwner
 from kvtierd.units.in_place import can_restart_in_place
 
-HOST = ".json"
+HOST = "a2-2cards"
 GATEWAY, FIRST, SECOND = "kvtier-gateway-main", "kvtier-engine-e0", "kvtier-engine-e1"
 PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.2"}]
 CLUSTER = {"mode": "static", "master": "a", "peers": PEERS, "insecure": True}
@@ -82,6 +82,7 @@ def test_keys():
     keyed = {"api_key_file": "/key"}
     assert codes(planned({"host": "0.0.0.0"}).notes) == ["gateway.open"]
     assert codes(planned({}, keyed).refusals) == ["gateway.engine-key"]
+    assert not any(unit.secret_files for unit in planned(keyed, keyed).units)  # systemd would refuse them
     talk = planned(keyed, keyed).unit(FIRST).talk
     assert talk.generation.bearer_file == talk.flush["L1"][0].bearer_file == "/key"
 
