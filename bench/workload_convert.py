@@ -16,25 +16,16 @@ from pathlib import Path
 from bench.report import Row, print_table
 from kvtierd.workload.dataset.sample import write_sample
 
-RECORDS = 20_000
-ROUNDS = 5
-ARGUMENTS = [
-    "--top-n",
-    "100000",
-    "--min-length",
-    "0",
-    "--max-length",
-    "8192",
-    "--repeat",
-    "2",
-    "--output-format",
-    "qa",
-]
+RECORDS = 830  # ten times these are 200 MB
+ROUNDS = 3
+MAX_LENGTHS = (8192, 2400)  # all records; 30 MB of output
+ARGUMENTS = ["--top-n", "100000", "--min-length", "0", "--repeat", "2", "--output-format", "qa"]
 OURS = [sys.executable, "-m", "kvtierd.cli", "dataset", "convert"]
 
 
 def _run(command: list[str], source: Path, output: Path) -> tuple[float, float]:
     """Seconds of CPU and peak memory in MB."""
+    output.unlink(missing_ok=True)
     measure = (
         "import resource, subprocess, sys\n"
         "subprocess.run(sys.argv[1:], check=True, stdout=subprocess.DEVNULL)\n"
@@ -51,40 +42,31 @@ def _run(command: list[str], source: Path, output: Path) -> tuple[float, float]:
 
 def rows(script: str | None = None) -> list[Row]:
     """Measures; with a script also the ratio."""
+    result = []
     with tempfile.TemporaryDirectory() as directory:
-        source, small = Path(directory) / "in.jsonl", Path(directory) / "small.jsonl"
-        write_sample(source, records=RECORDS, shortest=1024, longest=8000, seed=1)
-        write_sample(small, records=RECORDS // 10, shortest=1024, longest=8000, seed=1)
-        size_mb = source.stat().st_size / 1e6
-        ours, theirs = [], []
-        for _ in range(ROUNDS):
-            ours.append(_run(OURS, source, Path(directory) / "ours"))
-            if script:
-                theirs.append(_run([sys.executable, script], source, Path(directory) / "theirs"))
-        if script and not filecmp.cmp(Path(directory) / "ours", Path(directory) / "theirs", shallow=False):
-            raise SystemExit("the two outputs differ")
-        seconds, peak = statistics.median(s for s, _ in ours), max(p for _, p in ours)
-        tenth = _run(OURS, small, Path(directory) / "ours")[1]
-    result = [
-        Row(
-            f"dataset convert, {size_mb:.0f} MB in, twice out: speed; peak memory",
-            f"{size_mb / seconds:.0f} MB/s; {peak:.0f} MB",
-            "constant",
-            peak < tenth * 1.2,
-        ),
-        Row("the same, a tenth of the input: peak memory", f"{tenth:.0f} MB", "", True),
-    ]
-    if script:
-        other = statistics.median(s for s, _ in theirs)
-        result.append(
-            Row(
-                "the published script on the same file: speed; peak memory",
-                f"{size_mb / other:.0f} MB/s; {max(p for _, p in theirs):.0f} MB",
-                "",
-                True,
+        source, small, output, expected = (Path(directory) / n for n in ("in", "small", "ours", "theirs"))
+        write_sample(small, records=RECORDS, shortest=1024, longest=8000, seed=1)
+        source.write_bytes(small.read_bytes() * 10)
+        tenth = _run(OURS, small, output)[1]
+        for max_length in MAX_LENGTHS:
+            limit, ours, theirs = ["--max-length", str(max_length)], [], []
+            for _ in range(ROUNDS):
+                ours.append(_run([*OURS, *limit], source, output))
+                if script:
+                    theirs.append(_run([sys.executable, script, *limit], source, expected))
+            seconds, peak = statistics.median(s for s, _ in ours), max(p for _, p in ours)
+            name = f"dataset convert, {source.stat().st_size / 1e6:.0f} MB in, {output.stat().st_size / 1e6:.0f} MB out"
+            result.append(
+                Row(name, f"{seconds:.2f} s CPU, {peak:.0f} MB", "constant memory", peak < tenth * 1.2)
             )
-        )
-        result.append(Row("ratio of CPU times", f"{other / seconds:.1f}", ">= 3", other / seconds >= 3))
+            if script:
+                if not filecmp.cmp(output, expected, shallow=False):
+                    raise SystemExit("the two outputs differ")
+                other = statistics.median(s for s, _ in theirs)
+                measured = f"{other:.2f} s CPU: {other / seconds:.1f} x"
+                result.append(Row("  the published script", measured, ">= 3 x", other / seconds >= 3))
+        write_sample(small, records=1, shortest=1024, longest=1024, seed=1)
+        result.append(Row("start-up (one record)", f"{_run(OURS, small, output)[0]:.2f} s CPU", "", True))
     return result
 
 

@@ -1,4 +1,4 @@
-"""``python -m bench.workload_size``: the hit-rate curve of a million requests of 30 blocks, as an operator asks for it."""
+"""``python -m bench.workload_size [qa]``: the hit-rate curve of a million traced requests, or of 500 MB of QA pairs."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ BLOCK_TOKENS = 512
 MAX_SECONDS = 60
 MAX_BYTES = 10**9
 SAMPLE = 0.1
+QA_BYTES = 500 * 10**6
+MAX_QA_CPU_SECONDS = 120
 
 
 def write_trace(path: Path) -> None:
@@ -105,5 +107,27 @@ def rows() -> list[Row]:
     ]
 
 
+def qa_rows() -> list[Row]:
+    """Long and short questions, each asked twice, in blocks of 16 bytes."""
+    result = []
+    for question_bytes in (25_000, 500):
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory) / "qa.jsonl"
+            with path.open("w") as file:
+                for rng in (random.Random(1), random.Random(1)):
+                    for _ in range(QA_BYTES // question_bytes // 2):
+                        file.write(f'{{"question": "{rng.randbytes(question_bytes // 2).hex()}"}}\n')
+            answer, _, cpu_seconds, peak = asked(path, "--block-size", "16", "--bytes-per-token", "1024")
+        result.append(
+            Row(
+                f"size --trace, {QA_BYTES / 1e6:.0f} MB of questions of {question_bytes:,} bytes, blocks of 16",
+                f"{cpu_seconds:.0f} s CPU, {peak / 1e6:.0f} MB, hit rate {answer['max_hit_rate']:.1%}",
+                f"<= {MAX_QA_CPU_SECONDS} s, 1 GB",
+                cpu_seconds <= MAX_QA_CPU_SECONDS and peak <= MAX_BYTES,
+            )
+        )
+    return result
+
+
 if __name__ == "__main__":
-    print_table(rows())
+    print_table(qa_rows() if sys.argv[1:] == ["qa"] else rows())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
@@ -38,7 +39,7 @@ ModelOption = Annotated[
     str, typer.Option("--model", metavar="NAME", help="Model name; may be left out when one is served.")
 ]
 DatasetOption = Annotated[
-    Path, typer.Option("--dataset", metavar="FILE", help="QA, ShareGPT, OpenAI messages or a Mooncake trace.")
+    Path, typer.Option("--dataset", metavar="FILE", help="A dataset, trace or vLLM log of requests.")
 ]
 OutputOption = Annotated[
     Path, typer.Option("--output", metavar="DIR", help="A new directory for the results.")
@@ -57,8 +58,16 @@ KeyFileOption = Annotated[
 ]
 
 
+class _TimeUnit(enum.StrEnum):
+    S = "s"
+    MS = "ms"
+    US = "us"
+    NS = "ns"
+
+
 @bench_app.command()
 def run(
+    context: typer.Context,
     dataset: DatasetOption,
     output: OutputOption,
     url: UrlOption = None,
@@ -113,7 +122,12 @@ def run(
         float | None,
         typer.Option(min=0.1, help="Characters per token in trace prompts; default: one word per token."),
     ] = None,
-    trace_block: Annotated[int, typer.Option(min=1, help="Tokens per hash id of a trace.")] = 512,
+    trace_block: Annotated[
+        int, typer.Option(min=1, help="Tokens per hash id of a trace; detected unless given.")
+    ] = 512,
+    time_unit: Annotated[
+        _TimeUnit | None, typer.Option(help="Unit of the dataset's timestamps; default: detected.")
+    ] = None,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
@@ -133,6 +147,7 @@ def run(
         timeout, deadline,
     )  # fmt: skip
     shown = progress(quiet=as_json)
+    source = context.get_parameter_source("trace_block")
     request = RunRequest(
         dataset=dataset,
         output=output,
@@ -140,7 +155,8 @@ def run(
         salt=salt,
         limit=limit,
         label=label or output.name,
-        trace_block_tokens=trace_block,
+        trace_block_tokens=None if source is None or source.name == "DEFAULT" else trace_block,
+        time_unit=None if time_unit is None else time_unit.value,
         chars_per_token=chars_per_token,
         extra=_fields(extra),
         progress_seconds=0.5 if shown.terminal else 10.0,
@@ -282,7 +298,7 @@ def aisbench_config(
     load = _load(model, concurrency, max_tokens, rate, None, 1, 1.0, 0, api, stop_at_eos, 0, 600.0, None)
     target = _target(url, engine, None, None, settings, socket)
     chosen = secrets.token_hex(4) if salt is None else salt
-    sessions, _ = read_sessions(RunRequest(dataset, output, load, limit=limit), chosen)
+    sessions, _, notes = read_sessions(RunRequest(dataset, output, load, limit=limit), chosen, join=False)
     made = write_config(
         output,
         sessions,
@@ -295,12 +311,13 @@ def aisbench_config(
         api=load.api,
         ignore_eos=not stop_at_eos,
     )
+    notes += made.notes
     if as_json:
         files = [str(f) for f in made.files]
-        print_json({"files": files, "command": made.command, "salt": chosen, "notes": made.notes})
+        print_json({"files": files, "command": made.command, "salt": chosen, "notes": notes})
         return
     print_text(*(f"written: {f}" for f in made.files))
-    print_text(*(f"note: {n}" for n in made.notes), "start it with:", f"  {made.shown}")
+    print_text(*(f"note: {n}" for n in notes), "start it with:", f"  {made.shown}")
 
 
 @bench_app.command()
@@ -336,14 +353,15 @@ def compare(
     """Compare an engine without a cache, with its prefix cache, and with the pool too; then restore its settings.
 
     Each mode restarts the engine and sends the dataset twice, cold and warm; the warm passes are compared. No speed-up is
-    shown if the warm pass had no hits. JSON: runs and files as for report, directories {mode: [cold, warm]}, ended.
+    shown if the warm pass had no hits. JSON: runs and files as for report, directories {mode: [cold, warm]}, ended,
+    notes.
     """
     import signal
 
     from kvtierd.cli.common import settings_path
     from kvtierd.workload.compare.sequence import Comparison
     from kvtierd.workload.compare.sequence import compare as run_all
-    from kvtierd.workload.load.start import RunRequest, read_api_key
+    from kvtierd.workload.load.start import RunRequest, read_api_key, read_sessions
     from kvtierd.workload.needs import need
     from kvtierd.workload.report.write import write_report
 
@@ -357,6 +375,7 @@ def compare(
     shown = progress(quiet=as_json)
     request = RunRequest(dataset, output, load, limit=limit, progress_seconds=0.5 if shown.terminal else 10.0)
     key = read_api_key(api_key_file)
+    notes = read_sessions(request, "")[2]  # a bad dataset is refused before the first restart
     comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready)
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C: the settings are put back
         signal.signal(number, _interrupt)
@@ -366,9 +385,17 @@ def compare(
     if as_json:
         directories = {mode: [str(d) for d in runs] for mode, runs in done.runs.items()}
         files = [str(f) for f in made.files]
-        print_json({"runs": made.rows, "files": files, "directories": directories, "ended": done.ended})
+        print_json(
+            {
+                "runs": made.rows,
+                "files": files,
+                "directories": directories,
+                "ended": done.ended,
+                "notes": notes,
+            }
+        )
     else:
-        print_text(*made.text.splitlines())
+        print_text(*made.text.splitlines(), *(f"note: {note}" for note in notes))
         print_text(f"report: {output / 'report.html'}")
     if done.ended == "interrupted":
         raise typer.Exit(130)

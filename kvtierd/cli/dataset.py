@@ -61,7 +61,9 @@ def convert(
     input_: Annotated[
         list[Path] | None,
         typer.Option(
-            "--input", metavar="FILE...", help="JSON lines; gzip and zstd too.  [default: multi_news.jsonl]"
+            "--input",
+            metavar="FILE...",
+            help="JSON, JSON lines, CSV or a vLLM log; gzip and zstd too.  [default: multi_news.jsonl]",
         ),
     ] = None,
     output: Annotated[Path, typer.Option(help="The file to write.")] = Path("test_py_multi_news.jsonl"),
@@ -71,7 +73,10 @@ def convert(
     repeat: Annotated[int, typer.Option(min=1, help="How many times each record appears.")] = 2,
     source_fields: Annotated[
         list[str] | None,
-        typer.Option(metavar="FIELD...", help="Fields that make the question, joined.  [default: context]"),
+        typer.Option(
+            metavar="FIELD...",
+            help="Fields that make the question, joined.  [default: context, or the prompt]",
+        ),
     ] = None,
     count_mode: Annotated[
         _CountMode, typer.Option(help="What --top-n counts: chosen records, or lines read.")

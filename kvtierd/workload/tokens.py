@@ -31,8 +31,12 @@ def load_tokenizer(path: Path) -> Encode:
             code="workload.tokenizer",
         ) from None
 
+    tokenizer.no_truncation()  # some files carry the settings of their training
+    tokenizer.no_padding()
+
     def encode(text: str) -> list[int]:
-        ids: list[int] = tokenizer.encode(text, add_special_tokens=False).ids
+        valid = text.encode("utf-8", "replace").decode()  # the library refuses half a surrogate pair
+        ids: list[int] = tokenizer.encode(valid, add_special_tokens=False).ids
         return ids
 
     return encode

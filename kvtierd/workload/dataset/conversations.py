@@ -1,31 +1,27 @@
-"""Parses conversations and request traces from the common dataset formats.
-
-QA pairs (``question``, or ``prompt``), ShareGPT (``conversations`` of ``from``/``value``), OpenAI messages
-(``messages`` of ``role``/``content``, also inside a batch file's ``body``), and Mooncake's trace (``timestamp`` in
-milliseconds, ``input_length``, ``output_length``, ``hash_ids``).
-"""
+"""Parses one record as a conversation or as a request of a trace. No I/O."""
 
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final, Literal
 
-from kvtierd.errors import WorkloadError
-from kvtierd.workload.dataset.records import Progress, Skips, read_records
+from kvtierd.workload.dataset.forms import MESSAGE_LISTS, Form, body_of, first_text, prompt_of
+from kvtierd.workload.dataset.skips import Skips
+from kvtierd.workload.dataset.times import TimeUnit, number, seconds
 
 Role = Literal["system", "user", "assistant"]
-Form = Literal["qa", "sharegpt", "openai", "mooncake"]
+
+MAX_TOKENS: Final = 100_000_000
+"""A larger length is no length of a request."""
 
 _ROLES: Final[dict[str, Role]] = {
-    "human": "user", "user": "user",
+    "human": "user", "user": "user", "prompter": "user",
     "gpt": "assistant", "assistant": "assistant", "chatgpt": "assistant", "bing": "assistant", "bard": "assistant",
-    "model": "assistant",
+    "model": "assistant", "bot": "assistant", "ai": "assistant",
     "system": "system", "developer": "system",
 }  # fmt: skip
-_QUESTION_FIELDS: Final = ("question", "prompt")
+_PAIRS: Final = (("human", "assistant"), ("user", "assistant"), ("input", "output"))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,6 +30,8 @@ class Turn:
 
     role: Role
     text: str
+    delay_seconds: float = 0.0  # after the previous answer
+    output_tokens: int | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,13 +39,15 @@ class Conversation:
     """An optional system turn, then alternating user and assistant turns, user first.
 
     ``timestamp_seconds`` is the arrival time since the start of the trace, ``output_tokens`` the requested output
-    length. Both are optional.
+    length. Both are optional. ``token_ids`` is the prompt as the engine saw it; its text may then be empty.
     """
 
     id: str
     turns: tuple[Turn, ...]
     timestamp_seconds: float | None = None
     output_tokens: int | None = None
+    session: str = ""
+    token_ids: tuple[int, ...] = ()
 
     @property
     def questions(self) -> tuple[str, ...]:
@@ -58,106 +58,86 @@ class Conversation:
 class TraceRequest:
     """One request of a trace without its text: equal ``hash_ids`` are equal blocks of the prompt, in order."""
 
-    timestamp_seconds: float
+    timestamp_seconds: float | None
     input_tokens: int
     output_tokens: int
     hash_ids: tuple[int, ...]
+    session: str = ""
+    delay_seconds: float = 0.0  # after the previous answer of the session
 
 
-def form_of(record: dict[str, Any]) -> Form | None:
-    """Detects a record's format from its keys."""
-    if "hash_ids" in record:
-        return "mooncake"
-    if "messages" in record or (isinstance(record.get("body"), dict) and "messages" in record["body"]):
-        return "openai"
-    if "conversations" in record or "conversation" in record:
-        return "sharegpt"
-    return "qa" if any(field in record for field in _QUESTION_FIELDS) else None
+def parse_conversation(
+    record: dict[str, Any], form: Form, position: int, unit: TimeUnit, skips: Skips, where: str
+) -> Conversation | None:
+    """A record as a conversation, named by its ``position`` if it has no id; ``None`` if it asks nothing."""
+    record = body_of(record)
+    output_tokens = _output_tokens(record)
+    ids = _integers(record.get("prompt_token_ids") or record.get("prompt")) or ()
+    turns: tuple[Turn, ...] = ()
+    if form in {"sharegpt", "openai"} or (not ids and isinstance(record.get("prompt"), list)):
+        turns = _turns(record, skips, where)
+        if form == "openai" and "delay" in record:
+            turns = _as_one_request(turns, _delay(record, skips, where))
+    elif (prompt := prompt_of(record, form)).strip() or ids:
+        turns = (Turn("user", prompt, _delay(record, skips, where), output_tokens),)
+        if answer := first_text(record, "answer"):
+            turns += (Turn("assistant", answer),)
+    if not any(turn.role == "user" for turn in turns):
+        skips.add("no text of a user", where)
+        return None
+    if turns[0].role != "system" and (system := first_text(record, "system", "system_prompt")):
+        turns = (Turn("system", system), *turns)
+    name = str(record.get("id") or record.get("custom_id") or record.get("_id") or position)
+    return Conversation(name, turns, _time(record, unit, skips, where), output_tokens, _session(record), ids)
 
 
-def dataset_form(path: Path) -> Form | None:
-    """The format of the first recognised record, or ``None``.
-
-    Raises:
-        WorkloadError: as ``read_records``.
-    """
-    return next((form for _, record in read_records(path, Skips()) if (form := form_of(record))), None)
-
-
-def read_conversations(
-    path: Path, *, skips: Skips, form: Form | None = None, progress: Progress | None = None
-) -> Iterator[Conversation]:
-    """The conversations of a dataset; a QA pair is one with a single question.
-
-    Raises:
-        WorkloadError: as ``read_records``; ``dataset.empty`` after the last record, when none could be used.
-    """
-    seen: dict[str, int] = {}
-    given = 0
-    for where, record in read_records(path, skips, progress=progress):
-        kind = form or form_of(record)
-        if kind is None or kind == "mooncake":
-            skips.add("no question, conversations or messages", where)
-            continue
-        turns = _turns(record, kind, skips, where)
-        if not any(turn.role == "user" for turn in turns):
-            skips.add("no text of a user", where)
-            continue
-        name = str(record.get("id") or record.get("custom_id") or record.get("_id") or f"{given + 1}")
-        seen[name] = seen.get(name, 0) + 1
-        given += 1
-        body = record["body"] if isinstance(record.get("body"), dict) else record
-        yield Conversation(
-            id=name if seen[name] == 1 else f"{name}#{seen[name]}",
-            turns=turns,
-            timestamp_seconds=_milliseconds(record.get("timestamp")),
-            output_tokens=_count(
-                body.get("max_completion_tokens") or body.get("max_tokens") or record.get("output_length")
-            ),
-        )
-    if not given:
-        raise _empty(path, skips)
-
-
-def read_mooncake(path: Path, *, skips: Skips, progress: Progress | None = None) -> Iterator[TraceRequest]:
-    """The requests of a trace in Mooncake's form, in the file's order.
-
-    Raises:
-        WorkloadError: as ``read_records``; ``dataset.empty`` after the last record, when none could be used.
-    """
-    given = 0
-    for where, record in read_records(path, skips, progress=progress):
-        ids, at = record.get("hash_ids"), _milliseconds(record.get("timestamp"))
-        tokens, output = _count(record.get("input_length")), _count(record.get("output_length"))
-        if not isinstance(ids, list) or not set(map(type, ids)) <= {int}:
-            skips.add("hash_ids is not a list of integers", where)
-        elif at is None or tokens is None:
-            skips.add("timestamp or input_length is missing or not a number", where)
-        else:
-            given += 1
-            yield TraceRequest(at, tokens, output or 0, tuple(ids))
-    if not given:
-        raise _empty(path, skips)
-
-
-def _turns(record: dict[str, Any], form: Form, skips: Skips, where: str) -> tuple[Turn, ...]:
-    if form == "qa":
-        question = next((record[field] for field in _QUESTION_FIELDS if record.get(field) is not None), None)
-        answer = record.get("answer")
-        if not isinstance(question, str) or not question.strip():
-            return ()
-        return (
-            Turn("user", question),
-            *([Turn("assistant", answer)] if isinstance(answer, str) and answer.strip() else []),
-        )
-    if form == "openai":
-        messages = record["body"].get("messages") if "messages" not in record else record["messages"]
+def parse_trace_request(
+    record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str
+) -> TraceRequest | None:
+    """A record as a request of a trace; ``None`` if it is none."""
+    ids = () if record.get("hash_ids") is None else _integers(record["hash_ids"])
+    tokens = _count(record.get("input_length"))
+    if ids is None:
+        skips.add("hash_ids is not a list of integers", where)
+    elif tokens is None or not (tokens or "hash_ids" in record):
+        skips.add("input_length is missing or not a number of tokens", where)
     else:
-        messages = record.get("conversations", record.get("conversation"))
-    if not isinstance(messages, list):
-        return ()
+        time, delay = _time(record, unit, skips, where), _delay(record, skips, where)
+        return TraceRequest(time, tokens, _output_tokens(record) or 0, ids, _session(record), delay)
+    return None
+
+
+def _as_one_request(turns: tuple[Turn, ...], delay_seconds: float) -> tuple[Turn, ...]:
+    """The messages of a recorded request: its history is part of the prompt, and is not asked again."""
+    system = tuple(turn for turn in turns[:1] if turn.role == "system")
+    text = "\n\n".join(turn.text for turn in turns[len(system) :])
+    return (*system, Turn("user", text, delay_seconds)) if text else ()
+
+
+def _messages(record: dict[str, Any]) -> Iterator[Any]:
+    """The messages of ShareGPT and its relatives, each with a role."""
+    field = next((name for name in (*MESSAGE_LISTS, "prompt") if isinstance(record.get(name), list)), "")
+    for message in record[field] if field else ():
+        if field == "turns" and isinstance(message, str):  # MT-Bench
+            yield from ({"role": "user", "content": message}, {"role": "assistant"})
+        elif not isinstance(message, dict) or "from" in message or message.get("role"):
+            yield message
+        elif pair := next((pair for pair in _PAIRS if pair[0] in message), None):
+            if message.get("system"):
+                yield {"role": "system", "content": message["system"]}
+            yield {"role": "user", "content": message[pair[0]]}
+            yield {"role": "assistant", "content": message.get(pair[1])}
+        elif field == "turns":  # AIPerf
+            yield from (message | {"role": "user"}, {"role": "assistant"})
+        else:
+            yield message
+
+
+def _turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
     turns: list[Turn] = []
-    for message in messages:
+    if record.get("tools"):
+        skips.add("tool definitions were left out", where)
+    for message in _messages(record):
         turn = _turn(message, skips, where)
         if turn is None:
             continue
@@ -183,13 +163,13 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
     if role is None:
         skips.add(f"a message from {name!r} was left out", where)
         return None
-    text = _text(message.get("value", message.get("content")), skips, where)
+    text = _text(message.get("value", message.get("content", message.get("text"))), skips, where)
     if role == "assistant":
         return Turn(role, text if text.strip() else "")
     if not text.strip():
         skips.add("an empty message was left out", where)
         return None
-    return Turn(role, text)
+    return Turn(role, text, _delay(message, skips, where), _output_tokens(message))
 
 
 def _text(value: Any, skips: Skips, where: str) -> str:
@@ -206,22 +186,34 @@ def _text(value: Any, skips: Skips, where: str) -> str:
     return ""
 
 
-def _milliseconds(value: Any) -> float | None:
-    ok = isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
-    return value / 1000 if ok else None
+def _time(
+    record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str, field: str = "timestamp"
+) -> float | None:
+    if (value := record.get(field)) is None:
+        return None
+    if (time := seconds(value, unit)) is None:
+        skips.add(f"a {field} that is no plain number or ISO 8601 time was ignored", where)
+    return time
+
+
+def _delay(record: dict[str, Any], skips: Skips, where: str) -> float:
+    return max(0.0, _time(record, "ms", skips, where, "delay") or 0.0) if "delay" in record else 0.0
+
+
+def _session(record: dict[str, Any]) -> str:
+    return "" if record.get("session_id") is None else str(record["session_id"])
+
+
+def _output_tokens(record: dict[str, Any]) -> int | None:
+    return _count(
+        record.get("max_completion_tokens") or record.get("max_tokens") or record.get("output_length")
+    )
+
+
+def _integers(value: Any) -> tuple[int, ...] | None:
+    return tuple(value) if isinstance(value, list) and set(map(type, value)) <= {int} else None
 
 
 def _count(value: Any) -> int | None:
-    ok = (
-        isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value) and value >= 0
-    )
-    return int(value) if ok else None
-
-
-def _empty(path: Path, skips: Skips) -> WorkloadError:
-    return WorkloadError(
-        f"{path} has no record that can be used",
-        why="; ".join(skips.lines()) or "it is empty",
-        hint="records are objects with question, prompt, conversations or messages (or hash_ids for a trace)",
-        code="dataset.empty",
-    )
+    count = number(value)
+    return int(count) if count is not None and 0 <= count <= MAX_TOKENS else None

@@ -1,7 +1,7 @@
 """Builds a test set from raw records: selects by length, repeats, and writes QA pairs or conversations.
 
 For clean input the output is byte-identical to that of the commonly used conversion script, with the same options and
-defaults. Selected records are spooled to a file, so memory holds one record plus eight bytes per selected one.
+defaults. Repetitions are read back from the output, so memory holds one record plus 16 bytes per selected one.
 """
 
 from __future__ import annotations
@@ -10,26 +10,33 @@ import array
 import dataclasses
 import math
 import os
-import tempfile
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Literal, TypeVar, cast
+from typing import Any, BinaryIO, Final, Literal, NamedTuple
 
 from kvtierd.errors import WorkloadError
 from kvtierd.files import replacing
-from kvtierd.workload.dataset.records import Skips, read_values
+from kvtierd.workload.dataset.conversations import parse_conversation
+from kvtierd.workload.dataset.forms import form_of
+from kvtierd.workload.dataset.records import read_values
+from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
+from kvtierd.workload.dataset.times import number
 from kvtierd.workload.needs import need
 from kvtierd.workload.tokens import Encode
 
 CountMode = Literal["valid-only", "all-lines"]
 OutputFormat = Literal["qa", "multi-turn", "openai"]
 
-T = TypeVar("T")
 FileProgress = Callable[[Path, int], None]
 """Called with the input file and the bytes read from it so far."""
 
 _SUFFIXES: Final = {"qa": ".jsonl", "multi-turn": ".json", "openai": ".jsonl"}
-_WRITE_BYTES: Final = 4 * 1024 * 1024
+_WRITE_BYTES: Final = 256 * 1024
+_TAIL_BYTES: Final = 512
+# With no brace up to the last one, this is a member of the outermost object.
+_LAST_LENGTH: Final = re.compile(rb'[, ]"length": ?(\d{1,15})(?:,[^{}]*)?\}\s*')
+_COUNT_TOKENS: Final = "--tokenizer MODEL_DIR counts the tokens instead"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,6 +46,7 @@ class ConvertOptions:
     ``top_n`` is how many records are chosen; with ``count_mode`` "all-lines" how many lines are looked at. Lengths are
     the records' own ``length``, or tokens when a tokenizer is given. Every second repetition runs backwards with
     ``alternate_order``. ``rounds`` questions make one conversation, in "multi-turn" (ShareGPT's form) and "openai".
+    Without ``source_fields`` the question is the context of LongBench v1, or the first prompt of any other form.
     """
 
     inputs: tuple[Path, ...] = (Path("multi_news.jsonl"),)
@@ -47,7 +55,7 @@ class ConvertOptions:
     min_length: int = 1024
     max_length: int = 4096
     repeat: int = 2
-    source_fields: tuple[str, ...] = ("context",)
+    source_fields: tuple[str, ...] = ()
     count_mode: CountMode = "valid-only"
     alternate_order: bool = True
     output_format: OutputFormat = "multi-turn"
@@ -68,26 +76,88 @@ class ConversionResult:
     notes: tuple[str, ...]
 
 
-class _Spool:
-    """Spools the selected questions as JSON strings to a temporary file that can be read in both directions."""
+class _Template(NamedTuple):
+    """The text of an output format around its questions; ``#`` stands for the conversation's number."""
 
-    def __init__(self, stream: BinaryIO) -> None:
-        self._stream, self._ends = stream, array.array("Q", [0])
+    before: bytes
+    between_questions: bytes
+    after: bytes
+    file_start: bytes = b""
+    between_conversations: bytes = b""
+    file_end: bytes = b""
+
+
+_HUMAN: Final = b'      {\n        "from": "human",\n        "value": '
+_GPT: Final = b'\n      },\n      {\n        "from": "gpt",\n        "value": " "\n      }'
+_USER: Final = b'{"role": "user", "content": '
+_TEMPLATES: Final = {
+    "qa": _Template(b'{"question": ', b"", b', "answer": ""}\n'),
+    "multi-turn": _Template(
+        b'  {\n    "id": "id#",\n    "conversations": [\n' + _HUMAN,
+        _GPT + b",\n" + _HUMAN,
+        _GPT + b"\n    ]\n  }",
+        file_start=b"[\n",
+        between_conversations=b",\n",
+        file_end=b"\n]",
+    ),
+    "openai": _Template(
+        b'{"id": "id#", "messages": [' + _USER,
+        b'}, {"role": "assistant", "content": " "}, ' + _USER,
+        b"}]}\n",
+    ),
+}
+
+
+class _Output:
+    """Writes questions, given as JSON strings, in conversations of ``rounds``."""
+
+    def __init__(self, stream: BinaryIO, template: _Template, rounds: int) -> None:
+        self._stream, self._template, self._rounds = stream, template, rounds
+        self._offsets, self._sizes = array.array("Q"), array.array("Q")
+        self._parts: list[bytes] = []
+        self._questions = self._size_bytes = self._flushed_bytes = self._complete_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._ends) - 1
+        return len(self._offsets)
 
     def add(self, text: bytes) -> None:
-        self._stream.write(text)
-        self._ends.append(self._ends[-1] + len(text))
+        self._offsets.append(self._write(text))
+        self._sizes.append(len(text))
 
-    def passes(self, repeat: int, *, alternate: bool) -> Iterator[bytes]:
+    def finish(self, repeat: int, *, alternate: bool) -> None:
+        """Writes the further passes, and cuts off a last conversation that is not complete."""
+        self._flush()
+        order = range(len(self))
+        for repetition in range(1, repeat):
+            for i in reversed(order) if alternate and repetition % 2 else order:
+                self._write(os.pread(self._stream.fileno(), self._sizes[i], self._offsets[i]))
+        self._flush()
+        self._stream.seek(self._complete_bytes)
+        self._stream.write(self._template.file_end)
+        self._stream.truncate()
+
+    def _write(self, text: bytes) -> int:
+        """Returns the offset of the text in the file."""
+        template = self._template
+        conversation, turn = divmod(self._questions, self._rounds)
+        before = template.between_questions
+        if not turn:
+            before = template.between_conversations if conversation else template.file_start
+            before += template.before.replace(b"#", b"%d" % (conversation + 1))
+        after = template.after if turn + 1 == self._rounds else b""
+        self._parts += (before, text, after)
+        offset = self._size_bytes + len(before)
+        self._questions, self._size_bytes = self._questions + 1, offset + len(text) + len(after)
+        if after:
+            self._complete_bytes = self._size_bytes
+        if self._size_bytes - self._flushed_bytes >= _WRITE_BYTES:
+            self._flush()
+        return offset
+
+    def _flush(self) -> None:
+        self._stream.write(b"".join(self._parts))
         self._stream.flush()
-        descriptor, ends = self._stream.fileno(), self._ends
-        for number in range(repeat):
-            order = range(len(self))
-            for i in reversed(order) if alternate and number % 2 else order:
-                yield os.pread(descriptor, ends[i + 1] - ends[i], ends[i])
+        self._parts, self._flushed_bytes = [], self._size_bytes
 
 
 class _LengthRange:
@@ -118,20 +188,17 @@ def convert(
                 code="dataset.would-overwrite-input",
             )
     skips, seen, taken = Skips(), _LengthRange(), _LengthRange()
-    options.output.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryFile(dir=options.output.parent, buffering=_WRITE_BYTES) as spool:
-        chosen = _Spool(cast("BinaryIO", spool))
+    rounds = 1 if options.output_format == "qa" else options.rounds
+    with replacing(options.output) as stream:
+        chosen = _Output(stream, _TEMPLATES[options.output_format], rounds)
         for text, length in _selected(options, skips, seen, encode, progress):
             chosen.add(text)
             taken.add(length)
             if options.count_mode == "valid-only" and len(chosen) >= options.top_n:
                 break
         total = len(chosen) * options.repeat
-        rounds = 1 if options.output_format == "qa" else options.rounds
         _check(options, skips, seen, len(chosen), total // rounds)
-        texts = chosen.passes(options.repeat, alternate=options.alternate_order)
-        with replacing(options.output) as stream:
-            _WRITERS[options.output_format](stream, texts, rounds)
+        chosen.finish(options.repeat, alternate=options.alternate_order)
     return ConversionResult(
         selected=len(chosen),
         written=total - total % rounds,
@@ -154,18 +221,37 @@ def _selected(
     """The questions that fit, each as a JSON string, with their lengths; for "all-lines" of the first ``top_n``."""
     dumps = need("orjson", "write datasets").dumps
     lines = 0
+
+    def out_of_range(line: bytes, where: str) -> bool:
+        """Saves parsing a long text when the length near the end of its line already rules it out."""
+        at = line.rfind(b'"length"', -_TAIL_BYTES)
+        found = _LAST_LENGTH.fullmatch(line, at - 1) if at > _TAIL_BYTES else None
+        return found is not None and not _fits(int(found[1]), options, skips, seen, where)
+
+    reject = out_of_range if encode is None else None
     for path in options.inputs:
         on_progress = None if progress is None else lambda size, path=path: progress(path, size)
-        for where, record in read_values(path, skips, progress=on_progress):
+        for where, record in read_values(
+            path, skips, progress=on_progress, columns=options.source_fields, reject=reject
+        ):
             if options.count_mode == "all-lines":
                 lines += 1
                 if lines > options.top_n:
                     return
             if record is None:
                 continue
+            if (
+                "input_length" in record
+                and not options.source_fields
+                and form_of(record) in {"mooncake", "lengths"}
+            ):
+                skips.add(
+                    "a request of a trace has no text", where, hint="bench run and size read a trace as it is"
+                )
+                continue
             length: float | None = None
             if encode is None:
-                length = _own_length(record, skips, where)
+                length = _own_length(record, options, skips, where)
                 if length is None or not _fits(length, options, skips, seen, where):
                     continue
             question = _question(record, options.source_fields, skips, where)
@@ -191,90 +277,57 @@ def _fits(length: float, options: ConvertOptions, skips: Skips, seen: _LengthRan
     return False
 
 
-def _own_length(record: dict[str, Any], skips: Skips, where: str) -> float | None:
+def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, where: str) -> float | None:
     if "length" not in record:
-        skips.add("has no length, taken as 0", where)
+        hint = f"{_COUNT_TOKENS}; --min-length 0 takes all" if options.min_length else ""
+        skips.add("has no length, taken as 0", where, hint=hint)
         return 0
-    length = record["length"]
-    if isinstance(length, bool) or not isinstance(length, int | float) or not math.isfinite(length):
-        skips.add("length is not a number", where)
-        return None
+    if (length := number(record["length"])) is None:
+        skips.add(
+            "length is not a number", where, hint=f"length is {record['length']!r:.40} here: {_COUNT_TOKENS}"
+        )
     return length
 
 
 def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str) -> str | None:
-    parts = []
-    for field in fields:
-        value = record.get(field)
-        if value is None:
-            skips.add(f"has no {field}", where)
-        else:
-            parts.append(value if isinstance(value, str) else str(value))
-    return "".join(parts) if parts else None
-
-
-def _write_qa(stream: BinaryIO, texts: Iterator[bytes], _: int) -> None:
-    stream.writelines(
-        b"".join(b'{"question": %b, "answer": ""}\n' % text for text in batch) for batch in _groups(texts, 64)
-    )
-
-
-def _write_multi_turn(stream: BinaryIO, texts: Iterator[bytes], rounds: int) -> None:
-    turn = (
-        b'      {\n        "from": "human",\n        "value": %b\n      },\n'
-        b'      {\n        "from": "gpt",\n        "value": " "\n      }'
-    )
-    before = b"[\n"
-    for number, group in enumerate(_groups(texts, rounds), 1):
-        if len(group) == rounds:
-            stream.write(before)
-            stream.write(b'  {\n    "id": "id%d",\n    "conversations": [\n' % number)
-            stream.write(b",\n".join(turn % text for text in group))
-            stream.write(b"\n    ]\n  }")
-            before = b",\n"
-    stream.write(b"\n]")
-
-
-def _write_openai(stream: BinaryIO, texts: Iterator[bytes], rounds: int) -> None:
-    question, answer = b'{"role": "user", "content": %b}', b', {"role": "assistant", "content": " "}, '
-    for number, group in enumerate(_groups(texts, rounds), 1):
-        if len(group) == rounds:
-            messages = answer.join(question % text for text in group)
-            stream.write(b'{"id": "id%d", "messages": [%b]}\n' % (number, messages))
-
-
-_WRITERS: Final[dict[str, Callable[[BinaryIO, Iterator[bytes], int], None]]] = {
-    "qa": _write_qa,
-    "multi-turn": _write_multi_turn,
-    "openai": _write_openai,
-}
-
-
-def _groups(items: Iterator[T], size: int) -> Iterator[list[T]]:
-    """Lists of ``size`` items; the last one may be shorter."""
-    group: list[T] = []
-    for item in items:
-        group.append(item)
-        if len(group) == size:
-            yield group
-            group = []
-    if group:
-        yield group
+    if not fields and ("context" not in record or "choice_A" in record) and (form := form_of(record)):
+        conversation = parse_conversation(record, form, 0, "ms", skips, where)
+        parts = list(conversation.questions[:1]) if conversation else []
+        if conversation and (len(conversation.questions) > 1 or conversation.turns[0].role == "system"):
+            skips.add("only the first question of a conversation was taken", where)
+    else:
+        parts = []
+        for field in fields or ("context",):
+            if (value := record.get(field)) is None:
+                skips.add(
+                    f"has no {field}", where, hint=f"--source-fields chooses among {', '.join(record):.200}"
+                )
+            else:
+                parts.append(str(value))
+    question = "".join(parts)
+    if question and not question.isspace():
+        return question
+    if parts:
+        skips.add("the text is empty", where)
+    return None
 
 
 def _check(
     options: ConvertOptions, skips: Skips, seen: _LengthRange, selected: int, conversations: int
 ) -> None:
-    reasons = "; ".join(skips.lines()) or "the input is empty"
+    reasons = "; ".join(skips.lines(hints=False)) or "the input is empty"
     if not selected:
-        lengths = (
-            f" Lengths in the input: {seen.shortest:g} to {seen.longest:g}." if seen.longest >= 0 else ""
-        )
+        lengths = f"; lengths in the input: {seen.shortest:g} to {seen.longest:g}" if seen.longest > 0 else ""
+        if lengths and skips.count("too short") + skips.count("too long") > skips.total / 2:
+            hint = f"--min-length {max(0, math.floor(seen.shortest))} --max-length {math.ceil(seen.longest)} takes all"
+        else:
+            hint = (
+                skips.hint or f"name the fields or columns with the text in --source-fields, or {KNOWN_FORMS}"
+            )
         raise WorkloadError(
-            f"no record has a text in {' or '.join(options.source_fields)} and a length of"
-            f" {options.min_length} to {options.max_length}; nothing was written",
+            f"no record has a text and a length of {options.min_length} to {options.max_length}; nothing was written",
             why=reasons + lengths,
-            hint="change --min-length and --max-length, or --source-fields",
+            hint=hint,
             code="dataset.nothing-selected",
         )
     if not conversations:

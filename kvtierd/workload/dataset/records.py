@@ -1,298 +1,186 @@
-"""Streams the records of a dataset file in constant memory.
-
-Reads JSON lines or one JSON array of objects; gzip and zstd are detected by their magic bytes. Unusable records are
-counted by reason, with their first location.
-"""
+"""Streams the records of a file in constant memory: JSON lines, JSON documents, CSV or a vLLM log, told by content."""
 
 from __future__ import annotations
 
-import codecs
-import gzip
 import io
+import itertools
 import json
-import zlib
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
+from kvtierd.text_files import MAX_TEXT_BYTES, Progress, TextFileError, json_start, read_chunks
+from kvtierd.workload.dataset import csv_records, json_records, vllm_log
+from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.needs import need
 
-MAX_RECORD_BYTES: Final = 64 * 1024 * 1024
-"""A line or record beyond this is skipped and counted: no prompt is that long, and memory stays bounded."""
+__all__ = ["Skips", "read_records", "read_values"]
 
-_CHUNK_BYTES: Final = 1024 * 1024
-_GZIP: Final = b"\x1f\x8b"
-_ZSTD: Final = b"\x28\xb5\x2f\xfd"
-_BOM: Final = codecs.BOM_UTF8
-_LFS: Final = b"version https://git-lfs.github.com/spec/"
+_HEAD_BYTES: Final = 256 * 1024
+_OBJECT_LINE: Final = re.compile(r'(?:^|\r)\{ ?".*\}[ \t]*(?:\r|$)', re.MULTILINE)
 
-_UNREADABLE: Final = object()
-_DAMAGE: Final = (OSError, EOFError, zlib.error)
-
-Progress = Callable[[int], None]
-"""Called with the bytes read so far."""
-
-
-class Skips:
-    """Counts skipped and altered records by reason, with the first location of each."""
-
-    def __init__(self) -> None:
-        self._seen: dict[str, tuple[int, str]] = {}
-
-    def add(self, reason: str, where: str) -> None:
-        """Counts one occurrence; only the first location is kept."""
-        count, first = self._seen.get(reason, (0, where))
-        self._seen[reason] = (count + 1, first)
-
-    @property
-    def total(self) -> int:
-        return sum(count for count, _ in self._seen.values())
-
-    def count(self, reason: str) -> int:
-        return self._seen.get(reason, (0, ""))[0]
-
-    def as_dict(self) -> dict[str, dict[str, Any]]:
-        return {reason: {"count": count, "first": first} for reason, (count, first) in self._seen.items()}
-
-    def lines(self) -> Iterator[str]:
-        """One readable line per reason."""
-        for reason, (count, first) in self._seen.items():
-            yield f"{count:,} x {reason} (first: {first})"
-
-
-def read_lines(
-    path: Path, skips: Skips, *, max_record_bytes: int = MAX_RECORD_BYTES, progress: Progress | None = None
-) -> Iterator[tuple[int, bytes]]:
-    """Number (from 1) and content of each line, without its ending and without a byte order mark.
-
-    Raises:
-        WorkloadError: ``dataset.unreadable``, ``dataset.lfs-pointer``, ``dataset.encoding``, ``dataset.damaged``.
-    """
-    with _opened(path) as raw:
-        stream, reported = _decompressed(raw, path), 0
-        number = 0
-        while True:
-            try:
-                line = stream.readline(max_record_bytes + 1)
-                if not line:
-                    return
-                number += 1
-                if len(line) > max_record_bytes and not line.endswith(b"\n"):
-                    while rest := stream.readline(_CHUNK_BYTES):
-                        if rest.endswith(b"\n"):
-                            break
-                    skips.add(f"a line longer than {max_record_bytes:,} bytes", f"{path.name}:{number}")
-                    continue
-            except _DAMAGE as error:
-                raise _damaged(path, f"after line {number:,}", error) from None
-            if number == 1:
-                line = line.removeprefix(_BOM)
-            line = line.rstrip(b"\r\n")
-            if b"\r" in line:  # an old line ending; JSON cannot have it inside a string
-                yield from ((number, part) for part in line.split(b"\r"))
-            else:
-                yield number, line
-            if progress is not None and (position := raw.tell()) != reported:
-                reported = position
-                progress(position)
+_Chunk = tuple[int, bytes | TextFileError]
+_Value = tuple[str, dict[str, Any] | None]
+Reject = Callable[[bytes, str], bool]
+"""Given a JSON line and its location, whether to leave it out without parsing it."""
 
 
 def read_records(
-    path: Path, skips: Skips, *, max_record_bytes: int = MAX_RECORD_BYTES, progress: Progress | None = None
+    path: Path, skips: Skips, *, max_record_bytes: int = MAX_TEXT_BYTES, progress: Progress | None = None
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each JSON object of the file, with its location (``FILE:LINE``, ``FILE[INDEX]`` in an array).
+    """Each record with its location: ``FILE:LINE``, or ``FILE[INDEX]`` in a JSON document.
 
     Raises:
-        WorkloadError: as ``read_lines``, and ``dataset.array`` for an array that is not JSON.
+        WorkloadError: ``dataset.*``, if the file cannot be read. Single bad lines are counted in ``skips``.
     """
     for where, value in read_values(path, skips, max_record_bytes=max_record_bytes, progress=progress):
-        if isinstance(value, dict):
+        if value is not None:
             yield where, value
 
 
 def read_values(
-    path: Path, skips: Skips, *, max_record_bytes: int = MAX_RECORD_BYTES, progress: Progress | None = None
-) -> Iterator[tuple[str, dict[str, Any] | None]]:
-    """As ``read_records``, with ``None`` for each line that holds something else; that is counted too."""
-    if _is_array(path):
-        values = _array_items(path, max_record_bytes, progress)
-    else:
-        values = _line_items(path, skips, max_record_bytes, progress)
-    for where, value in values:
-        if isinstance(value, dict):
-            yield where, value
+    path: Path,
+    skips: Skips,
+    *,
+    max_record_bytes: int = MAX_TEXT_BYTES,
+    progress: Progress | None = None,
+    columns: Iterable[str] = (),
+    reject: Reject | None = None,
+) -> Iterator[_Value]:
+    """As ``read_records``, with ``None`` for each entry that is no record. ``columns`` also mark a CSV header."""
+    try:
+        head, chunks = _peek(_chunks(path, progress))
+        start = json_start(head)
+        body = head[start:].lstrip()
+        header = csv_records.find_header(head[:start] if body.startswith(("{", "[")) else head, columns)
+        lines = _lines(chunks, path.name, skips, max_record_bytes)
+        if header is not None:
+            rows = _lines(_strict(chunks), path.name, skips, max_record_bytes)
+            yield from csv_records.read(rows, header, path, skips)
+        elif vllm_log.is_log(head):
+            yield from vllm_log.read(lines, path.name, skips)
+        elif _is_document(body):
+            if head[:start].strip():
+                skips.add("text above the JSON document", f"{path.name}:1")
+            texts = (chunk.decode() for _, chunk in _strict(chunks))
+            for index, value in enumerate(json_records.read(texts, start, path, max_record_bytes)):
+                yield _object(value, f"{path.name}[{index}]", skips)
+        elif body.startswith("{") or _OBJECT_LINE.search(body):
+            yield from _json_lines(lines, path.name, skips, reject)
         else:
-            if value is not _UNREADABLE:
-                skips.add("not a JSON object", where)
-            yield where, None
+            yield from vllm_log.read(lines, path.name, skips)
+    except TextFileError as error:
+        raise WorkloadError(
+            error.message,
+            why=error.why,
+            hint=error.hint,
+            code="dataset.encoding" if error.kind == "encoding"
+            else "dataset.lfs-pointer" if error.kind == "lfs-pointer"
+            else "dataset.damaged" if error.kind == "damaged"
+            else "workload.missing-package" if error.kind == "missing-package"
+            else "dataset.unreadable",
+        ) from None  # fmt: skip
 
 
-def _line_items(
-    path: Path, skips: Skips, max_record_bytes: int, progress: Progress | None
-) -> Iterator[tuple[str, Any]]:
+def _chunks(path: Path, progress: Progress | None) -> Iterator[_Chunk]:
+    """The text, with an error in place of each line that is not UTF-8: what follows from it depends on the layout."""
+    errors: list[TextFileError] = []
+    chunks = read_chunks(path, on_bad_line=errors.append, progress=progress, split_long_lines=True)
+    for number, chunk in itertools.chain(chunks, [(0, b"")]):
+        yield from ((error.line or number, error) for error in errors)
+        errors.clear()
+        yield number, chunk
+
+
+def _peek(chunks: Iterator[_Chunk]) -> tuple[str, Iterator[_Chunk]]:
+    """The beginning as text, and all chunks. Raises an encoding error there unless whole records can be read."""
+    first, head = [], bytearray()
+    for number, chunk in itertools.islice(chunks, 1000):
+        first.append((number, chunk))
+        if isinstance(chunk, bytes):
+            head += chunk
+        if len(head) >= _HEAD_BYTES:
+            break
+    text = head[:_HEAD_BYTES].decode(errors="ignore")  # the cut may split a character
+    error = next((chunk for _, chunk in first if isinstance(chunk, TextFileError)), None)
+    if error is not None and not _OBJECT_LINE.search(text) and not vllm_log.is_log(text):
+        raise error
+    return text, itertools.chain(first, chunks)
+
+
+def _is_document(body: str) -> bool:
+    first, _, rest = body.partition("\n")
+    if first.startswith("["):
+        return re.match(r'\[\s*(?:[\[\]{"]|null|$)', body) is not None
+    if not first.startswith("{"):
+        return False
+    if not rest.strip():
+        return json_records.may_wrap_records(first)
+    if first.rstrip().endswith(("{", "[", "},")):
+        return True
+    return not first.rstrip().endswith("}") and not _OBJECT_LINE.search(rest)
+
+
+def _strict(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]:
+    for number, chunk in chunks:
+        if isinstance(chunk, TextFileError):
+            raise chunk
+        yield number, chunk
+
+
+def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) -> Iterator[tuple[int, bytes]]:
+    """Whole lines with their endings. A line that is too long or not UTF-8 is counted and comes without any bytes."""
+    pending, dropped, number = bytearray(), 0, 0
+    for first, chunk in chunks:
+        if isinstance(chunk, TextFileError):
+            if dropped != first:
+                skips.add("not UTF-8", f"{name}:{first}", hint=chunk.hint)
+                pending, dropped = bytearray(), first
+                yield first, b""
+            continue
+        for number, line in enumerate(io.BytesIO(chunk.replace(b"\r", b"\n")), first):
+            if number == dropped:
+                continue
+            ended = line.endswith(b"\n")
+            if len(pending) + len(line) - ended > max_bytes:
+                skips.add(f"a line longer than {max_bytes:,} bytes", f"{name}:{number}")
+                pending, dropped = bytearray(), number
+                yield number, b""
+            elif not ended:
+                pending += line
+            elif pending:
+                yield number, b"".join((pending, line))
+                pending.clear()
+            else:
+                yield number, line
+    if pending:
+        yield number, bytes(pending)
+
+
+def _json_lines(
+    lines: Iterator[tuple[int, bytes]], name: str, skips: Skips, reject: Reject | None
+) -> Iterator[_Value]:
     loads = need("orjson", "read datasets").loads
-    for number, line in read_lines(path, skips, max_record_bytes=max_record_bytes, progress=progress):
-        where = f"{path.name}:{number}"
+    for number, line in lines:
+        where = f"{name}:{number}"
+        if not line or (reject is not None and reject(line, where)):
+            yield where, None
+            continue
         try:
-            yield where, loads(line)
+            yield _object(loads(line), where, skips)
         except ValueError:
             try:
-                text = line.decode().strip()  # also strips non-ASCII whitespace
-                if text:
-                    yield where, json.loads(text)  # knows NaN and lone surrogates too
-            except UnicodeDecodeError:
-                skips.add("not UTF-8", where)
-                yield where, _UNREADABLE
+                if text := line.decode().strip():  # also strips non-ASCII whitespace
+                    yield _object(json.loads(text), where, skips)  # knows NaN and lone surrogates too
             except (ValueError, RecursionError):
                 skips.add("not JSON", where)
-                yield where, _UNREADABLE
+                yield where, None
 
 
-def _array_items(path: Path, max_record_bytes: int, progress: Progress | None) -> Iterator[tuple[str, Any]]:
-    """Streams the elements of a JSON array, holding one in memory at a time."""
-    decoder, decode = json.JSONDecoder(), codecs.getincrementaldecoder("utf-8-sig")("replace")
-    text, at, index, ended = "", 0, 0, False
-    with _opened(path) as raw:
-        stream = _decompressed(raw, path)
-
-        def more(size: int = _CHUNK_BYTES) -> bool:
-            nonlocal text, at, ended
-            try:
-                data = stream.read(size)
-            except _DAMAGE as error:
-                raise _damaged(path, f"after element {index:,}", error) from None
-            ended = not data
-            text, at = text[at:] + decode.decode(data, final=ended), 0
-            if progress is not None:
-                progress(raw.tell())
-            return not ended
-
-        def skip_to_next() -> str:
-            nonlocal at
-            while True:
-                while at < len(text) and text[at] in " \t\r\n,":
-                    at += 1
-                if at < len(text):
-                    return text[at]
-                if not more():
-                    raise _not_an_array(path, index, "the file ends inside the array")
-
-        if skip_to_next() != "[":  # pragma: no cover - the caller has checked
-            raise _not_an_array(path, index, "it does not begin with [")
-        at += 1
-        while skip_to_next() != "]":
-            size = _CHUNK_BYTES
-            while True:
-                try:
-                    value, at = decoder.raw_decode(text, at)
-                except json.JSONDecodeError as error:
-                    # More text can fix only an error at the end of what is here; a string cut off is reported
-                    # at its beginning. Reading twice as much each time keeps the work linear.
-                    if ended or len(text) - at > max_record_bytes:
-                        raise _not_an_array(path, index, error.msg) from None
-                    more(size)
-                    size *= 2
-                else:
-                    break
-            yield f"{path.name}[{index}]", value
-            index += 1
-
-
-def _is_array(path: Path) -> bool:
-    with _opened(path) as raw:
-        try:
-            head = _decompressed(raw, path).read(4096)
-        except _DAMAGE as error:
-            raise _damaged(path, "at its beginning", error) from None
-    return head.removeprefix(_BOM).lstrip().startswith(b"[")
-
-
-def _opened(path: Path) -> BinaryIO:
-    try:
-        return path.open("rb", buffering=_CHUNK_BYTES)
-    except OSError as error:
-        raise WorkloadError(
-            f"cannot read {path}: {error.strerror}",
-            hint="ls -l shows what is there"
-            if path.parent.is_dir()
-            else f"there is no directory {path.parent}",
-            code="dataset.unreadable",
-        ) from None
-
-
-def _decompressed(raw: BinaryIO, path: Path) -> BinaryIO | io.BufferedReader:
-    """A decompressing reader for gzip or zstd, otherwise the file itself."""
-    head = raw.read(4096)
-    raw.seek(0)
-    if head.startswith(_LFS):
-        raise WorkloadError(
-            f"{path} is a Git LFS pointer, not the dataset",
-            why="the repository was cloned without its large files",
-            hint="git lfs pull, in that repository",
-            code="dataset.lfs-pointer",
-        )
-    if head.startswith(_GZIP):
-        return io.BufferedReader(gzip.GzipFile(fileobj=raw), _CHUNK_BYTES)
-    if head.startswith(_ZSTD):
-        return io.BufferedReader(_ZstdFile(raw), _CHUNK_BYTES)
-    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in head:
-        raise WorkloadError(
-            f"{path} is not UTF-8 text",
-            why="it begins with a UTF-16 mark or has zero bytes in its first 4,096",
-            hint="iconv -f UTF-16 -t UTF-8, when it is text; of archives only gzip and zstd are read",
-            code="dataset.encoding",
-        )
-    return raw
-
-
-class _ZstdFile(io.RawIOBase):
-    """The content of one or more zstd frames; unlike the library's own reader it notices a file that is cut off."""
-
-    def __init__(self, raw: BinaryIO) -> None:
-        self._zstandard = need("zstandard", "read zstd files")
-        self._raw, self._frame, self._within = raw, self._next_frame(), False
-        self._ready = memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._ready:
-            packed = self._raw.read(_CHUNK_BYTES // 16)
-            if not packed:
-                if self._within:
-                    raise EOFError("the last zstd frame is not complete")
-                return 0
-            try:
-                self._ready = memoryview(self._frame.decompress(packed))
-            except self._zstandard.ZstdError as error:
-                raise OSError(str(error)) from None
-            self._within = not self._frame.eof
-            if self._frame.eof:
-                self._raw.seek(-len(self._frame.unused_data), io.SEEK_CUR)
-                self._frame = self._next_frame()
-        size = min(len(buffer), len(self._ready))
-        buffer[:size], self._ready = self._ready[:size], self._ready[size:]
-        return size
-
-    def _next_frame(self) -> Any:
-        return self._zstandard.ZstdDecompressor().decompressobj()
-
-
-def _damaged(path: Path, place: str, error: Exception) -> WorkloadError:
-    return WorkloadError(
-        f"{path} is damaged or cut off {place}",
-        why=str(error),
-        hint="compare its size or checksum with the source; gzip -t or zstd -t tests an archive",
-        code="dataset.damaged",
-    )
-
-
-def _not_an_array(path: Path, index: int, why: str) -> WorkloadError:
-    return WorkloadError(
-        f"{path} begins with [ but element {index:,} cannot be read",
-        why=why,
-        hint="the file must be one JSON array of objects, or one object a line",
-        code="dataset.array",
-    )
+def _object(value: Any, where: str, skips: Skips) -> _Value:
+    if isinstance(value, dict):
+        return where, value
+    skips.add("not a JSON object", where)
+    return where, None

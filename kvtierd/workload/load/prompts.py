@@ -23,6 +23,15 @@ MOONCAKE_BLOCK_TOKENS: Final = 512
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class TurnOptions:
+    """How one question is sent. With ``whole_prompt`` it already holds its history."""
+
+    delay_seconds: float = 0.0
+    output_tokens: int | None = None
+    whole_prompt: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Session:
     """Requests that follow each other: each question waits for the answer to the one before.
 
@@ -34,18 +43,60 @@ class Session:
     questions: Callable[[], tuple[str, ...]]
     timestamp_seconds: float | None = None
     output_tokens: int | None = None
+    options: tuple[TurnOptions, ...] = ()  # one for each question, or none
+    group: str = ""  # the dataset's session_id
+
+    def turn_options(self, index: int) -> TurnOptions:
+        return self.options[index] if self.options else TurnOptions()
 
 
 def from_conversation(conversation: Conversation, salt: str) -> Session:
     """The user's turns of a conversation; the answers in the dataset are not sent, those of the server are."""
     system = "\n".join(t.text for t in conversation.turns if t.role == "system")
     questions = conversation.questions
+    if conversation.token_ids and not questions[0]:  # a word for each token keeps lengths and shared prefixes
+        questions = (" ".join(WORDS[token % len(WORDS)] for token in conversation.token_ids),)
+    options = tuple(
+        TurnOptions(t.delay_seconds, t.output_tokens) for t in conversation.turns if t.role == "user"
+    )
     if system:
         system = salt + system
     elif questions:
         questions = (salt + questions[0], *questions[1:])
     return Session(
-        conversation.id, system, lambda: questions, conversation.timestamp_seconds, conversation.output_tokens
+        conversation.id,
+        system,
+        lambda: questions,
+        conversation.timestamp_seconds,
+        conversation.output_tokens,
+        options,
+        conversation.session,
+    )
+
+
+def join_turns(sessions: Iterable[Session]) -> list[Session]:
+    """Appends each single request that has no time of its own to the session with its ``session_id``."""
+    chains: list[list[Session]] = []
+    latest: dict[tuple[str, str], list[Session]] = {}
+    for session in sessions:
+        key = (session.group, session.system)
+        if not session.group or len(session.options) != 1:
+            chains.append([session])
+        elif session.timestamp_seconds is None and key in latest:
+            latest[key].append(session)
+        else:
+            latest[key] = [session]
+            chains.append(latest[key])
+    return [_joined(chain) if len(chain) > 1 else chain[0] for chain in chains]
+
+
+def _joined(turns: list[Session]) -> Session:
+    return dataclasses.replace(
+        turns[0],
+        questions=lambda: tuple(turn.questions()[0] for turn in turns),
+        options=tuple(
+            TurnOptions(t.options[0].delay_seconds, t.output_tokens, whole_prompt=True) for t in turns
+        ),
     )
 
 
@@ -57,14 +108,16 @@ def from_trace(
         yield Session(
             f"trace-{number}",
             "",
-            functools.partial(_trace_questions, request, salt, block_tokens, chars_per_token),
+            functools.partial(_trace_questions, request, number, salt, block_tokens, chars_per_token),
             request.timestamp_seconds,
             request.output_tokens or None,
+            (TurnOptions(request.delay_seconds),),
+            request.session,
         )
 
 
 def _trace_questions(
-    request: TraceRequest, salt: str, block_tokens: int, chars_per_token: float | None
+    request: TraceRequest, number: int, salt: str, block_tokens: int, chars_per_token: float | None
 ) -> tuple[str, ...]:
     left = request.input_tokens
     parts = [salt] if salt else []
@@ -74,7 +127,8 @@ def _trace_questions(
         parts.append(block_text(identity, min(left, block_tokens), block_tokens, chars_per_token))
         left -= block_tokens
     if left > 0:  # the ids cover only part of the prompt: the rest is unique
-        parts.append(filler(f"rest-{request.hash_ids}-{request.timestamp_seconds}", left, chars_per_token))
+        unique = number if request.timestamp_seconds is None else request.timestamp_seconds
+        parts.append(filler(f"rest-{request.hash_ids}-{unique}", left, chars_per_token))
     return ("".join(parts),)
 
 

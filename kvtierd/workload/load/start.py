@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import itertools
@@ -16,8 +17,9 @@ from typing import Any, Final
 import uvloop
 
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.workload.dataset.conversations import dataset_form, read_conversations, read_mooncake
-from kvtierd.workload.dataset.records import Skips
+from kvtierd.workload.dataset.requests import RequestReader
+from kvtierd.workload.dataset.skips import Skips
+from kvtierd.workload.dataset.times import TimeUnit
 from kvtierd.workload.load.client import OpenAiClient
 from kvtierd.workload.load.http_stream import read_origin
 from kvtierd.workload.load.prompts import (
@@ -25,6 +27,7 @@ from kvtierd.workload.load.prompts import (
     Session,
     from_conversation,
     from_trace,
+    join_turns,
     salt_text,
 )
 from kvtierd.workload.load.results import RunFiles
@@ -39,7 +42,8 @@ class RunRequest:
     """The options of one run.
 
     ``salt`` ``None`` picks a random one and "" disables it. ``limit`` is the maximum number of sessions.
-    ``progress_seconds`` is the interval of progress messages.
+    ``progress_seconds`` is the interval of progress messages. ``trace_block_tokens`` and ``time_unit`` are detected
+    if ``None``.
     """
 
     dataset: Path
@@ -48,7 +52,8 @@ class RunRequest:
     salt: str | None = None
     limit: int | None = None
     label: str = ""
-    trace_block_tokens: int = MOONCAKE_BLOCK_TOKENS
+    trace_block_tokens: int | None = None
+    time_unit: TimeUnit | None = None
     chars_per_token: float | None = None
     extra: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     progress_seconds: float = 10.0
@@ -73,39 +78,94 @@ def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ)
     return key
 
 
-def read_sessions(request: RunRequest, salt: str) -> tuple[list[Session], dict[str, Any]]:
-    """The sessions of a dataset, and facts about it for the result.
+def read_sessions(
+    request: RunRequest, salt: str, *, join: bool = True
+) -> tuple[list[Session], dict[str, Any], list[str]]:
+    """The sessions of a dataset, and facts and notes about it for the result.
+
+    Without ``join``, each turn of a trace's session is a session of its own.
 
     Raises:
         WorkloadError: the dataset cannot be read or is empty, or does not fit the way requests arrive.
     """
-    skips = Skips()
-    form = dataset_form(request.dataset)
-    prefix = salt_text(salt)
+    skips, prefix = Skips(), salt_text(salt)
+    notes: list[str] = []
+    reader = RequestReader(request.dataset, skips, time_unit=request.time_unit)
     found: Iterator[Session]
-    if form == "mooncake":
+    if reader.is_trace:
+        block_tokens = _block_tokens(reader, request.trace_block_tokens, notes)
+        requests = reader.trace_requests(block_tokens)
         found = from_trace(
-            read_mooncake(request.dataset, skips=skips),
-            prefix,
-            block_tokens=request.trace_block_tokens,
-            chars_per_token=request.chars_per_token,
+            requests, prefix, block_tokens=block_tokens, chars_per_token=request.chars_per_token
         )
     else:
-        found = (from_conversation(c, prefix) for c in read_conversations(request.dataset, skips=skips))
+        found = _with_unique_ids(from_conversation(c, prefix) for c in reader.conversations())
     sessions = list(itertools.islice(found, request.limit))
-    if request.load.arrival == "trace" and all(s.timestamp_seconds is None for s in sessions):
-        raise WorkloadError(
-            f"{request.dataset} has no times to replay",
-            hint="--arrival trace needs records with a timestamp, such as Mooncake's; or give a --rate",
-            code="load.no-times",
-        )
+    if join and any(session.group for session in sessions):
+        sessions = join_turns(itertools.chain(sessions, found))[: request.limit]
+    if request.load.arrival == "trace":
+        notes += _replay_notes(request, sessions, reader.time_unit)
+    elif _has_delays(sessions):
+        notes.append("the dataset's delays between turns apply only to bench run --arrival trace")
+    notes += [f"left out or changed: {line}" for line in skips.lines()]
     about = {
         "path": str(request.dataset),
-        "form": form,
+        "form": reader.form,
         "sessions": len(sessions),
         "left_out": skips.as_dict(),
     }
-    return sessions, about
+    return sessions, about, notes
+
+
+def _block_tokens(reader: RequestReader, given: int | None, notes: list[str]) -> int:
+    fitting = reader.block_tokens(given or MOONCAKE_BLOCK_TOKENS)
+    used = given or fitting or MOONCAKE_BLOCK_TOKENS
+    if fitting != used:
+        notes.append(
+            f"each hash id was sent as {used} tokens, which does not fit the trace's lengths:"
+            f" set bench run --trace-block {fitting or 'TOKENS'}"
+        )
+    elif given is None and used != MOONCAKE_BLOCK_TOKENS:
+        notes.append(f"the trace's hash ids stand for {used} tokens each")
+    return used
+
+
+def _with_unique_ids(sessions: Iterator[Session]) -> Iterator[Session]:
+    seen: collections.Counter[str] = collections.Counter()
+    for session in sessions:
+        seen[session.id] += 1
+        count = seen[session.id]
+        yield session if count == 1 else dataclasses.replace(session, id=f"{session.id}#{count}")
+
+
+def _has_delays(sessions: list[Session]) -> bool:
+    return any(options.delay_seconds for session in sessions for options in session.options)
+
+
+def _replay_notes(request: RunRequest, sessions: list[Session], unit: TimeUnit | None) -> Iterator[str]:
+    """Says how the times were read. Raises if there are none, or if their unit is ambiguous."""
+    times = [s.timestamp_seconds for s in sessions if s.timestamp_seconds is not None]
+    if not times and not any(options.delay_seconds for s in sessions for options in s.options[1:]):
+        raise WorkloadError(
+            f"{request.dataset} has no times to replay",
+            hint="--arrival trace needs a field timestamp with a number or an ISO 8601 time; or give a --rate instead",
+            code="load.no-times",
+        )
+    span = max(times) - min(times) if times else 0.0
+    if unit is None:
+        raise WorkloadError(
+            f"the timestamps of {request.dataset} may be seconds or milliseconds",
+            why=f"its {len(times):,} requests would arrive within {span * 1000:g} s or within {span:g} s",
+            hint="add --time-unit s or --time-unit ms",
+            code="load.time-unit",
+        )
+    if span and request.time_unit is None:
+        yield f"the dataset's timestamps span {span:g} s; if that is wrong, set --time-unit"
+    on_time = sum(
+        time == latest for time, latest in zip(times, itertools.accumulate(times, max), strict=True)
+    )
+    if untimed := len(sessions) - on_time:
+        yield f"{untimed:,} conversations have a missing or decreasing timestamp and start with the one before"
 
 
 def run_load(
@@ -120,8 +180,14 @@ def run_load(
         KvtierError: nothing could be measured.
     """
     salt = secrets.token_hex(4) if request.salt is None else request.salt
-    sessions, dataset = read_sessions(request, salt)
-    about = {"label": request.label, "engine": target.engine, "salt": salt, "dataset": dataset}
+    sessions, dataset, notes = read_sessions(request, salt)
+    about = {
+        "label": request.label,
+        "engine": target.engine,
+        "salt": salt,
+        "dataset": dataset,
+        "notes": notes,
+    }
     files = RunFiles(request.output)
 
     async def execute() -> dict[str, Any]:

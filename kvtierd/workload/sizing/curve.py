@@ -240,20 +240,12 @@ def _mixed(np: Any, values: Hashes) -> Hashes:
 
 def _prefix_hashes(np: Any, ids: Hashes, lengths: Ints) -> Hashes:
     """For each block a hash over it and all blocks before it in its request."""
-    mixed = _mixed(np, ids + np.uint64(0x9E3779B97F4A7C15))
-    starts = np.cumsum(lengths) - lengths
-    longest_first = np.argsort(-lengths, kind="stable")
-    starts, sorted_lengths = starts[longest_first], lengths[longest_first]
-    state = np.full(len(lengths), 0x243F6A8885A308D3, np.uint64)
-    # How many requests have more than j blocks, for each j.
-    longest = int(sorted_lengths[0]) if len(lengths) else 0
-    active = len(lengths) - np.searchsorted(sorted_lengths[::-1], np.arange(longest), side="right")
-    for j in range(longest):
-        some = int(active[j])
-        where = starts[:some] + j
-        state[:some] = _mixed(np, state[:some] * np.uint64(0xD1342543DE82EF95) + mixed[where])
-        mixed[where] = state[:some]
-    return mixed
+    starts = np.repeat(np.cumsum(lengths) - lengths, lengths)
+    positions = (np.arange(1, len(ids) + 1) - starts).view(np.uint64)
+    # A running sum of hashes of (block, position) needs no loop, however long a prompt is.
+    terms = _mixed(np, _mixed(np, ids) + positions * np.uint64(0x9E3779B97F4A7C15))
+    sums = np.cumsum(terms)
+    return _mixed(np, sums - (sums - terms)[starts])
 
 
 def _depths(

@@ -3,15 +3,9 @@ import json
 import pytest
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.dataset.conversations import (
-    Conversation,
-    TraceRequest,
-    Turn,
-    dataset_form,
-    read_conversations,
-    read_mooncake,
-)
+from kvtierd.workload.dataset.conversations import Conversation, TraceRequest, Turn
 from kvtierd.workload.dataset.records import Skips
+from kvtierd.workload.dataset.requests import RequestReader
 
 
 def write(tmp_path, *objects):
@@ -21,7 +15,7 @@ def write(tmp_path, *objects):
 
 
 def read(tmp_path, *objects, skips=None):
-    return list(read_conversations(write(tmp_path, *objects), skips=skips or Skips()))
+    return list(RequestReader(write(tmp_path, *objects), skips or Skips()).conversations())
 
 
 def sharegpt(*pairs, **more):
@@ -82,7 +76,7 @@ def test_what_is_wrong_in_sharegpt_is_counted(tmp_path):
         skips=skips,
     )
     assert got[0].turns == turns(("user", "Q1\n\nQ2"), ("assistant", ""))
-    assert [c.id for c in got] == ["1", "twice", "twice#2"]
+    assert [c.id for c in got] == ["1", "twice", "twice"]
     assert {reason: entry["count"] for reason, entry in skips.as_dict().items()} == {
         "an answer before the first question was left out": 2,
         "two messages of one side were joined": 1,
@@ -116,8 +110,8 @@ def test_openai_messages_and_batch_files(tmp_path):
 def test_mooncake(tmp_path):
     good = {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47]}
     skips = Skips()
-    path = write(tmp_path, good, {**good, "hash_ids": "46"}, {**good, "timestamp": None})
-    assert list(read_mooncake(path, skips=skips)) == [TraceRequest(27.482, 6955, 52, (46, 47))]
+    path = write(tmp_path, good, {**good, "hash_ids": "46"}, {**good, "input_length": None})
+    assert list(RequestReader(path, skips).trace_requests(512)) == [TraceRequest(27.482, 6955, 52, (46, 47))]
     assert skips.total == 2
 
 
@@ -133,7 +127,7 @@ def test_mooncake(tmp_path):
     ],
 )
 def test_the_form_is_told_by_the_first_record_that_has_one(tmp_path, record, form):
-    assert dataset_form(write(tmp_path, {"comment": "none"}, record)) == form
+    assert RequestReader(write(tmp_path, {"comment": "none"}, record), Skips()).form == form
 
 
 def test_nothing_usable_is_an_error_with_the_reasons(tmp_path):
@@ -142,5 +136,5 @@ def test_nothing_usable_is_an_error_with_the_reasons(tmp_path):
     assert caught.value.stable_code == "dataset.empty"
     assert "no question" in caught.value.why
     with pytest.raises(WorkloadError) as caught:
-        list(read_mooncake(write(tmp_path), skips=Skips()))
+        list(RequestReader(write(tmp_path), Skips()).trace_requests(512))
     assert caught.value.why == "it is empty"

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from mentions import Mentions
 
 from kvtierd.errors import StateError, WorkloadError
-from kvtierd.workload.dataset.conversations import read_conversations
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.records import Skips
+from kvtierd.workload.dataset.requests import RequestReader
 
 DATA = Path(__file__).parents[3] / "fixtures" / "dataset"
 
@@ -32,7 +32,7 @@ def questions(path):
     return [json.loads(line)["question"] for line in path.read_bytes().split(b"\n") if line]
 
 
-@given(st.lists(st.text(st.characters(exclude_categories=["Cs"])), min_size=1))
+@given(st.lists(st.text(st.characters(exclude_categories=["Cs"])).filter(str.strip), min_size=1))
 def test_texts_are_written_as_pythons_json_writes_them(tmp_path_factory, texts):
     directory = tmp_path_factory.mktemp("d")
     source = write(directory, *({"context": text, "length": 1} for text in texts))
@@ -50,14 +50,14 @@ def test_every_second_pass_runs_backwards(tmp_path):
 def test_openai_messages_are_read_back_as_conversations(tmp_path):
     source = write(tmp_path, *({"context": f"Q{n}", "length": 1} for n in range(5)))
     result = convert(options(tmp_path, source, output_format="openai", rounds=2))
-    got = list(read_conversations(tmp_path / "out.jsonl", skips=Skips()))
+    got = list(RequestReader(tmp_path / "out.jsonl", Skips()).conversations())
     assert [c.questions for c in got] == [("Q0", "Q1"), ("Q2", "Q3")]
     assert (result.conversations, result.written, result.left_over) == (2, 4, 1)
 
 
 def test_multi_turn_is_read_back_as_conversations(tmp_path):
     convert(ConvertOptions(inputs=(DATA / "first.jsonl",), output=tmp_path / "out.json", rounds=3))
-    got = list(read_conversations(tmp_path / "out.json", skips=Skips()))
+    got = list(RequestReader(tmp_path / "out.json", Skips()).conversations())
     assert got
     assert all(len(c.questions) == 3 for c in got)
 
@@ -80,7 +80,7 @@ def test_what_is_left_out_is_counted_by_reason(tmp_path):
         {"context": "short", "length": 1},
         {"context": "long", "length": 99},
         {"context": "no length"},
-        {"context": "text length", "length": "5"},
+        {"context": "text length", "length": "short"},
         {"context": "true", "length": True},
         {"context": "nan", "length": float("nan")},
         {"context": None, "length": 5},
@@ -175,3 +175,36 @@ def test_progress_names_each_file(tmp_path):
     convert(options(tmp_path, *sources), progress=lambda path, size: told.append((path.name, size)))
     assert told == [(p.name, p.stat().st_size) for p in sources]
     assert Path(sources[0]).exists()
+
+
+def test_an_empty_text_is_left_out_and_counted(tmp_path):
+    source = write(tmp_path, *({"context": text, "length": "1"} for text in ("", "x", " ")))
+    assert convert(options(tmp_path, source)).skips.total == 2
+    assert questions(tmp_path / "out.jsonl") == ["x"]
+
+
+def test_longbench_v2_needs_a_tokenizer_and_keeps_its_question(tmp_path):
+    source = write(tmp_path, {"context": "C", "question": "Q", "choice_A": "a", "length": "short"})
+    with pytest.raises(WorkloadError) as caught:
+        convert(options(tmp_path, source))
+    assert caught.value.hint == Mentions("short", "--tokenizer")
+    convert(options(tmp_path, source), encode=str.split)
+    assert questions(tmp_path / "out.jsonl") == ["C\n\nQ\n\n(A) a"]
+
+
+def test_source_fields_name_the_columns_of_a_csv(tmp_path):
+    convert(options(tmp_path, write(tmp_path, "No;Full Story", "1;once"), source_fields=("Full Story",)))
+    assert questions(tmp_path / "out.jsonl") == ["once"]
+
+
+def test_only_a_record_s_own_length_rules_it_out_before_parsing(tmp_path):
+    text = "x" * 1000
+    source = write(
+        tmp_path,
+        {"context": text, "length": 99, "id": "out"},
+        {"length": 1, "context": text, "meta": {"a": 1, "length": 99}},
+        {"length": 1, "context": text + ', "length": 99}'},
+        {"length": 1, "context": text, 'its "length': 99},
+    )
+    result = convert(options(tmp_path, source))
+    assert (result.selected, result.skips.count("too long")) == (3, 1)

@@ -5,7 +5,7 @@ import pytest
 import zstandard
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.dataset.records import Skips, read_lines, read_records
+from kvtierd.workload.dataset.records import Skips, read_records
 
 
 def records(path, skips=None, **more):
@@ -37,6 +37,11 @@ TEXT = "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in LINES).en
         json.dumps(LINES).encode(),
         b"\xef\xbb\xbf \n" + json.dumps(LINES, indent=2, ensure_ascii=False).encode(),
         gzip.compress(json.dumps(LINES).encode()),
+        TEXT.replace(b"\n", b"\r"),
+        b"\0" * 5000 + TEXT,
+        json.dumps({"version": 1, "data": LINES, "count": 20}).encode(),
+        json.dumps({"authors": [{"name": "x"}], "set": {"data": LINES}}, indent=2).encode(),
+        "\n".join(json.dumps(line, indent=2) for line in LINES).encode(),
     ],
 )
 def test_the_same_records_come_out_of_every_packing(tmp_path, content):
@@ -48,6 +53,29 @@ def test_the_same_records_come_out_of_every_packing(tmp_path, content):
 def test_records_larger_than_a_chunk_and_split_over_chunks(tmp_path):
     big = [{"n": n, "text": "\\x" * (700_000 + n)} for n in range(4)]
     assert records(write(tmp_path, json.dumps(big).encode())) == big
+    assert records(write(tmp_path, "\n".join(map(json.dumps, big)).encode())) == big
+
+
+def test_a_long_line_with_a_bad_byte_is_left_out_whole(tmp_path):
+    content = b'{"a": 1}\n{"b": "' + b"x" * 2_500_000 + b"\xff" + b"x" * 2_500_000 + b'"}\n{"c": 3}'
+    skips = Skips()
+    assert records(write(tmp_path, content), skips) == [{"a": 1}, {"c": 3}]
+    assert skips.as_dict() == {"not UTF-8": {"count": 1, "first": "d.jsonl:2"}}
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+def test_csv_as_a_spreadsheet_saves_it(tmp_path, delimiter):
+    text = '\ufeffMy export\r\n\r\nContext| Length\r\n"a, ""b""\r\nc"|"1,500"\r\n|\r\n007|3\r\nx|1|2\r\n'
+    skips = Skips()
+    got = records(write(tmp_path, text.replace("|", delimiter).encode()), skips)
+    assert got == [{"context": 'a, "b"\nc', "length": 1500}, {"context": "007", "length": 3}]
+    assert list(skips.as_dict().values()) == [{"count": 1, "first": "d.jsonl:8"}]
+
+
+def test_a_greeting_above_a_document_is_counted(tmp_path):
+    skips = Skips()
+    assert records(write(tmp_path, b"[motd] Welcome\n" + json.dumps(LINES).encode()), skips) == LINES
+    assert skips.total == 1
 
 
 def test_what_is_left_out_is_counted_with_its_first_place(tmp_path):
@@ -81,11 +109,14 @@ def test_a_line_of_just_the_limit_is_read(tmp_path):
     [
         (b"version https://git-lfs.github.com/spec/v1\noid sha256:ab\nsize 1\n", "dataset.lfs-pointer"),
         ('{"a": 1}\n'.encode("utf-16"), "dataset.encoding"),
-        (b"\x7fELF\0\0\0", "dataset.encoding"),
+        (b"\x7fELF\2\1\1" + bytes(9) + b"\3\0>\0\1\0\0\0\x10\0\0\0@\0", "dataset.encoding"),
         (gzip.compress(TEXT)[:-20], "dataset.damaged"),
         (zstandard.compress(TEXT)[:-5], "dataset.damaged"),
         (b"\x28\xb5\x2f\xfd" + b"x" * 50, "dataset.damaged"),
         (b'[{"a": 1}, {"b": ', "dataset.array"),
+        ('[\n{"a": 1}\n,{"a": "缓存"}\n]'.encode("gbk"), "dataset.encoding"),
+        ("question\nq\n缓存\n".encode("gbk"), "dataset.encoding"),
+        (b'question\n"open\nnext\n', "dataset.csv"),
         (b'[{"a": 1}', "dataset.array"),
         (b'[{"a": 1}, nonsense]', "dataset.array"),
     ],
@@ -106,6 +137,6 @@ def test_a_missing_file_and_a_directory(tmp_path):
 
 def test_progress_reaches_the_size_of_the_file(tmp_path):
     path, told = write(tmp_path, gzip.compress(TEXT)), []
-    list(read_lines(path, Skips(), progress=told.append))
+    list(read_records(path, Skips(), progress=told.append))
     assert told == sorted(told)
     assert told[-1] == path.stat().st_size

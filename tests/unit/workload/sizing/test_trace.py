@@ -172,7 +172,7 @@ def test_packed_files_are_read(tmp_path: Path) -> None:
         (b"\n\n", "dataset.empty"),
         (b"just text\n", "sizing.form"),
         (b'{"other": 1}\n', "sizing.form"),
-        (b"\x7fELF\x02\x01\x00\x00", "dataset.encoding"),
+        (b"\x7fELF\2\1\1" + bytes(9) + b"\3\0>\0\1\0\0\0\x10\0\0\0@\0", "dataset.encoding"),
         (b'{"question": ""}\n', "dataset.empty"),
         (b"INFO Received request a: prompt: None, params: x\n", "dataset.empty"),
     ],

@@ -1,0 +1,97 @@
+"""Streams the rows of a CSV or TSV file as records."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import csv
+import json
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from kvtierd.errors import WorkloadError
+from kvtierd.text_files import MAX_TEXT_BYTES
+from kvtierd.workload.dataset.forms import MESSAGE_LISTS, form_of
+from kvtierd.workload.dataset.skips import Skips
+
+_MAX_TITLE_LINES: Final = 20
+_COUNTS: Final = frozenset({"length", "input_length", "output_length", "max_tokens", "max_completion_tokens"})
+_LISTS: Final = frozenset({*MESSAGE_LISTS, "hash_ids", "prompt_token_ids"})
+_ALIASES: Final = {
+    "request_tokens": "input_length", "response_tokens": "output_length",  # BurstGPT
+    "contexttokens": "input_length", "generatedtokens": "output_length",  # Azure's traces
+    "input_tokens": "input_length", "output_tokens": "output_length",
+    **{f"choice_{letter.lower()}": f"choice_{letter}" for letter in "ABCD"},
+}  # fmt: skip
+
+
+class CsvHeader(NamedTuple):
+    """The line number of a header, its delimiter, its cells, and the field that each column stands for."""
+
+    line: int
+    delimiter: str
+    cells: list[str]
+    fields: list[str]
+
+
+def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
+    """The first line that names a field of a known form, or one of ``columns``."""
+    wanted = {_field(column): column for column in columns}
+    for number, line in enumerate(re.split(r"[\r\n]", head, maxsplit=_MAX_TITLE_LINES)[:_MAX_TITLE_LINES], 1):
+        delimiter = max(",;\t|", key=line.count)
+        cells = next(csv.reader([line[:65536]], delimiter=delimiter, skipinitialspace=True), [])
+        fields = [wanted.get(field, field) for field in map(_field, cells)]
+        if '":' not in line and (form_of(dict.fromkeys(fields, "")) or set(wanted.values()) & set(fields)):
+            return CsvHeader(number, delimiter, cells, fields)
+    return None
+
+
+def read(
+    lines: Iterator[tuple[int, bytes]], header: CsvHeader, path: Path, skips: Skips
+) -> Iterator[tuple[str, dict[str, Any] | None]]:
+    """Each row below the header, with its location. An empty cell is a missing field.
+
+    Raises:
+        WorkloadError: ``dataset.csv``.
+    """
+    csv.field_size_limit(MAX_TEXT_BYTES)
+    texts = (line.decode() for number, line in lines if number > header.line)
+    rows = csv.reader(texts, delimiter=header.delimiter, strict=True, skipinitialspace=True)
+    number = header.line + 1
+    try:
+        for row in rows:
+            where, number = f"{path.name}:{number}", header.line + rows.line_num + 1
+            if any(row[len(header.fields) :]):
+                hint = f"put texts that contain {header.delimiter!r} in double quotes"
+                skips.add("more cells than the header has", where, hint=hint)
+                yield where, None
+            elif any(map(str.strip, row)) and row != header.cells:
+                cells = zip(header.fields, row, strict=False)
+                yield where, {field: _typed(field, cell) for field, cell in cells if cell}
+    except csv.Error as error:
+        raise WorkloadError(
+            f"{path}:{number} is not valid CSV",
+            why=str(error),
+            hint='a cell that begins with " must end with ", and each " inside it is written twice',
+            code="dataset.csv",
+        ) from None
+
+
+def _field(cell: str) -> str:
+    name = re.sub(r"[\s-]+", "_", cell.strip().lower())
+    return _ALIASES.get(name, name)
+
+
+def _typed(field: str, cell: str) -> Any:
+    """A cell as the value that JSON would have there; text if it cannot be read as that."""
+    if field in _COUNTS:
+        # Counts are whole numbers, so three digits after a separator are thousands.
+        if found := re.fullmatch(r"\s*(\d{1,3}(?:[,.'\s]\d{3}){1,4}|\d{1,15})(?:[.,]0{1,2})?\s*", cell):
+            return int(re.sub(r"\D", "", found[1]))
+    elif field in _LISTS:
+        for parse in (json.loads, ast.literal_eval):  # pandas writes lists as Python does
+            with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                return parse(cell)
+    return cell

@@ -1,0 +1,152 @@
+"""The one reader of requests: from a dataset, trace or log to conversations or trace requests, in the file's order."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from kvtierd.errors import WorkloadError
+from kvtierd.text_files import Progress
+from kvtierd.workload.dataset.conversations import (
+    Conversation,
+    TraceRequest,
+    parse_conversation,
+    parse_trace_request,
+)
+from kvtierd.workload.dataset.forms import Form, form_of
+from kvtierd.workload.dataset.records import read_records
+from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
+from kvtierd.workload.dataset.times import TimeUnit, detect_unit
+
+_PROBED_RECORDS: Final = 200  # tell the block size and the time unit
+_MIN_AGREEMENT: Final = 0.9
+_USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)
+_GENERATED_IDS: Final = -(2**62)  # far from the ids of any trace
+_TRACE_FORMS: Final = ("mooncake", "lengths")
+
+
+class RequestReader:
+    """Reads a file once, through ``trace_requests`` if ``is_trace``, else through ``conversations``.
+
+    Attributes:
+        form: As given, else that of the first known record; ``None`` if there is none.
+        time_unit: As given, else detected; ``None`` if ambiguous, and then only the order of the times holds.
+
+    Raises:
+        WorkloadError: as ``read_records``; ``dataset.empty`` after the last record, if none could be used.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        skips: Skips,
+        *,
+        form: Form | None = None,
+        time_unit: TimeUnit | None = None,
+        progress: Progress | None = None,
+    ) -> None:
+        self._path, self._skips, self._unknown_fields = path, skips, ""
+        records = self._known(read_records(path, skips, progress=progress), form)
+        first = list(itertools.islice(records, 1))
+        if first and (first[0][2] in _TRACE_FORMS or "timestamp" in first[0][1]):
+            first += itertools.islice(records, _PROBED_RECORDS - 1)
+        self._probed = [record for _, record, _ in first]
+        self._records = itertools.chain(first, records)
+        self.form: Form | None = first[0][2] if first else None
+        if self.form == "lengths" and any(kind == "mooncake" for _, _, kind in first):
+            self.form = "mooncake"
+        self.time_unit = time_unit or detect_unit(self._probed)
+        self.is_trace = self.form in _TRACE_FORMS
+
+    def conversations(self) -> Iterator[Conversation]:
+        """The conversations; a QA pair is one with a single question."""
+        given = 0
+        sessions: dict[str, Conversation] = {}  # AIPerf's turns, one a record, may lie anywhere in the file
+        for where, record, form in self._records:
+            found = parse_conversation(record, form, given + 1, self.time_unit or "ms", self._skips, where)
+            if found is None:
+                continue
+            given += 1
+            if form == "aiperf" and (found.session or sessions):
+                key = found.session or where
+                if earlier := sessions.get(key):
+                    found = dataclasses.replace(earlier, turns=earlier.turns + found.turns)
+                sessions[key] = found
+            else:
+                yield found
+        yield from sessions.values()
+        if not given:
+            raise self.empty_error()
+
+    def block_tokens(self, preferred: int) -> int | None:
+        """Tokens per hash id: ``preferred`` if that fits the trace's lengths, else a usual size that does."""
+        parsed = (parse_trace_request(record, "ms", Skips(), "") for record in self._probed)
+        requests = [r for r in parsed if r and r.hash_ids and r.input_tokens]
+        return next((size for size in (preferred, *_USUAL_BLOCK_TOKENS) if _fits(requests, size)), None)
+
+    def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
+        """The requests, each with its whole prompt. Blocks without an id get one that no other block has."""
+        request, new_ids = None, itertools.count(_GENERATED_IDS)
+        latest: dict[str, TraceRequest] = {}
+        for where, record, _ in self._records:
+            if (parsed := parse_trace_request(record, self.time_unit or "ms", self._skips, where)) is None:
+                continue
+            request, earlier = parsed, latest.get(parsed.session)
+            if earlier and _adds_to(earlier, request, block_tokens):
+                self._skips.add("a turn without its session's prefix was appended to the history", where)
+                tokens = earlier.input_tokens + earlier.output_tokens + request.input_tokens
+                shared = earlier.hash_ids[: earlier.input_tokens // block_tokens]
+                request = _filled(request, tokens, shared, new_ids, block_tokens)
+            elif record.get("hash_ids") is None:
+                self._skips.add("a request without hash_ids was given a unique prompt", where)
+                request = _filled(request, request.input_tokens, (), new_ids, block_tokens)
+            if request.session:
+                latest[request.session] = request
+            yield request
+        if request is None:
+            raise self.empty_error()
+
+    def empty_error(self, *, unknown_form: bool = False) -> WorkloadError:
+        """The error for a file without a usable request."""
+        why = "; ".join(self._skips.lines(hints=False)) or "it is empty"
+        return WorkloadError(
+            f"{self._path} has no request that can be used",
+            why=why + (f"; the fields are {self._unknown_fields}" if self._unknown_fields else ""),
+            hint=self._skips.hint or KNOWN_FORMS,
+            code="sizing.form" if unknown_form else "dataset.empty",
+        )
+
+    def _known(
+        self, records: Iterator[tuple[str, dict[str, Any]]], given: Form | None
+    ) -> Iterator[tuple[str, dict[str, Any], Form]]:
+        for where, record in records:
+            if form := given or form_of(record):
+                yield where, record, form
+            else:
+                self._unknown_fields = self._unknown_fields or ", ".join(record)[:200]
+                self._skips.add("no question, conversations or messages", where)
+
+
+def _fits(requests: Sequence[TraceRequest], size: int) -> bool:
+    good = sum(r.input_tokens // size <= len(r.hash_ids) <= -(-r.input_tokens // size) for r in requests)
+    return good >= _MIN_AGREEMENT * len(requests)
+
+
+def _adds_to(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bool:
+    """Whether a turn of a session gives only its new tokens; other traces repeat the history in every turn."""
+    if turn.timestamp_seconds is not None:
+        return False
+    # The id of a partial block changes when the block grows.
+    return not turn.hash_ids or (
+        earlier.input_tokens >= block_tokens and turn.hash_ids[:1] != earlier.hash_ids[:1]
+    )
+
+
+def _filled(
+    request: TraceRequest, tokens: int, ids: tuple[int, ...], new_ids: Iterator[int], block_tokens: int
+) -> TraceRequest:
+    added = itertools.islice(new_ids, -(-tokens // block_tokens) - len(ids))
+    return dataclasses.replace(request, input_tokens=tokens, hash_ids=(*ids, *added))

@@ -1,0 +1,47 @@
+"""Counts what a reader left out or changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+KNOWN_FORMS: Final = (
+    "give JSON, JSON lines or CSV with a header, with a field question, prompt, context, conversations, messages or"
+    " hash_ids; or the log of a vLLM with --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG"
+)
+
+
+class Skips:
+    """Counts skipped and altered records by reason, with the first location of each."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, tuple[int, str]] = {}
+        self._hints: dict[str, str] = {}
+
+    def add(self, reason: str, where: str, *, hint: str = "") -> None:
+        """Counts one occurrence; only the first location and hint are kept."""
+        count, first = self._seen.get(reason, (0, where))
+        self._seen[reason] = (count + 1, first)
+        if hint:
+            self._hints.setdefault(reason, hint)
+
+    @property
+    def hint(self) -> str:
+        """The advice for the most frequent reason that has any."""
+        return self._hints[max(self._hints, key=self.count)] if self._hints else ""
+
+    @property
+    def total(self) -> int:
+        return sum(count for count, _ in self._seen.values())
+
+    def count(self, reason: str) -> int:
+        return self._seen.get(reason, (0, ""))[0]
+
+    def as_dict(self) -> dict[str, dict[str, Any]]:
+        return {reason: {"count": count, "first": first} for reason, (count, first) in self._seen.items()}
+
+    def lines(self, *, hints: bool = True) -> Iterator[str]:
+        """One readable line per reason."""
+        for reason, (count, first) in self._seen.items():
+            hint = f"; {self._hints[reason]}" if hints and reason in self._hints else ""
+            yield f"{count:,} x {reason} (first: {first}){hint}"

@@ -1,0 +1,58 @@
+"""Reads the numbers and timestamps of records, and tells seconds from milliseconds. No I/O."""
+
+from __future__ import annotations
+
+import datetime
+import math
+from collections.abc import Sequence
+from typing import Any, Final, Literal
+
+TimeUnit = Literal["s", "ms", "us", "ns"]
+
+_PER_SECOND: Final[dict[TimeUnit, int]] = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
+_UNIX_SECONDS: Final = (1.4e9, 4e9)  # the years 2014 to 2096
+_MIN_MILLISECOND_GAP: Final = 50  # as seconds, this would be about one request a minute
+
+
+def number(value: Any) -> float | None:
+    """A finite number, also one written as text."""
+    if value is None or isinstance(value, bool):
+        return None
+    try:
+        parsed = float(value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return (value if isinstance(value, int) else parsed) if math.isfinite(parsed) else None
+
+
+def seconds(value: Any, unit: TimeUnit) -> float | None:
+    """A number in ``unit``, an ISO 8601 time, or one without a year as vLLM logs it."""
+    if (parsed := number(value)) is not None:
+        return parsed / _PER_SECOND[unit]
+    if not isinstance(value, str):
+        return None
+    year = "" if value[2:3] != "-" else "2000-" if value.startswith("02-29") else "2001-"
+    try:
+        time = datetime.datetime.fromisoformat(year + value.strip())
+    except ValueError:
+        return None
+    return time.replace(tzinfo=time.tzinfo or datetime.UTC).timestamp()
+
+
+def detect_unit(records: Sequence[dict[str, Any]]) -> TimeUnit | None:
+    """The unit of these records' timestamps; ``None`` if seconds and milliseconds are both plausible."""
+    times = [time for record in records if (time := number(record.get("timestamp"))) is not None]
+    if not times:
+        return "ms"
+    for unit, per_second in _PER_SECOND.items():
+        if _UNIX_SECONDS[0] <= max(times) / per_second <= _UNIX_SECONDS[1]:
+            return unit
+    fields = {field for record in records for field in record}
+    if fields & {"parent_chat_id", "log_type"}:  # Bailian, BurstGPT
+        return "s"
+    if "delay" in fields or (
+        "hash_ids" in fields and not any(time % 1 for time in times)
+    ):  # AIPerf, Mooncake
+        return "ms"
+    span = max(times) - min(times)
+    return "ms" if not span or span / (len(times) - 1) >= _MIN_MILLISECOND_GAP else None

@@ -1,0 +1,92 @@
+"""Streams the requests of a vLLM log as records.
+
+Older versions log a request in one line, "Received request ID: prompt: ..., params: ...". Newer ones log the prompt
+at DEBUG level, "Request ID details: prompt: ...", and then the parameters in "Received request ID: params: ...".
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+from kvtierd.workload.dataset.forms import LOGGED
+from kvtierd.workload.dataset.skips import Skips
+
+HOW_TO_LOG: Final = (
+    "vLLM logs prompts with VLLM_LOGGING_LEVEL=DEBUG in its environment and --enable-log-requests"
+)
+
+_MAX_PENDING: Final = 64  # prompts that wait for their second line, while other processes write theirs
+_MIN_LOG_LINES: Final = 20  # fewer may be a greeting above a dataset
+_REQUEST: Final = re.compile(r"Received request (\S+): |Request (\S+) details: ")
+_PROMPT: Final = re.compile(r"""\bprompt: ('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")[,.]""")
+_TOKEN_IDS: Final = re.compile(r"prompt[_ ]token[_ ]ids: (\[\d[\d, ]*\])")
+_MAX_TOKENS: Final = re.compile(r"\bmax_tokens=(\d{1,9})")
+_TIME: Final = re.compile(r"(?:INFO|DEBUG|WARNING)\S* \S*?(\d\d-\d\d \d\d:\d\d:\d\d(?:\.\d+)?)")
+_MAX_LOG_LEN: Final = re.compile(rb"max_log_len(?:=|': )(\d{1,9})")
+
+
+def is_log(head: str) -> bool:
+    """Whether a file that begins like this is a log. Log lines quoted in a dataset do not count."""
+    starts = [_unwrapped(line)[:400].partition('"')[0] for line in head.split("\n")]
+    return any(map(_REQUEST.search, starts)) or sum(map(bool, map(_TIME.search, starts))) >= _MIN_LOG_LINES
+
+
+def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Each request that was logged with its prompt or token ids, and its location."""
+    pending: dict[str, tuple[str, dict[str, Any]]] = {}
+    max_log_len, other_text, requests = -1, "", False
+    for number, raw in lines:
+        line = _unwrapped(raw.decode()) if b"equest " in raw else ""
+        if (found := _REQUEST.search(line)) is None:
+            if limit := _MAX_LOG_LEN.search(raw):
+                max_log_len = int(limit[1])
+            if not other_text and raw.strip():
+                other_text = f"{name}:{number}"
+            continue
+        where, request_id, requests = f"{name}:{number}", found[1] or found[2], True
+        fields = _fields(line, found)
+        if prompt := fields.get("prompt_token_ids") or fields.get("prompt"):
+            if len(prompt) == max_log_len:
+                skips.add("a prompt was shortened in the log", where, hint="run vLLM without --max-log-len")
+            while request_id in pending or len(pending) >= _MAX_PENDING:
+                yield pending.pop(next(iter(pending)))
+            pending[request_id] = where, fields
+        elif request_id in pending:
+            pending[request_id][1].update(fields)
+        elif found[1] and "params: " in line:
+            skips.add("a logged request without its prompt or tokens", where, hint=HOW_TO_LOG)
+        elif "prompt: None" not in line:
+            skips.add("a logged prompt that is cut off", where)
+    yield from pending.values()
+    if other_text and not requests:
+        skips.add("text that is neither JSON, nor CSV with a known column, nor a log of requests", other_text)
+
+
+def _unwrapped(line: str) -> str:
+    """The message in a line of Docker's, journald's or Python's JSON log; any other line as it is."""
+    if line.startswith("{"):
+        with contextlib.suppress(ValueError, RecursionError):
+            entry = json.loads(line)
+            return str(entry.get("log") or entry.get("MESSAGE") or entry.get("message") or "")
+    return line
+
+
+def _fields(line: str, request: re.Match[str]) -> dict[str, Any]:
+    fields: dict[str, Any] = {LOGGED: True}
+    if time := _TIME.search(line, 0, request.start()):
+        fields["timestamp"] = time[1]
+    rest = line[request.end() :]
+    with contextlib.suppress(ValueError, SyntaxError):
+        if prompt := _PROMPT.search(rest):
+            fields["prompt"] = ast.literal_eval(prompt[1])
+            rest = rest[: prompt.start()] + rest[prompt.end() :]  # the client's text could hold any label
+        if limit := _MAX_TOKENS.search(rest):
+            fields["max_tokens"] = int(limit[1])
+        if ids := _TOKEN_IDS.search(rest):
+            fields["prompt_token_ids"] = json.loads(ids[1])
+    return fields
