@@ -71,7 +71,7 @@ def parse_conversation(
 ) -> Conversation | None:
     """A record as a conversation, named by its ``position`` if it has no id; ``None`` if it asks nothing."""
     record = body_of(record)
-    output_tokens = _output_tokens(record)
+    output_tokens = _output_tokens(record, skips, where)
     ids = _integers(record.get("prompt_token_ids") or record.get("prompt")) or ()
     turns: tuple[Turn, ...] = ()
     if form in {"sharegpt", "openai"} or (not ids and isinstance(record.get("prompt"), list)):
@@ -80,6 +80,9 @@ def parse_conversation(
             turns = _as_one_request(turns, _delay(record, skips, where))
     elif (prompt := prompt_of(record, form)).strip() or ids:
         turns = (Turn("user", prompt, _delay(record, skips, where), output_tokens),)
+        for field in ("context", "question"):
+            if field in record and not record[field]:
+                skips.add(f"a prompt was built with an empty {field}", where)
         if answer := first_text(record, "answer"):
             turns += (Turn("assistant", answer),)
     if not any(turn.role == "user" for turn in turns):
@@ -103,7 +106,9 @@ def parse_trace_request(
         skips.add("input_length is missing or not a number of tokens", where)
     else:
         time, delay = _time(record, unit, skips, where), _delay(record, skips, where)
-        return TraceRequest(time, tokens, _output_tokens(record) or 0, ids, _session(record), delay)
+        return TraceRequest(
+            time, tokens, _output_tokens(record, skips, where) or 0, ids, _session(record), delay
+        )
     return None
 
 
@@ -159,7 +164,7 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
         skips.add("a message that is not an object was left out", where)
         return None
     name = message.get("from", message.get("role"))
-    role = _ROLES.get(name.lower()) if isinstance(name, str) else None
+    role = _ROLES.get(name.strip().lower()) if isinstance(name, str) else None
     if role is None:
         skips.add(f"a message from {name!r} was left out", where)
         return None
@@ -169,7 +174,7 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
     if not text.strip():
         skips.add("an empty message was left out", where)
         return None
-    return Turn(role, text, _delay(message, skips, where), _output_tokens(message))
+    return Turn(role, text, _delay(message, skips, where), _output_tokens(message, skips, where))
 
 
 def _text(value: Any, skips: Skips, where: str) -> str:
@@ -204,14 +209,22 @@ def _session(record: dict[str, Any]) -> str:
     return "" if record.get("session_id") is None else str(record["session_id"])
 
 
-def _output_tokens(record: dict[str, Any]) -> int | None:
-    return _count(
-        record.get("max_completion_tokens") or record.get("max_tokens") or record.get("output_length")
-    )
+def _output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | None:
+    value = record.get("max_completion_tokens") or record.get("max_tokens") or record.get("output_length")
+    if (count := _count(value)) is None and value is not None:
+        skips.add("an output length that is no number of tokens was ignored", where)
+    return count
 
 
 def _integers(value: Any) -> tuple[int, ...] | None:
-    return tuple(value) if isinstance(value, list) and set(map(type, value)) <= {int} else None
+    if not isinstance(value, list):
+        return None
+    if set(map(type, value)) <= {int}:
+        return tuple(value)
+    try:
+        return tuple(int(str(item).removesuffix(".0")) for item in value)
+    except ValueError:
+        return None
 
 
 def _count(value: Any) -> int | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import csv
+import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator
@@ -51,25 +52,27 @@ def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
 def read(
     lines: Iterator[tuple[int, bytes]], header: CsvHeader, path: Path, skips: Skips
 ) -> Iterator[tuple[str, dict[str, Any] | None]]:
-    """Each row below the header, with its location. An empty cell is a missing field.
+    """Each row below the header, with its location. An empty cell is ``None``.
 
     Raises:
         WorkloadError: ``dataset.csv``.
     """
     csv.field_size_limit(MAX_TEXT_BYTES)
-    texts = (line.decode() for number, line in lines if number > header.line)
+    texts = (line.decode() for _, line in itertools.islice(lines, header.line, None))
     rows = csv.reader(texts, delimiter=header.delimiter, strict=True, skipinitialspace=True)
     number = header.line + 1
     try:
         for row in rows:
             where, number = f"{path.name}:{number}", header.line + rows.line_num + 1
-            if any(row[len(header.fields) :]):
-                hint = f"put texts that contain {header.delimiter!r} in double quotes"
-                skips.add("more cells than the header has", where, hint=hint)
+            if row == header.cells or not any(map(str.strip, row)):
+                continue
+            if any(row[len(header.fields) :]) or any(header.fields[len(row) :]):
+                hint = f"put texts that contain {header.delimiter!r} or a line break in double quotes"
+                skips.add("more or fewer cells than the header has", where, hint=hint)
                 yield where, None
-            elif any(map(str.strip, row)) and row != header.cells:
+            else:
                 cells = zip(header.fields, row, strict=False)
-                yield where, {field: _typed(field, cell) for field, cell in cells if cell}
+                yield where, {field: _typed(field, cell) if cell else None for field, cell in cells}
     except csv.Error as error:
         raise WorkloadError(
             f"{path}:{number} is not valid CSV",

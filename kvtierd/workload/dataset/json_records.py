@@ -39,6 +39,12 @@ def read(texts: Iterator[str], start: int, path: Path, max_record_bytes: int) ->
                 yield value
             if not wrapper:
                 yield record
+            elif form_of(record):
+                raise WorkloadError(
+                    f"{path} has an object that is both a request and a list of requests",
+                    hint="write the requests as one JSON array",
+                    code="dataset.array",
+                )
         elif parser.only_text_follows():
             return
         else:

@@ -22,7 +22,7 @@ HOW_TO_LOG: Final = (
 
 _MAX_PENDING: Final = 64  # prompts that wait for their second line, while other processes write theirs
 _MIN_LOG_LINES: Final = 20  # fewer may be a greeting above a dataset
-_REQUEST: Final = re.compile(r"Received request (\S+): |Request (\S+) details: ")
+_REQUEST: Final = re.compile(r"Received\srequest\s(\S+):\s|Request\s(\S+)\sdetails:\s")
 _PROMPT: Final = re.compile(r"""\bprompt: ('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")[,.]""")
 _TOKEN_IDS: Final = re.compile(r"prompt[_ ]token[_ ]ids: (\[\d[\d, ]*\])")
 _MAX_TOKENS: Final = re.compile(r"\bmax_tokens=(\d{1,9})")
@@ -41,7 +41,7 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
     max_log_len, other_text, requests = -1, "", False
     for number, raw in lines:
-        line = _unwrapped(raw.decode()) if b"equest " in raw else ""
+        line = _unwrapped(raw.decode()) if b"equest" in raw else ""
         if (found := _REQUEST.search(line)) is None:
             if limit := _MAX_LOG_LEN.search(raw):
                 max_log_len = int(limit[1])

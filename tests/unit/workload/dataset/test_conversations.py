@@ -107,8 +107,16 @@ def test_openai_messages_and_batch_files(tmp_path):
     assert skips.count("a part of a message that is not text was left out") == 1
 
 
+def test_fields_that_cannot_be_used_are_counted(tmp_path):
+    skips = Skips()
+    (got,) = read(
+        tmp_path, {"context": "", "input": "Q", "max_tokens": "n/a", "timestamp": "1/2/24"}, skips=skips
+    )
+    assert (got, skips.total) == (Conversation("1", turns(("user", "Q"))), 3)
+
+
 def test_mooncake(tmp_path):
-    good = {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47]}
+    good = {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": ["46", 47.0]}
     skips = Skips()
     path = write(tmp_path, good, {**good, "hash_ids": "46"}, {**good, "input_length": None})
     assert list(RequestReader(path, skips).trace_requests(512)) == [TraceRequest(27.482, 6955, 52, (46, 47))]

@@ -72,6 +72,12 @@ def test_csv_as_a_spreadsheet_saves_it(tmp_path, delimiter):
     assert list(skips.as_dict().values()) == [{"count": 1, "first": "d.jsonl:8"}]
 
 
+def test_csv_with_old_line_endings_and_a_footer(tmp_path):
+    got = records(write(tmp_path, b"prompt,id\ra,1\rb,2\r(2 rows)\r"))
+    assert [record["prompt"] for record in got] == ["a", "b"]
+    assert records(write(tmp_path, b"prompt\ra\rb\r")) == [{"prompt": "a"}, {"prompt": "b"}]
+
+
 def test_a_greeting_above_a_document_is_counted(tmp_path):
     skips = Skips()
     assert records(write(tmp_path, b"[motd] Welcome\n" + json.dumps(LINES).encode()), skips) == LINES
@@ -117,6 +123,7 @@ def test_a_line_of_just_the_limit_is_read(tmp_path):
         ('[\n{"a": 1}\n,{"a": "缓存"}\n]'.encode("gbk"), "dataset.encoding"),
         ("question\nq\n缓存\n".encode("gbk"), "dataset.encoding"),
         (b'question\n"open\nnext\n', "dataset.csv"),
+        (b'{"passages": [{"text": "a"}], "question": "q"}', "dataset.array"),
         (b'[{"a": 1}', "dataset.array"),
         (b'[{"a": 1}, nonsense]', "dataset.array"),
     ],
