@@ -61,7 +61,7 @@ def replacing(
         where, name = os.path.split(path)
         with open_directory(where or ".", make=True) as directory:
             temporary = f".{name}.{os.urandom(6).hex()}"
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+            flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             descriptor = os.open(temporary, flags, 0o600, dir_fd=directory)
             try:
                 with open(descriptor, "wb") as stream:

@@ -206,7 +206,16 @@ def read_chunks(
         else:
             chunk = chunk.removeprefix(_BOM).replace(b"\n" + _BOM, b"\n")
             yield from _valid_parts(chunk, number, source, on_bad_line)
-        number += chunk.count(b"\n")
+        number += _count_lines(chunk)
+
+
+def _count_lines(chunk: bytes) -> int:
+    """``find`` is several times as fast as ``count`` on long lines, as datasets have them."""
+    at, tries = 0, len(chunk) // 4096
+    for found in range(tries):
+        if not (at := chunk.find(b"\n", at) + 1):
+            return found
+    return tries + chunk.count(b"\n", at)
 
 
 def read_lines(

@@ -103,7 +103,7 @@ class Run:
         self._samples: list[tuple[float, TierCounts]] = []
         self._before: TierCounts | None = None
         self._lags: array.array[float] = array.array("f")
-        self._notes: list[str] = []
+        self._notes: list[str] = list(self._about.get("notes", ()))
         self._numbers = itertools.count(1)
         self._not_sent = 0
         self._cut_off = 0
@@ -305,11 +305,18 @@ class Run:
         messages: list[dict[str, str]] = []
         if session.system:
             messages.append({"role": "system", "content": session.system})
-        tokens = settings.max_tokens or session.output_tokens or DEFAULT_TOKENS
         questions = session.questions()
         self.live.running += 1
         try:
             for turn, question in enumerate(questions, 1):
+                options = session.turn_options(turn - 1)
+                tokens = (
+                    settings.max_tokens or options.output_tokens or session.output_tokens or DEFAULT_TOKENS
+                )
+                if options.delay_seconds and turn > 1 and settings.arrival == "trace":
+                    await asyncio.sleep(options.delay_seconds / settings.speed)
+                if options.whole_prompt:
+                    messages = messages[:1] if session.system else []
                 messages.append({"role": "user", "content": question})
                 answer = await self._ask(messages, tokens)
                 self._record(session, turn, messages, answer, lag if turn == 1 else 0.0)

@@ -502,6 +502,21 @@ def test_a_trace_is_replayed_at_its_times(tmp_path):
     assert server.bodies[-1]["max_tokens"] == 4
 
 
+def test_turns_of_a_traced_session_wait_their_delay_and_hold_their_own_history(tmp_path):
+    first = {"session_id": "s", "timestamp": 0, "input_length": 32, "output_length": 4, "hash_ids": [1, 2]}
+    second = {"session_id": "s", "delay": 8000, "input_length": 48, "output_length": 6, "hash_ids": [1, 2, 3]}
+    dataset = write(tmp_path / "trace.jsonl", [first, second, {"other": 1}])
+    server, load = FakeOpenAi(), load_settings(arrival="trace", concurrency=None, max_tokens=None, speed=2.0)
+    with simulated(server) as url:
+        result, _ = run_load(
+            RunRequest(dataset, tmp_path / "out", load, salt=""), address_target(url, None, None)
+        )
+    assert starts(tmp_path) == pytest.approx([0, 4], abs=0.2)
+    (message,) = server.bodies[-1]["messages"]
+    assert (len(message["content"].split()), server.bodies[-1]["max_tokens"]) == (48, 6)
+    assert any("trace.jsonl:3" in note for note in result["notes"])
+
+
 def test_a_dataset_without_times_cannot_be_replayed(tmp_path):
     with pytest.raises(WorkloadError) as caught:
         go(tmp_path, FakeOpenAi(), arrival="trace")
