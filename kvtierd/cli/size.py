@@ -145,13 +145,24 @@ def size(
     conditions, notes. With a demand: demand_tokens, pool_bytes (KV
     cache to hold), dram_bytes (of one host), dram_size_per_card, capacity_bytes (all hosts), hugepages (pages of
     hugepage_bytes), evict_high, evict_low, cards, nodes, series, settings (TOML). With a trace: curve (pool_bytes,
-    hit_rate), knee, requests, blocks, distinct_blocks, max_hit_rate, all_bytes, prompt_tokens, block_tokens, form, unit,
+    hit_rate; pool_tokens if the trace is the only source),
+    knee, requests, blocks, distinct_blocks, max_hit_rate, all_bytes, prompt_tokens, block_tokens, form, unit,
     sample_rate, error, expected_hit_rate (least, most), skipped. null is unknown. If a later step fails, the
     results so far are printed, error describes the failure, and the exit code is not 0.
     """
     _check_use(trace, requests, input_tokens, output_tokens, plot)
     if engine is not None and log is None:
         raise UsageError("--engine chooses an engine of a log", hint="add --log FILE")
+    if (bytes_per_token, gb_per_1k, log, metrics, config) == (None,) * 5:
+        if trace is None or plot is not None:
+            raise UsageError(
+                "nothing to size by",
+                hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
+            )
+        found_by_trace: dict[str, Any] = {"notes": [], "conditions": [], "disagreements": []}
+        in_tokens = _traced(trace, form, tokenizer, concurrent, sample, block_size or 128, 1, found_by_trace)
+        _show_in_tokens(in_tokens, found_by_trace, as_json=as_json)
+        return
     given_cards = cards or (tp * pp if tp * pp > 1 else None)
     asked: list[TokenFigure] = []
     failure: KvtierError | None = None
@@ -215,6 +226,20 @@ def size(
     show(asked, figure, pool, traced, answer, drawn)
     if failure is not None:
         raise failure
+
+
+def _show_in_tokens(
+    traced: tuple[HitRates, HitCurve, TraceFacts], answer: dict[str, Any], *, as_json: bool
+) -> None:
+    """Prints a curve that was computed with one byte per token."""
+    for point in (*answer["curve"], answer["knee"]):
+        point["pool_tokens"], point["pool_bytes"] = point["pool_bytes"], None
+    answer |= {"bytes_per_token": None, "all_bytes": None}
+    answer["notes"].append("for sizes in bytes and settings, add --log, --config or --bytes-per-token")
+    if as_json:
+        print_json(answer)
+    else:
+        show([], None, None, traced, answer, None)
 
 
 def _block_tokens(given: int | None, asked: list[TokenFigure], answer: dict[str, Any]) -> int:
@@ -308,11 +333,6 @@ def _figures(
             yield read_metrics_figure(metrics, drivers, cards=cards or 1, replicas=dp)
     if config is not None:
         yield read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype, block_tokens=block_size)
-    if (given, log, metrics, config) == (None, None, None, None):
-        raise UsageError(
-            "nothing to size by",
-            hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
-        )
 
 
 def _best(asked: list[TokenFigure], answer: dict[str, Any]) -> TokenFigure | None:

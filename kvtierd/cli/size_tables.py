@@ -32,7 +32,8 @@ def show(
     from kvtierd.cli.console import Console, styled
 
     console = Console()
-    console.print(_sources(asked))
+    if asked:
+        console.print(_sources(asked))
     left_out = [note for note in answer["notes"] if note.startswith(LEFT_OUT)]
     for line in answer["conditions"]:
         console.print(styled(("CONDITION", "bold yellow"), f"  {line}"))
@@ -47,6 +48,8 @@ def show(
             console.print(styled((line, "yellow")))
         if traced[0].max_hit_rate:
             console.print(_curve(traced, figure))
+        elif not asked:
+            console.print("no block comes twice: no pool of any size would have a hit")
     if pool is not None:
         console.print()
         console.print(_pool(pool, answer))
@@ -101,9 +104,7 @@ def _curve(traced: tuple[HitRates, HitCurve, TraceFacts], figure: TokenFigure | 
     from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, size_for
 
     rates, curve, facts = traced
-    assert figure is not None
-    assert figure.bytes_per_token is not None
-    block_bytes = facts.block_tokens * figure.bytes_per_token
+    per_token = figure.bytes_per_token if figure is not None else None
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("POOL HOLDS", justify="right")
     table.add_column("HIT RATE", justify="right")
@@ -112,9 +113,10 @@ def _curve(traced: tuple[HitRates, HitCurve, TraceFacts], figure: TokenFigure | 
         for share in _SHOWN_SHARES:
             blocks = size_for(curve, share)
             rate = min(1.0, float(curve.hits(blocks)) * facts.block_tokens / rates.prompt_tokens)
+            tokens = blocks * facts.block_tokens
             mark = "  <- knee" if share == KNEE_SHARE else ""
             table.add_row(
-                f"{blocks * block_bytes / GB:,.3f} GB",
+                f"{tokens * per_token / GB:,.3f} GB" if per_token else f"{tokens:,} tokens",
                 f"{rate:.1%}",
                 f"{rate / rates.max_hit_rate:.0%}{mark}",
             )

@@ -265,8 +265,7 @@ def _selected(
             try:
                 yield dumps(question), length
             except TypeError:  # half of a surrogate pair: no UTF-8 can hold it
-                skips.add("half a surrogate pair was replaced by U+FFFD", where)
-                yield dumps(question.encode("utf-16", "surrogatepass").decode("utf-16", "replace")), length
+                skips.add("the text has half a surrogate pair", where)
 
 
 def _fits(length: float, options: ConvertOptions, skips: Skips, seen: _LengthRange, where: str) -> bool:

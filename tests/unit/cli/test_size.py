@@ -264,3 +264,13 @@ def test_a_package_that_is_missing_is_named(ctl: Ctl, trace: Path, monkeypatch: 
     monkeypatch.setitem(sys.modules, "numpy", None)
     assert ctl.error("--trace", trace, "--bytes-per-token", 1000) == "workload.missing-package"
     assert ctl.json(*DEMAND)["pool_bytes"] == 125 * GB  # needs none of them
+
+
+def test_a_trace_alone_gives_the_curve_in_tokens(capsys, tmp_path):
+    trace = tmp_path / "trace.jsonl"
+    trace.write_text(
+        '{"timestamp": 0, "input_length": 1100, "output_length": 1, "hash_ids": [1, 2, 3]}\n' * 2
+    )
+    knee = Ctl(capsys).json("--trace", trace)["knee"]
+    assert knee == {"pool_tokens": 1024, "pool_bytes": None, "hit_rate": pytest.approx(1024 / 2200)}
+    assert "1,024 tokens" in Ctl(capsys)("--trace", trace)

@@ -91,7 +91,7 @@ def test_what_is_left_out_is_counted_by_reason(tmp_path):
         {"context": "float", "length": 5.5},
     )
     result = convert(options(tmp_path, source, min_length=2))
-    assert questions(tmp_path / "out.jsonl") == ["kept", "half \ufffd pair", "float"]
+    assert questions(tmp_path / "out.jsonl") == ["kept", "float"]
     assert {reason: entry["count"] for reason, entry in result.skips.as_dict().items()} == {
         "too short": 2,
         "too long": 1,
@@ -100,7 +100,7 @@ def test_what_is_left_out_is_counted_by_reason(tmp_path):
         "has no context": 2,
         "not JSON": 1,
         "not a JSON object": 1,
-        "half a surrogate pair was replaced by U+FFFD": 1,
+        "the text has half a surrogate pair": 1,
     }
     assert (result.shortest, result.longest) == (5, 5.5)
 
