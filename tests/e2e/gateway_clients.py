@@ -18,8 +18,6 @@ from kvtierd.workload.load.events import DONE, EventParser, read_chunk
 
 TOKENS = 4
 REFUSED = "connection refused"
-# HTTP's own race: a server that ends closes its idle connections, and a client may be sending at that instant.
-IDLE_CLOSED = "kept-alive connection closed before any response"
 
 
 @dataclasses.dataclass
@@ -27,7 +25,6 @@ class Answer:
     """``error`` is empty for status 200, no error event, a finish reason and ``[DONE]``."""
 
     sent_at: float
-    reused_connection: bool = False
     status: int = 0
     text: str = ""
     error: str = ""
@@ -37,13 +34,7 @@ class Answer:
 
 
 def session(*, keep_alive: bool = True) -> aiohttp.ClientSession:
-    async def on_reuse(_session: object, context: Any, _parameters: object) -> None:
-        context.trace_request_ctx.reused_connection = True
-
-    trace = aiohttp.TraceConfig()
-    trace.on_connection_reuseconn.append(on_reuse)
     return aiohttp.ClientSession(
-        trace_configs=[trace],
         connector=aiohttp.TCPConnector(limit=0, force_close=not keep_alive),
         timeout=aiohttp.ClientTimeout(total=100),
     )
@@ -61,20 +52,14 @@ async def stream(
     body["stream_options"] = {"include_usage": True}
     answer = Answer(time.monotonic())
     try:
-        async with client.post(
-            f"{url}/v1/completions", json=body, headers=headers, trace_request_ctx=answer
-        ) as response:
+        async with client.post(f"{url}/v1/completions", json=body, headers=headers) as response:
             answer.status = response.status
             if response.status == 200:
                 await _read_events(response, answer)
             else:
                 answer.error = f"HTTP {response.status}: {(await response.text())[:200]}"
     except (aiohttp.ClientError, TimeoutError) as error:
-        answer.error = repr(error)
-        if getattr(error, "errno", 0) == errno.ECONNREFUSED:
-            answer.error = REFUSED
-        elif answer.reused_connection and not answer.status and not isinstance(error, TimeoutError):
-            answer.error = IDLE_CLOSED
+        answer.error = REFUSED if getattr(error, "errno", 0) == errno.ECONNREFUSED else repr(error)
     answer.seconds = time.monotonic() - answer.sent_at
     return answer
 

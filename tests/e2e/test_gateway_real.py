@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from gateway_clients import IDLE_CLOSED, Load, errors, reference_texts
+from gateway_clients import Load, errors, reference_texts
 from gateway_lab import GatewayNode, kvtierctl, replace_gateway
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -30,12 +30,8 @@ def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(node: Ga
         node.start_daemon()
         node.wait_ready()
         load.wait_for_more(10)
-    assert errors(load.answers) == []
-
-    with Load(node.url, expected, clients=2) as load:
         replace_gateway(node)
         node.wait_ready()
         load.wait_for_more(10)
-    assert errors(load.answers) in ([], [IDLE_CLOSED])  # one client keeps its connection
-    assert not load.answers[-1].error
+    assert errors(load.answers) == []
     assert before.isdisjoint(node.pid(unit) for unit in units)

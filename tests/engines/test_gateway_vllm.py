@@ -11,7 +11,7 @@ import pytest
 from kvtierd.workload.demo import hub_environment
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "e2e"))
-from gateway_clients import IDLE_CLOSED, Load, errors, reference_texts
+from gateway_clients import Load, errors, reference_texts
 from gateway_lab import GatewayNode, kvtierctl, replace_gateway
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
@@ -50,14 +50,9 @@ def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced() -> Non
             node.start_daemon()
             node.wait_ready()
             load.wait_for_more(4)
-        print(f"engines and daemon: {len(errors(load.answers))} of {len(load.answers)} failed")
-        assert errors(load.answers) == []
-
-        with Load(node.url, expected, clients=2, model=MODEL) as load:
             replace_gateway(node)
             node.wait_ready()
             load.wait_for_more(4)
-        print(f"gateway: {len(errors(load.answers))} of {len(load.answers)} failed")
-        assert errors(load.answers) in ([], [IDLE_CLOSED])  # one client keeps its connection
-        assert not load.answers[-1].error
+        print(f"{len(errors(load.answers))} of {len(load.answers)} failed")
+        assert errors(load.answers) == []
         assert before.isdisjoint(node.pid(unit) for unit in units)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from cluster_lab import Cluster, ClusterNode, Loopback, wait_until
-from gateway_clients import IDLE_CLOSED, REFUSED, Answer, Load, errors, reference_texts
+from gateway_clients import REFUSED, Answer, Load, errors, reference_texts
 from gateway_lab import edit_settings, kvtierctl, replace_gateway, unused_ports, wait_for_workers
 
 import kvtierd
@@ -175,5 +175,4 @@ def test_no_request_fails_while_everything_is_replaced(
             record_property(f"{name} ({end - start:.0f} s)", summary(answers))
             failed[name] = Counter(errors(answers))
     record_property("all replacements", summary(load.answers))
-    failed["gateway restarted"] -= Counter({IDLE_CLOSED: CLIENTS // 2})  # each kept connection is closed once
     assert not any(failed.values()), f"{failed}\n{lab.told()}"
