@@ -32,7 +32,10 @@ class HttpError(KvtierError):
 
 
 class TlsFiles(NamedTuple):
-    """For ``https://``: the trusted CA, the client certificate and key, and the expected server name."""
+    """For ``https://``: the trusted CA, the client certificate and key, and the expected server name.
+
+    Without a CA the server is not verified; that is only for units of this host.
+    """
 
     ca: str
     cert: str
@@ -130,6 +133,9 @@ def _context(url: str, tls: TlsFiles) -> ssl.SSLContext:
     """Built for each call to pick up renewed certificates; that costs a few milliseconds every 2 s."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    if not tls.ca:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        return context
     try:
         context.load_verify_locations(tls.ca)
         context.load_cert_chain(tls.cert, tls.key)

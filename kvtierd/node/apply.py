@@ -248,6 +248,14 @@ class SettingsApplier:
                     hint="the engine goes on as it is; fix its plugin (kvtierctl plugins), then kvtierctl reload",
                     code="plan.engine-lost",
                 )
+        lost = [note.message for note in plan.notes if note.code.startswith("gateway.plugin-")]
+        if lost and any(v.pid and v.kind == "gateway" for v in self.node.supervisor.views()):
+            raise PlanError(
+                "the gateway runs, but would not be in the new plan",
+                why=lost[0],
+                hint="it goes on as it is; check [gateway] plugin and kvtierctl plugins, then kvtierctl reload",
+                code="plan.gateway-lost",
+            )
         if plan.meta is None and META_ID in running and not restart_changed:
             raise PlanError(
                 "these settings have no [pool], which stops the MetaService and drops all blocks of the pool",

@@ -120,6 +120,8 @@ class NodeVerbs:
         deadline = time.monotonic() + wait_seconds
         # An operator may stop what somebody else has just restarted.
         wanted = {"stopped"} if action == "stop" else {"ready", "failed", "stopped"}
+        if restart is not None and before is not None and before.kind == "gateway":
+            wanted.add("degraded")  # a restart in place has failed
         while True:
             view = node.view(unit_id)
             if view is None:
