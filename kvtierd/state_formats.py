@@ -84,6 +84,11 @@ ENDPOINT = StateFormat(
     holds="the endpoint's clients and the epoch of its master; outside a cluster in [paths] runtime",
     when_lost="new clients do not wait for earlier ones, and in a cluster the daemon sets the master again",
 )
+GATEWAY_WORKERS = StateFormat(
+    "gateway-workers.json",
+    holds="the engines that each node last reported for the gateway",
+    when_lost="engines are listed again when their nodes have proven and reported them",
+)
 
 # In [paths] runtime, gone after a reboot
 STOPPED = StateFormat(

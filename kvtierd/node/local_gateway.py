@@ -16,18 +16,14 @@ from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.gateway.client import GatewayError, list_workers
 from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
 from kvtierd.plan.gateway import GatewayDriver, GatewayPlan
-from kvtierd.state_file import StateFile, StateFormat
+from kvtierd.state_file import StateFile
+from kvtierd.state_formats import GATEWAY_WORKERS
 
 if TYPE_CHECKING:
     from kvtierd.node.state import Node
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
 ASK_SECONDS = 1.5
-GATEWAY_WORKERS = StateFormat(
-    "gateway-workers.json",
-    holds="the engines that each node last reported for the gateway",
-    when_lost="engines are listed again when their nodes have proven and reported them",
-)
 
 
 @functools.cache
