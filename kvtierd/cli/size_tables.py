@@ -69,7 +69,6 @@ def show(
 def _sources(asked: list[TokenFigure]) -> Any:
     from rich import box
     from rich.table import Table
-    from rich.text import Text
 
     from kvtierd.workload.sizing.figures import per_1k
 
@@ -81,7 +80,7 @@ def _sources(asked: list[TokenFigure]) -> Any:
     for name, figure in (row for f in asked for row in f.engines or [(f.source, f)]):
         known = figure.bytes_per_token
         table.add_row(
-            Text(name),
+            name,
             "unknown" if known is None else f"{known:,.0f}",
             "unknown" if known is None else per_1k(known),
             figure.details,

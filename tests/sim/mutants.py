@@ -496,11 +496,11 @@ def mutated(name: str) -> Iterator[dict[str, Any]]:
         yield options
 
 
-def hunt(name: str, seed: int, max_elections: int = MAX_ELECTIONS) -> tuple[int, str]:
+def hunt(name: str, seed: int, max_elections: int = MAX_ELECTIONS, first_run: int = 0) -> tuple[int, str]:
     """Elections until the mutant was caught, and how; ("", when it was not)."""
     elections = 0
     with mutated(name) as options:
-        for index in range(max_elections // ELECTIONS_A_RUN):
+        for index in range(first_run, first_run + max_elections // ELECTIONS_A_RUN):
             result = Scenario(seed, index, **options).run(ELECTIONS_A_RUN)
             elections += result.counts["elections"]
             if result.violations:
