@@ -2,28 +2,56 @@
 
 from __future__ import annotations
 
+import dataclasses
+import math
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text, warn
 from kvtierd.control.messages import message_dict
-from kvtierd.errors import DaemonUnreachableError, KvtierError
+from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
+    from kvtierd.workload.rollout.verdict import Thresholds
 
 _BLOCKS = {"kept": "kept", "partly_lost": "PARTLY LOST", "lost": "LOST, this node's pool is emptied"}
+_WAIT_PANEL = "With --wait"
+_DAY_SECONDS = 86400
+
+
+def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
+    return typer.Option(metavar=metavar, help=text, min=low, max=high, rich_help_panel=_WAIT_PANEL)
 
 
 def apply(
+    context: typer.Context,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before emptying the pool.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the node is proven good or not.")] = False,
+    timeout: Annotated[
+        float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
+    ] = 1800,
+    window: Annotated[
+        float, _wait_option("SECONDS", "Length of one measurement; 0: only wait for the units.", 0, 3600)
+    ] = 60,
+    warmup: Annotated[
+        float, _wait_option("SECONDS", "Time for TTFT and hit rate to recover.", 0, _DAY_SECONDS)
+    ] = 300,
+    min_requests: Annotated[int, _wait_option("N", "Requests that a window needs.", 1, 1_000_000)] = 30,
+    max_failure_increase: Annotated[
+        float, _wait_option("RATE", "Allowed rise of the share of failed requests.", 0, 1)
+    ] = 0.01,
+    max_ttft_ratio: Annotated[
+        float, _wait_option("FACTOR", "Allowed TTFT, as a multiple of before.", 1, 1000)
+    ] = 1.5,
+    max_hit_rate_drop: Annotated[float, _wait_option("RATE", "Allowed fall of the hit rate.", 0, 1)] = 0.1,
     as_json: JsonOption = False,
 ) -> None:
     """Apply the settings to this host, restarting the units that changed.
@@ -31,20 +59,33 @@ def apply(
     First shows which units restart and whether cached blocks are lost. On a terminal it asks before the pool is emptied,
     unless --yes or --json is given; exit 1 when the answer is no.
 
+    With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
+    before. Exit 1 when the verdict is "bad" or "unproven"; the new settings stay in force.
+
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
-    "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, notes, dry_run.
+    "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, notes, dry_run. With --wait also
+    verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
+    thresholds.
     """
+    _check_usage(context)
     with connect(settings, socket, needs_settings=True) as client:
         said: list[str] = []
         if not dry_run and not as_json:
             said = _announce(client, may_ask=not yes and _on_terminal())
+        if wait:
+            from kvtierd.workload.rollout.verdict import Thresholds
+
+            limits = Thresholds(
+                timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
+            )
+            raise typer.Exit(_apply_and_wait(client, limits, said, as_json=as_json))
         reply = client.preview_apply() if dry_run else client.reload(restart_changed=True)
     if as_json:
         print_json(message_dict(reply))
     elif dry_run:
         print_text(*_cost(reply) or ["the host is as planned"], "dry run: nothing was changed")
     else:
-        print_text(*_outcome(reply, "unit restarting "), *(n for n in _notes(reply) if n not in said))
+        _print_applied(reply, said)
 
 
 def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -63,6 +104,49 @@ def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json
     print_text(*_outcome(reply, "restart needed  "), *_notes(reply))
     if reply.stale_units:
         print_text("to restart what changed: kvtierctl apply")
+
+
+def _check_usage(context: typer.Context) -> None:
+    given = context.params
+    if given["wait"] and given["dry_run"]:
+        raise UsageError("--dry-run changes nothing to wait for", hint="leave out --wait or --dry-run")
+    for option in context.command.params:
+        if getattr(option, "rich_help_panel", None) == _WAIT_PANEL and option.name:
+            if math.isnan(given[option.name]):
+                raise UsageError(f"{option.opts[0]} must be a number")
+            if given[option.name] != option.default and not given["wait"]:
+                raise UsageError(f"{option.opts[0]} needs --wait")
+    if 0 < given["window"] < 1:
+        raise UsageError("--window must be 0, or at least 1 second")
+
+
+def _apply_and_wait(client: ControlClient, limits: Thresholds, said: list[str], *, as_json: bool) -> int:
+    """Returns the exit code."""
+    from kvtierd.cli.progress import progress
+    from kvtierd.workload.rollout.watch import RolloutWatch
+
+    with progress(quiet=as_json) as say:
+        watch = RolloutWatch(client, limits, say)
+        reply = watch.apply()
+        if not as_json:
+            say("")
+            _print_applied(reply, said)
+        verdict, checks = watch.wait()
+    decisive = "fail" if verdict == "bad" else "unknown"
+    why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
+    if as_json:
+        report = {"verdict": verdict, "why": why, "checks": [dataclasses.asdict(check) for check in checks]}
+        print_json(message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)})
+    else:
+        print_text(*(f"{check.result:<9}{check.name:<18}{check.detail}" for check in checks))
+        print_text(f"verdict: {verdict}")
+        if why:
+            print_text("the settings stay in force; to go back, restore the old file and run kvtierctl apply")
+    return 1 if verdict in {"bad", "unproven"} else 0
+
+
+def _print_applied(reply: pb.ReloadReply, said: list[str]) -> None:
+    print_text(*_outcome(reply, "unit restarting "), *(n for n in _notes(reply) if n not in said))
 
 
 def _on_terminal() -> bool:
