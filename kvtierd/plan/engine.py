@@ -155,6 +155,7 @@ class EngineObservation(Record):
 
     ``progress`` is the sum of the engine's counters that grow only while it computes (tokens, steps); hangs are found by
     it. ``paused`` says why the engine computes nothing on purpose: it then gets no probe and does not count as hung.
+    ``failed_requests`` were refused or ended with an error since the engine's start; aborts by clients do not count.
     """
 
     l1_query_tokens: int | None = None
@@ -185,6 +186,7 @@ class EngineObservation(Record):
     fatal: str | None = None
     progress: int | None = None
     paused: str | None = None
+    failed_requests: int | None = None
 
 
 class TierTokens(Record):

@@ -22,6 +22,7 @@ def test_sleep_mode_is_a_pause() -> None:
 def test_a_real_scrape() -> None:
     made = read_metrics(REAL)
     assert made.model_dump(exclude_none=True) == {
+        "failed_requests": 0,
         "progress": 25040,
         "l1_query_tokens": 25_000,
         "l1_hit_tokens": 7296,

@@ -58,7 +58,9 @@ class EngineServer:
         self._idle = asyncio.Event()
         self._idle.set()
         self._reporter: asyncio.Task[None] | None = None
-        self.app = web.Application(client_max_size=options.max_body, middlewares=[_openai_errors])
+        self.app = web.Application(
+            client_max_size=options.max_body, middlewares=[self._count_refusals, _openai_errors]
+        )
         self.app.add_routes(
             [
                 web.get("/health", self._health),
@@ -134,6 +136,13 @@ class EngineServer:
             max_queue=options.max_queue,
             prefix_cache=options.prefix_cache,
         )
+
+    @web.middleware
+    async def _count_refusals(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        response = await handler(request)
+        if self._stats and request.method == "POST" and 400 <= response.status < 500:
+            self._stats.failed_requests.inc()
+        return response
 
     def _start_tier(self, core: EngineCore, stats: EngineStats) -> L3Tier | None:
         if self._store is None:

@@ -38,6 +38,7 @@ _READY_DEADLINE_SECONDS: Final = 60.0
 _EXIT_SECONDS: Final = 10.0
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
 _FAILED_LOADS: Final = "refengine:l3_failed_loads_total"
+_FAILED_REQUESTS: Final = "refengine:failed_requests_total"
 _SAVED: Final = "refengine:l3_saved_blocks_total"
 _GENERATED: Final = "vllm:generation_tokens_total"
 _TTFT: Final = "vllm:time_to_first_token_seconds_bucket"
@@ -126,6 +127,7 @@ class RefengineDriver:
             waiting=_count(sums, "vllm:num_requests_waiting"),
             failed_loads=_count(sums, _FAILED_LOADS),
             ttft_buckets=read_buckets(read_samples(metrics_text, (_TTFT,)), _TTFT),
+            failed_requests=_count(sums, _FAILED_REQUESTS),
             progress=_count(sums, _GENERATED),
         )
 
@@ -223,6 +225,7 @@ def _share(percent: str | None) -> float | None:
 _READ = frozenset(
     {
         _FAILED_LOADS,
+        _FAILED_REQUESTS,
         _SAVED,
         _GENERATED,
         "vllm:prefix_cache_queries_total",

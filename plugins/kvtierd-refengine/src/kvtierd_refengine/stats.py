@@ -110,6 +110,7 @@ class EngineStats:
         self._finished = counters(
             "vllm:request_success", "Requests ended.", "finished_reason", _FINISHED_REASONS
         )
+        self.failed_requests = counter("refengine:failed_requests", "Requests refused or failed.")
         self._ttft = Histogram(
             "vllm:time_to_first_token_seconds",
             "Time to first token in seconds.",
@@ -184,6 +185,8 @@ class EngineStats:
     def finished(self, reason: str) -> None:
         """A request has ended: stop, length, abort or error."""
         self._finished[reason].inc()
+        if reason == "error":
+            self.failed_requests.inc()
 
     def failed_load(self, reason: FailedLoad, blocks: int) -> None:
         self._failed_loads[reason].inc(blocks)

@@ -26,6 +26,7 @@ _HOST_CAPACITY: Final = "sglang:hicache_host_total_tokens"
 _KV_MEMORY: Final = "sglang:kv_cache_memory_usage_gb"
 _WRITTEN: Final = "sglang:backuped_tokens_total"  # to storage; hicache_backup_tokens_total is to L2
 _TTFT: Final = "sglang:time_to_first_token_seconds_bucket"
+_RESPONSES: Final = "sglang:http_responses_total"
 # Exported from the start by a scheduler that has a storage backend, and by no other.
 _STORAGE: Final = ("sglang:storage_prefetch_unfulfilled_tokens_total", "sglang:prefetched_tokens_total")
 _PROGRESS: Final = (_PROMPT, _SCHEDULED, "sglang:generation_tokens_total", "sglang:realtime_tokens_total")
@@ -43,6 +44,7 @@ NAMES: Final = frozenset(
         _KV_MEMORY,
         _WRITTEN,
         _TTFT,
+        _RESPONSES,
         *_STORAGE,
         *_PROGRESS,
     }
@@ -93,7 +95,13 @@ def observe(text: str) -> EngineObservation:
         ttft_buckets=read_buckets(samples, _TTFT),
         kv_memory_bytes=None if memory_gib is None else round(memory_gib * 1024**3),
         progress=int(sum(progress)) if progress else None,
+        failed_requests=_failed_requests(samples[_RESPONSES]) if _RESPONSES in samples else None,
     )
+
+
+def _failed_requests(responses: Iterable[Sample]) -> int:
+    posts = (s for s in responses if s.labels.get("method") == "POST")
+    return int(sum(s.value for s in posts if s.labels.get("status_code", "").startswith(("4", "5"))))
 
 
 def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:

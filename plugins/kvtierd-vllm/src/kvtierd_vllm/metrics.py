@@ -28,9 +28,11 @@ _SAVING_REQUESTS: Final = "vllm:ascend_store_delayed_release_requests"
 _SAVING_BLOCKS: Final = "vllm:ascend_store_delayed_release_blocks"
 _PROGRESS: Final = ("vllm:prompt_tokens_total", "vllm:generation_tokens_total")
 _SLEEP: Final = "vllm:engine_sleep_state"
+_FINISHED: Final = "vllm:request_success_total"
+_HTTP: Final = "http_requests_total"
 _NAMES: Final = (
     _L1_QUERIES, _L1_HITS, _L3_QUERIES, _L3_HITS, _USED, _RUNNING, _WAITING, _INFO, _TTFT,
-    _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, *_PROGRESS,
+    _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, _FINISHED, _HTTP, *_PROGRESS,
 )  # fmt: skip
 _CAPACITY_LABELS: Final = frozenset({"kv_cache_size_tokens", "num_gpu_blocks", "block_size"})
 
@@ -68,7 +70,17 @@ def read_metrics(text: str) -> EngineObservation:
         kv_memory_bytes=_memory_bytes(samples.get(_INFO, ())),
         progress=int(sum(progress)) if progress else None,
         paused="it is in sleep mode" if asleep else None,
+        failed_requests=_failed_requests(samples),
     )
+
+
+def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
+    if _FINISHED not in samples:
+        return None
+    posts = [s for s in samples.get(_HTTP, ()) if s.labels.get("method") == "POST"]
+    refused, failed = (sum(s.value for s in posts if s.labels.get("status") == c) for c in ("4xx", "5xx"))
+    errors = sum(s.value for s in samples[_FINISHED] if s.labels.get("finished_reason") == "error")
+    return int(refused + max(failed, errors))  # an error outside a stream is in both counters
 
 
 def _total(samples: Mapping[str, list[Sample]], name: str) -> int | None:
