@@ -316,16 +316,18 @@ def _age(path: Path) -> float:
 
 
 def _known_secrets(context: CheckContext) -> set[str]:
-    """Secrets from the settings, the gateway's key files and the readable secret files under the state directory."""
+    """Secrets from the settings, their key files and the readable secret files under the state directory."""
     settings = context.settings
     if settings is None:
         return set()
     found = secrets_in(settings.model_dump(mode="json"))
-    if (gateway := settings.gateway) is not None:
-        # Not read_secret: an operator's key is masked whatever its mode and characters.
-        for name in filter(None, (gateway.api_key_file, gateway.tls_key_file)):
-            lines = (context.view.text(name) or "").splitlines()
-            found |= {word for line in lines if not line.startswith("-----") for word in line.split()[-1:]}
+    key_files = [engine.api_key_file for engine in settings.engine]
+    if settings.gateway is not None:
+        key_files += [settings.gateway.api_key_file, settings.gateway.tls_key_file]
+    # Not read_secret: an operator's key is masked whatever its mode and characters.
+    for name in filter(None, key_files):
+        lines = (context.view.text(name) or "").splitlines()
+        found |= {word for line in lines if not line.startswith("-----") for word in line.split()[-1:]}
     for path in _files(Path(settings.paths.state), DEPTH):
         if any(word in path.name.lower() for word in ("key", "secret", "token")):
             try:

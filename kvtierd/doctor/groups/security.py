@@ -79,6 +79,8 @@ def _key_files(settings: Settings) -> dict[str, str]:
         if settings.gateway is not None and (path := getattr(settings.gateway, name)):
             files.setdefault(path, f"[gateway] {name}")
     for engine in settings.engine:
+        if engine.api_key_file:
+            files.setdefault(engine.api_key_file, f"engine {engine.name}, api_key_file")
         for name, value in engine.args.items():
             if KEY_OPTION.fullmatch(name) and isinstance(value, str) and value.startswith("/"):
                 files[value] = f"engine {engine.name}, {name}"

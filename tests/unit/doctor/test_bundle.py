@@ -90,7 +90,10 @@ def test_no_key_of_the_gateway_is_in_it(host):
     (host / "conf.d/20.toml").write_text(
         '[gateway]\napi_key_file = "/clients"\ntls_cert_file = "/c.pem"\ntls_key_file = "/k.pem"\n'
     )
-    keys = ("short!one", "MIGHAgEAMBMGByqG", "kGenerated0123456789")
+    keys = ("short!one", "MIGHAgEAMBMGByqG", "kGenerated0123456789", "of-the-engine")
+    with (host / "kvtierd.toml").open("a") as settings:
+        settings.write('api_key_file = "/engine"\n')
+    (host / "root/engine").write_text(keys[3])
     (host / "root/clients").write_text(f"clients: {keys[0]}\n")
     (host / "root/k.pem").write_text(f"-----BEGIN PRIVATE KEY-----\n{keys[1]}\n-----END PRIVATE KEY-----\n")
     (host / "state/gateway").mkdir()
@@ -98,7 +101,7 @@ def test_no_key_of_the_gateway_is_in_it(host):
     (host / "state/gateway/admin.key").write_text(f"{keys[2]}\n")
     (host / "logs/units/gateway.log").write_text(f"saw {' and '.join(keys)}\n")
     files = content(bundle_of(host).path)
-    assert files["logs/units/gateway.log"] == "saw *** and *** and ***\n"
+    assert files["logs/units/gateway.log"] == "saw *** and *** and *** and ***\n"
     assert [name for name, text in files.items() if any(key in text for key in keys)] == []
 
 
