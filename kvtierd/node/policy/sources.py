@@ -12,6 +12,7 @@ from kvtierd.node.cluster.coordination import HASH_SEED
 from kvtierd.node.hangs import HangWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineSample, PoolSample
+from kvtierd.observe.gateway import GatewayTarget
 from kvtierd.observe.logs.engine_lines import merged
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, HostSnapshot, Snapshot
@@ -45,6 +46,7 @@ class NodeSources:
             room_bytes=self._holder_capacity,
             peers=self._peers,
             engines_elsewhere=self._engines_elsewhere,
+            gateway=self._gateway,
         )
 
     def add_facts(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
@@ -114,6 +116,15 @@ class NodeSources:
             evict_low_percent=low,
             owners=self._owners(plan.node),
         )
+
+    def _gateway(self) -> GatewayTarget | None:
+        node = self._node
+        plan = node.plan.gateway if node.plan is not None else None
+        if plan is None or plan.unit is None or plan.driver not in node.plugins.gateways:
+            return None
+        view = node.view(plan.unit)
+        instance = view.instance if view is not None and view.pid is not None else None
+        return GatewayTarget(plan, node.plugins.gateways[plan.driver], instance)
 
     def _thresholds(self) -> tuple[int, int]:
         pool = self._node.settings.pool
