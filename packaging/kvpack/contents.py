@@ -38,8 +38,8 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
         write_gzip(root / f"usr/share/man/man{name[-1]}" / f"{name}.gz", text)
     write_text(root / "usr/share/bash-completion/completions/kvtierctl", completion.bash())
     documents = root / "usr/share/doc/kvtierd"
-    for path in sorted((source / "examples").glob("*.toml")):
-        write_text(documents / "examples" / path.name, path.read_text(encoding="utf-8"))
+    for path in sorted(p for p in (source / "examples").rglob("*") if p.is_file()):
+        write_text(documents / path.relative_to(source), path.read_text(encoding="utf-8"))
     for name in EXAMPLE_DROP_INS:
         text = (source / "systemd" / name).read_text(encoding="utf-8")
         write_text(documents / "examples/kvtierd.service.d" / name, text)
