@@ -56,6 +56,15 @@ class Host:
         return [restart.unit for restart in self.queue.step(self.now)]
 
 
+def test_a_gateway_whose_old_server_still_runs_has_not_been_restarted():
+    host = Host(kind="gateway", a=None)
+    restart = host.ask("a")
+    host.step()
+    host.set("a", "degraded", instance="a 0+1", serving=True)
+    host.step()
+    assert restart.state == "failed"
+
+
 def test_forced_restarts_stop_a_whole_group_after_their_drains():
     host = Host(a="g", b="g")
     host.ask("a", force=True)
