@@ -262,6 +262,8 @@ class RestartQueue:
                 restart.end("done", "it was restarted meanwhile")
             elif restart.cause == DISCONNECTED and self._connected(unit):
                 restart.end("dropped", "it has reconnected")
+        elif new_instance and unit.kind == "gateway" and unit.state == "degraded":
+            restart.end("failed", unit.reason)  # a restart in place: the old server still runs
         elif new_instance and unit.serving:
             if self._routing is None or not self._routing.is_joining(unit.id):
                 restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")

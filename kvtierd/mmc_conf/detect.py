@@ -10,7 +10,18 @@ from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
 from kvtierd.mmc_conf.keys import KEYS
 from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 
-SETTINGS_TABLES = ("node", "paths", "pool", "meta", "cluster", "engine", "observe", "policy", "daemon")
+SETTINGS_TABLES = (
+    "node",
+    "paths",
+    "pool",
+    "meta",
+    "cluster",
+    "engine",
+    "gateway",
+    "observe",
+    "policy",
+    "daemon",
+)
 
 _TABLES = "|".join(SETTINGS_TABLES)
 _TABLE = re.compile(

@@ -33,7 +33,7 @@ def test_every_default_shown_is_the_default(tmp_path):
 
 
 def test_examples_of_an_engine_are_toml():
-    engine = TEXT.split("\n#[[engine]]")[1].split("\n# kvtierd itself")[0]
+    engine = TEXT.split("\n#[[engine]]")[1].split("\n#[gateway]")[0]
     lines = re.findall(r"(?m)# for example: (.+)$", engine)
     assert tomllib.loads("\n".join(lines))["devices"] == [0, 1]
 
