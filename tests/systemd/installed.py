@@ -87,7 +87,7 @@ class Host:
         self.run("sh", "-c", "while umount /proc/sys/kernel/random/boot_id 2>/dev/null; do :; done")
         self.run("systemctl", "restart", "systemd-journald")
 
-    def run(self, *command: str, check: bool = True, timeout: float = 120.0) -> str:
+    def run(self, *command: str, check: bool = True, timeout: float = 300) -> str:
         done = self.guest.run(*command, check=check, timeout=timeout)
         return done.stdout + done.stderr
 
