@@ -1,7 +1,6 @@
 """Engines and their workers in a made-up /proc."""
 
 import os
-import sys
 
 import pytest
 
