@@ -71,7 +71,7 @@ sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs e
 test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (half an hour; with root in network namespaces too)
 	$(BIN)/pytest -rs $(BETWEEN_NODES) tests/etcd tests/cluster $(PYTEST_ARGS)
 
-test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table (minutes)
+test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table (up to half an hour)
 	test -x $(ANSIBLE)/bin/ansible-playbook || { $(PYTHON) -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }
 	ANSIBLE_PLAYBOOK=$(ANSIBLE)/bin/ansible-playbook $(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 
