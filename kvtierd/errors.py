@@ -39,6 +39,10 @@ class KvtierError(Exception):
             parts.append(f"do: {self.hint}")
         return "\n".join(parts)
 
+    def message_with_reason(self) -> str:
+        """The message, followed by ``why`` in parentheses if there is one."""
+        return f"{self.message} ({self.why})" if self.why else self.message
+
     def as_dict(self) -> dict[str, Any]:
         """The error as documented JSON: code, message, why, hint."""
         return {"code": self.stable_code, "message": self.message, "why": self.why, "hint": self.hint}

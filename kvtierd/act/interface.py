@@ -27,7 +27,7 @@ class UndoneError(ActionError):
 def describe_error(error: BaseException) -> str:
     """An error in one line: what happened, and why."""
     if isinstance(error, KvtierError):
-        return f"{error.message}{f' ({error.why})' if error.why else ''}"
+        return error.message_with_reason()
     return str(error) or type(error).__name__
 
 

@@ -93,7 +93,7 @@ async def switch(
                     raise UnitError(
                         f"{unit_id} was not without requests for {deadline_seconds:.0f} s",
                         why=f"{drained.left} request(s) run or wait, and it does this between requests only",
-                        hint="take it out of your balancer first, or wait longer: --deadline",
+                        hint="take it out of your balancer first, or wait longer: --wait",
                         code="engine.busy",
                     )
             try:

@@ -145,7 +145,7 @@ class LocalGateway:
                 await asyncio.to_thread(write_atomic, plan.workers_file, data, mode=0o644)
             self._write_problem = ""
         except KvtierError as error:
-            self._write_problem = _describe(error)
+            self._write_problem = error.message_with_reason()
         except Exception as error:  # noqa: BLE001 - the driver is plugin code
             self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
 
@@ -163,8 +163,4 @@ class LocalGateway:
             states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
             self._seen = Confirmation({i: max(0, s.in_flight or 0) for i, s in states.items() if s.routable})
         except KvtierError as error:
-            self._seen = Confirmation(problem=_describe(error))
-
-
-def _describe(error: KvtierError) -> str:
-    return f"{error.message} ({error.why})" if error.why else error.message
+            self._seen = Confirmation(problem=error.message_with_reason())

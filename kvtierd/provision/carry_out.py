@@ -113,7 +113,7 @@ async def reserve_hugepages(
             return HugepageState()
         report = await asyncio.to_thread(manager.reserve, plan)
     except KvtierError as error:
-        return HugepageState(None, f"{error.message}{f' ({error.why})' if error.why else ''}")
+        return HugepageState(None, error.message_with_reason())
     return HugepageState(report.got_pages, "" if report.complete else report.text(bytes_per_rank or None))
 
 

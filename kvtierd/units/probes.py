@@ -92,7 +92,7 @@ async def _http(probe: HttpProbe) -> ProbeResult:
             tls=TlsFiles(**probe.tls.model_dump()) if probe.tls is not None else None,
         )
     except HttpError as error:
-        return _failed(f"{error.message}{f' ({error.why})' if error.why else ''}")
+        return _failed(error.message_with_reason())
     if answer.status != probe.status:
         return _failed(f"{probe.url} answered {answer.status} instead of {probe.status}")
     if probe.body_contains is not None and probe.body_contains.encode() not in answer.body:

@@ -458,7 +458,7 @@ class Supervisor:
                 case KillTree():
                     await self._backend.kill(spec.id)
         except UnitError as error:
-            message = f"{error.message} ({error.why})" if error.why else error.message
+            message = error.message_with_reason()
             managed.failure = ActionFailure(
                 message, fatal=error.stable_code == "unit.exec", hint=error.hint or ""
             )

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 
 from kvtierd.errors import EndpointError
 
-MAX_NAME_BYTES = 63
 _SUFFIX = ".kvtierd"
 _NODE = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 _CLUSTER = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
