@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from kvtierd.errors import KvtierError
-from kvtierd.tcp import connect, reading
+from kvtierd.tcp import connect, connect_tls, reading, send_all
 from kvtierd.ticks import sleep_to_tick
 
 MAX_BODY_BYTES = 8 * 1024**2
@@ -28,8 +28,6 @@ MAX_HEAD_BYTES = 16 * 1024
 BATCH_SECONDS = 0.05
 MAX_IDLE_CONNECTIONS = 4
 _BODY_FIELDS = re.compile(r"\r\n[ \t]*(content-length|transfer-encoding)[ \t]*:([^\r]*)")
-ConnectionPool = dict[str, list[socket.socket]]  # idle connections by HOST:PORT, least recently used first
-_idle: ConnectionPool = {}
 
 
 class HttpError(KvtierError):
@@ -54,6 +52,11 @@ class TlsFiles(NamedTuple):
     server_name: str
 
 
+# Idle connections by HOST:PORT, least recently used first.
+ConnectionPool = dict[str, list[tuple[socket.socket, TlsFiles | None]]]
+_idle: ConnectionPool = {}
+
+
 class HttpAnswer(NamedTuple):
     """An HTTP response with any status."""
 
@@ -62,14 +65,14 @@ class HttpAnswer(NamedTuple):
 
 
 def keep_connections(*urls: str, pool: ConnectionPool | None = None) -> None:
-    """From now on, GETs without TLS to these servers reuse connections. They replace the servers named before.
+    """From now on, GETs to these servers reuse connections. They replace the servers named before.
 
     With ``pool``, this applies only to the requests that are given that pool.
     """
     pool = _idle if pool is None else pool
     authorities = {url.partition("://")[2].partition("/")[0] for url in urls}
     for other in pool.keys() - authorities:
-        for link in pool.pop(other):
+        for link, _ in pool.pop(other):
             link.close()
     for authority in authorities:
         pool.setdefault(authority, [])
@@ -107,30 +110,35 @@ async def http_get(
         async with asyncio.timeout(timeout_seconds):
             request = _request(method, path, authority, json_body, bearer)
             pool = _idle if pool is None else pool
-            if tls is None and method == "GET" and authority in pool:
-                ask = functools.partial(
-                    _ask_and_keep, pool, authority, request, max_body_bytes, batched=batched
-                )
-                while pool.get(authority):
-                    with contextlib.suppress(OSError, EOFError, ValueError):  # closed or spoilt while idle
-                        return await ask(pool[authority].pop(0))
-                return await ask(await connect(host, port))
-            if tls is None:
-                with await connect(host, port) as link:
-                    await asyncio.get_running_loop().sock_sendall(link, request)
+            keeps = method == "GET" and authority in pool
+
+            async def ask(link: socket.socket) -> HttpAnswer:
+                with contextlib.ExitStack() as cleanup:
+                    cleanup.enter_context(link)
+                    await send_all(link, request)
                     if batched:
                         await sleep_to_tick(BATCH_SECONDS)
                     with reading(link, MAX_HEAD_BYTES) as reader:
-                        return await _read_response(reader, max_body_bytes, body_of_status)
-            reader, writer = await asyncio.open_connection(
-                host, port, limit=MAX_HEAD_BYTES, ssl=tls_context(url, tls), server_hostname=tls.server_name
-            )
-            try:
-                writer.write(request)
-                await writer.drain()
-                return await _read_response(reader, max_body_bytes, body_of_status)
-            finally:
-                writer.transport.abort()
+                        answer = await _read_response(
+                            reader, max_body_bytes, None if keeps else body_of_status
+                        )
+                    reader.feed_eof()
+                    # Only after exactly one whole answer: the rest would be taken for the next.
+                    idle = pool.get(authority) if keeps and reader.at_eof() else None
+                    if idle is not None and len(idle) < MAX_IDLE_CONNECTIONS:
+                        idle.append((link, tls))
+                        cleanup.pop_all()
+                    return answer
+
+            while keeps and pool.get(authority):
+                link, its_tls = pool[authority].pop(0)
+                with contextlib.suppress(OSError, EOFError, ValueError):  # closed or spoilt while idle
+                    if its_tls == tls:
+                        return await ask(link)
+                link.close()
+            if tls is None:
+                return await ask(await connect(host, port))
+            return await ask(await connect_tls(host, port, tls_context(url, tls), tls.server_name))
     except TimeoutError as error:
         if timeout_seconds is None:
             raise
@@ -150,33 +158,6 @@ async def http_get(
         raise HttpError(
             f"{url} did not answer in HTTP, or not completely", why=str(error), code="http.answer"
         ) from error
-
-
-async def _ask_and_keep(
-    pool: ConnectionPool,
-    authority: str,
-    request: bytes,
-    max_body_bytes: int,
-    link: socket.socket,
-    *,
-    batched: bool,
-) -> HttpAnswer:
-    """Closes the connection unless exactly one whole answer was read: the rest would be taken for the next."""
-    try:
-        await asyncio.get_running_loop().sock_sendall(link, request)
-        if batched:
-            await sleep_to_tick(BATCH_SECONDS)
-        with reading(link, MAX_HEAD_BYTES) as reader:
-            answer = await _read_response(reader, max_body_bytes, None)
-    except BaseException:
-        link.close()
-        raise
-    reader.feed_eof()
-    if reader.at_eof() and authority in pool and len(pool[authority]) < MAX_IDLE_CONNECTIONS:
-        pool[authority].append(link)
-    else:
-        link.close()
-    return answer
 
 
 def _request(method: str, path: str, authority: str, json_body: Any, bearer: str | None) -> bytes:
@@ -206,7 +187,7 @@ async def fetch_text(
 
 
 def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """Built for each call to pick up renewed certificates; that costs a few milliseconds every 2 s."""
+    """Built for each connection, to pick up renewed certificates."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if not tls.ca:

@@ -1,4 +1,4 @@
-"""Short-lived TCP connections on the event loop, without the cost of an asyncio transport."""
+"""TCP and TLS connections on the event loop, without the cost of an asyncio transport."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import contextlib
 import errno
 import os
 import socket
-from collections.abc import Iterator
-from typing import Any
+import ssl
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 _NONBLOCKING_STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+T = TypeVar("T")
 
 
 async def connect(host: str, port: int) -> socket.socket:
@@ -43,7 +45,7 @@ async def _connect_to(family: int, address: tuple[Any, ...]) -> socket.socket:
         if code == errno.EINPROGRESS:
             code = link.connect_ex(address)  # a second call returns the result, or EALREADY
         if code == errno.EALREADY:
-            await _writable(link)
+            await _ready(link, to_read=False)
             code = link.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     except BaseException:
         link.close()
@@ -54,13 +56,42 @@ async def _connect_to(family: int, address: tuple[Any, ...]) -> socket.socket:
     return link
 
 
-async def _writable(link: socket.socket) -> None:
+async def connect_tls(host: str, port: int, context: ssl.SSLContext, server_name: str) -> ssl.SSLSocket:
+    """``connect``, and the TLS handshake."""
+    with await connect(host, port) as plain:
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a request follows the handshake at once
+        link = context.wrap_socket(plain, server_hostname=server_name or None, do_handshake_on_connect=False)
+    try:
+        await _when_ready(link, link.do_handshake)
+    except BaseException:
+        link.close()
+        raise
+    return link
+
+
+async def send_all(link: socket.socket, data: bytes) -> None:
+    """Like the loop's ``sock_sendall``, which refuses TLS sockets."""
+    rest = memoryview(data)
+    while rest:
+        rest = rest[await _when_ready(link, link.send, rest) :]
+
+
+async def _when_ready(link: socket.socket, call: Callable[..., T], *arguments: object) -> T:
+    while True:
+        try:
+            return call(*arguments)
+        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+            await _ready(link, to_read=isinstance(error, ssl.SSLWantReadError))
+
+
+async def _ready(link: socket.socket, *, to_read: bool) -> None:
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_writer(link.fileno(), ready.set)
+    add, remove = (loop.add_reader, loop.remove_reader) if to_read else (loop.add_writer, loop.remove_writer)
+    add(link.fileno(), ready.set)
     try:
         await ready.wait()
     finally:
-        loop.remove_writer(link.fileno())
+        remove(link.fileno())
 
 
 @contextlib.contextmanager
@@ -74,7 +105,7 @@ def reading(link: socket.socket, limit_bytes: int) -> Iterator[asyncio.StreamRea
                 reader.feed_data(data)
             else:
                 reader.feed_eof()
-        except BlockingIOError:
+        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             pass
         except OSError as error:
             reader.set_exception(error)

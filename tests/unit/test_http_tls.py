@@ -6,13 +6,13 @@ import asyncio
 import dataclasses
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
 
 from kvtierd.cluster.certificates.authority import Authority, make_authority
-from kvtierd.http_get import HttpError, TlsFiles, http_get
+from kvtierd.http_get import HttpError, TlsFiles, http_get, keep_connections
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
 
@@ -35,9 +35,13 @@ class Certificates:
 @asynccontextmanager
 async def service(files: TlsFiles) -> AsyncIterator[str]:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
-        await writer.drain()
+        with closing(writer), suppress(EOFError, OSError):
+            while request := await reader.readuntil(b"\r\n\r\n"):
+                port = writer.get_extra_info("peername")[1]
+                body = b"%d " % port * 50_000 if b"?port" in request else b"ok"  # many TLS records
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+                if b"&close" in request:
+                    break
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.cert, files.key)
@@ -76,6 +80,21 @@ async def test_whoever_is_not_right_is_not_talked_to(tmp_path: Path, wrong: str)
     assert caught.value.stable_code in {"http.tls", "http.unreachable", "http.answer"}
     if wrong != "another authority here":  # what a server says after a handshake, TLS 1.3 may lose
         assert caught.value.stable_code == "http.tls"
+
+
+async def test_a_connection_is_reused_while_it_is_open_and_only_with_its_certificates(tmp_path: Path) -> None:
+    files, pool = Certificates(tmp_path).issue("a"), {}
+    async with service(files) as url:
+        keep_connections(url, pool=pool)
+        first, second, third = [
+            (await http_get(url + query, tls=files, pool=pool)).body.split()
+            for query in ("?port", "?port&close", "?port")
+        ]
+        assert len(first) == 50_000
+        assert set(first) == set(second) != set(third)
+        with pytest.raises(HttpError) as caught:
+            await http_get(url, tls=files._replace(server_name="b.c.kvtierd"), pool=pool)
+    assert caught.value.stable_code == "http.tls"
 
 
 async def test_https_without_certificates_and_http_with_them_are_refused() -> None:
