@@ -33,6 +33,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.events import EventLog
 from kvtierd.files import DirectoryLock
 from kvtierd.http_get import ConnectionPool, fetch_text
+from kvtierd.memcache import traces
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.engine_monitor import EngineMonitor
 from kvtierd.node.gating import Gates, make_start_checks
@@ -61,7 +62,7 @@ from kvtierd.service import ServiceManager, configure_logging
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.state_formats import L3_DETACHED
-from kvtierd.ticks import seconds_to_tick
+from kvtierd.ticks import seconds_to_tick, sleep_to_tick
 from kvtierd.units.choice import Choice, choose_backend
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.views import UnitEvent, UnitView
@@ -194,7 +195,15 @@ class NodeDaemon:
         self._start_checks.begin()
         await self._record_validated()
         self._spawn(keep_heap_trimmed())
+        self._spawn(self._keep_traces_pruned())
         await self._replanner.run()
+
+    async def _keep_traces_pruned(self) -> None:
+        while True:
+            units = self.node.plan.units if self.node.plan is not None else ()
+            for root in {unit.namespace for unit in units if unit.kind == "pool" or unit.uses_pool}:
+                await asyncio.to_thread(traces.prune_traces, root)
+            await sleep_to_tick(traces.PRUNE_SECONDS)
 
     async def _record_validated(self) -> None:
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)

@@ -20,6 +20,8 @@ SNAPSHOTS = 8
 VERDICT_SAMPLES = 64
 CURVE_KEYS = 1024
 WINDOW_POINTS = 4  # the longest window of a counter takes an hour to fill
+TRACES = 6
+TRACE_PRUNE_SECONDS = 10
 # These two are settings.
 META_LOG_MIB = 1
 RANKS = 16
@@ -33,6 +35,7 @@ def _replace(namespace: dict[str, Any], **values: float) -> None:
 def main() -> None:
     from kvtierd import daemon, events
     from kvtierd.act import journal
+    from kvtierd.memcache import traces
     from kvtierd.node.policy import controller, curve_feed  # noqa: F401
     from kvtierd.observe import counters
     from kvtierd.observe.benefit import tracker
@@ -49,6 +52,7 @@ def main() -> None:
     _replace(vars(tracker), MAX_SAMPLES=VERDICT_SAMPLES)
     _replace(vars(model), MAX_KEYS=CURVE_KEYS)
     _replace(vars(counters), POINTS=WINDOW_POINTS)
+    _replace(vars(traces), KEPT=TRACES, PRUNE_SECONDS=TRACE_PRUNE_SECONDS)
     for number in range(100_000):
         sys.intern(str(number))
     sys.argv = sys.argv[sys.argv.index("kvtierd.daemon") :]

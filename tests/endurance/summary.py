@@ -149,13 +149,19 @@ def store_rows(samples: Samples) -> Iterator[Row]:
         limit,
         _verdict(rows <= limit, written > limit, samples),
     )
+    # A node that restarts adds some before they are pruned.
+    largest, limit = (
+        max(sum("/ptracer_" in file for file in node["files"]) for node in nodes),
+        2 * bounds.TRACES,
+    )
+    yield "MemFabric traces", largest, limit, _verdict(largest <= limit, largest >= bounds.TRACES, samples)
     # A killed holder's file stays until its rank is used again.
     largest = max(len(sample["pool_files"]) for sample in samples)
     yield "pool memory files", largest, bounds.RANKS, _verdict(largest <= bounds.RANKS, True, samples)
 
 
 def node_rows(samples: Samples) -> Iterator[Row]:
-    yield "NODE", "PROCESSES", "OTHER FILES", "THEIR KiB", "MEMFABRIC TRACES, NOT JUDGED", ""
+    yield "NODE", "PROCESSES", "OTHER FILES", "THEIR KiB", ""
     bounded = re.compile("|".join([DAEMON_OUTPUT, *(pattern for pattern, _, _ in ROTATED.values())]))
     for name in samples[0]["nodes"]:
         nodes = [sample["nodes"][name] for sample in samples]
@@ -165,15 +171,9 @@ def node_rows(samples: Samples) -> Iterator[Row]:
         processes = trend([len(node["processes"]) for node in nodes], 2 * COUNT_ALLOWANCE)
         files = trend(list(map(len, sizes)), 4 * COUNT_ALLOWANCE)
         disk = trend(list(map(sum, sizes)), DISK_ALLOWANCE_BYTES)
-        traces = [size for file, size in nodes[-1]["files"].items() if "/ptracer_" in file]
         flat = all(found is None or found.flat for found in (processes, files, disk))
         changes = (_change(processes), _change(files), _change(disk, KIB))
-        yield (
-            name,
-            *changes,
-            f"{len(traces)} files, {sum(traces) // KIB} KiB",
-            _verdict(flat, disk is not None, samples),
-        )
+        yield name, *changes, _verdict(flat, disk is not None, samples)
 
 
 def _print(rows: Sequence[Row]) -> None:
