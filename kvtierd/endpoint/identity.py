@@ -7,11 +7,12 @@ blocks and is called from one worker thread. Nothing here raises: what cannot be
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from kvtierd.endpoint.clients import Identity
@@ -27,6 +28,7 @@ _MAX_PROCESSES = 100_000
 _LISTEN_STATE = "0A"
 
 HostPort = tuple[str, int]
+_found: collections.deque[tuple[int, int]] = collections.deque(maxlen=512)  # where sockets were found before
 
 
 def socket_inode(local: HostPort, remote: HostPort) -> int | None:
@@ -80,29 +82,32 @@ def owner_of_inode(inode: int, known: Iterable[int] = ()) -> int | None:
     A forked child may hold its parent's socket too; ids grow, so the lowest is usually the one that opened it.
     """
     wanted = f"socket:[{inode}]"
+    for pid, number in _descriptors(list(known)):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/{pid}/fd/{number}") == wanted:  # noqa: PTH115
+                if (pid, number) not in _found:
+                    _found.appendleft((pid, number))
+                return pid
+    return None
+
+
+def _descriptors(known: list[int]) -> Iterator[tuple[int, int]]:
+    """Process ids and descriptors, the likeliest first.
+
+    A client that reconnects usually gets its old descriptor again, and an engine has thousands of others.
+    """
+    yield from (entry for entry in list(_found) if entry[0] in known)
     for pid in known:
-        if _holds(pid, wanted):
-            return pid
-    try:
-        pids = sorted(int(name) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208
-    except OSError:
-        return None
-    return next((pid for pid in pids[:_MAX_PROCESSES] if _holds(pid, wanted)), None)
+        yield from ((pid, number) for number in _numbers_in(f"/proc/{pid}/fd"))
+    for pid in _numbers_in("/proc")[:_MAX_PROCESSES]:
+        yield from ((pid, number) for number in _numbers_in(f"/proc/{pid}/fd"))
 
 
-def _holds(pid: int, wanted: str) -> bool:
-    folder = f"/proc/{pid}/fd"
+def _numbers_in(folder: str) -> list[int]:
     try:
-        descriptors = os.listdir(folder)  # noqa: PTH208
+        return sorted(int(name) for name in os.listdir(folder) if name.isdigit())  # noqa: PTH208
     except OSError:
-        return False
-    for descriptor in descriptors:
-        try:
-            if os.readlink(f"{folder}/{descriptor}") == wanted:  # noqa: PTH115
-                return True
-        except OSError:
-            continue
-    return False
+        return []
 
 
 def find_client(remote: HostPort, local: HostPort, known: Iterable[int] = ()) -> tuple[Identity, str]:

@@ -29,6 +29,18 @@ def test_finds_the_process_at_the_other_end() -> None:
     assert not identity.is_alive(found)
 
 
+def test_a_reconnected_client_is_found_without_reading_all_its_descriptors(monkeypatch) -> None:
+    with socket.socket() as old, socket.socket() as new:
+        number = old.fileno()
+        assert identity.owner_of_inode(os.fstat(number).st_ino, [os.getpid()]) == os.getpid()
+        os.dup2(new.fileno(), number)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "listdir", lambda folder: [])
+            assert (
+                identity.owner_of_inode(os.fstat(number).st_ino, [os.getppid(), os.getpid()]) == os.getpid()
+            )
+
+
 def test_a_stranger_is_known_by_its_address_alone() -> None:
     found, name = identity.find_client(("192.0.2.1", 40000), ("127.0.0.1", 5000))
     assert found == Identity(address="192.0.2.1")
