@@ -65,7 +65,7 @@ class ClientCounters:
             setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
 
     def as_dict(self) -> dict[str, int]:
-        return dataclasses.asdict(self)
+        return {name: getattr(self, name) for name in self.__slots__}  # asdict copies every value, slowly
 
 
 class SequenceTracker:

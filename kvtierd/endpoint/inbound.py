@@ -24,6 +24,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.clients import ClientCounters
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import tune
@@ -73,6 +74,7 @@ class PeerListener:
         config: the endpoint's; ``config`` is replaced when the list of peers is read again.
         state: the endpoint's.
         watcher: told when a link to the MetaService breaks.
+        changed: signals every change of ``state``.
         certificates: ``None`` with ``insecure``.
         saw_epoch: told of a higher epoch; returns when it is on disk and this endpoint has drawn the consequences.
         links_lost: told when a relay process has failed with links; must cut all others.
@@ -83,6 +85,7 @@ class PeerListener:
         config: EndpointConfig,
         state: EndpointState,
         watcher: BackendWatcher,
+        changed: Signal,
         certificates: Certificates | None,
         saw_epoch: Callable[[int], Awaitable[None]],
         links_lost: Callable[[], None],
@@ -90,6 +93,7 @@ class PeerListener:
         self.config = config
         self._state = state
         self._watcher = watcher
+        self._changed = changed
         self._certificates = certificates
         self._saw_epoch = saw_epoch
         self._links_lost = links_lost
@@ -249,6 +253,7 @@ class PeerListener:
             arrival.peer = self._identify(hello, dns_names)
             if hello.port is not Port.META or hello.health_check:
                 arrival.relay.load.discard(arrival.number)
+            await self._catch_up_with(hello)
             if hello.epoch > state.epochs.assigned and hello.epoch >= state.epochs.seen:
                 was_master = isinstance(state.target, Target)
                 await asyncio.shield(self._saw_epoch(hello.epoch))
@@ -264,6 +269,15 @@ class PeerListener:
         except Exception:  # noqa: BLE001 - one peer's trouble must not be everyone's
             _log.exception("a link from a peer could not be let in")
             self._drop([arrival])
+
+    async def _catch_up_with(self, hello: Hello) -> None:
+        """In a switchover, a peer may be a moment ahead of this endpoint. Refused, it would have to dial again."""
+        state = self._state
+        deadline = time.monotonic() + self.config.silence_seconds / 4  # well before the peer gives up
+        while state.held_until is not None and (left_seconds := deadline - time.monotonic()) > 0:
+            if hello.epoch <= state.epochs.assigned and (state.backend.reachable or state.backend.gone):
+                return
+            await self._changed.wait(left_seconds)
 
     def _identify(self, hello: Hello, dns_names: list[str]) -> str:
         """The peer's name, when the hello, the list and the certificate agree."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import secrets
 import socket
 import time
@@ -32,9 +33,9 @@ from kvtierd.endpoint.watcher import BackendWatcher
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
-FAST_TICK_SECONDS = 0.003
-PENDING_TICK_SECONDS = 0.02
+MIN_TICK_SECONDS = 0.001  # the resolution of uvloop's timers
 IDLE_TICK_SECONDS = 0.1
+DRAIN_POLL_SECONDS = 0.02
 DRAIN_SECONDS = 1.0
 SETTLED_SECONDS = 0.3  # the MetaService tells the pools of what it wrote and evicted within 0.2 s
 
@@ -60,7 +61,13 @@ class EndpointService:
             config, self.state, self.dialer, self._watcher, self.changed
         )
         self.peer_listener = PeerListener(
-            config, self.state, self._watcher, self.certificates, self._see_epoch, self._relay_failed
+            config,
+            self.state,
+            self._watcher,
+            self.changed,
+            self.certificates,
+            self._see_epoch,
+            self._relay_failed,
         )
         self.access_log = AccessLog()
         self.state.clients.log_accesses = self.access_log.append
@@ -141,7 +148,7 @@ class EndpointService:
         while (now := time.monotonic()) < deadline:
             if self.is_quiet(now, 0.0, DRAIN_SECONDS):
                 return
-            await asyncio.sleep(PENDING_TICK_SECONDS)
+            await asyncio.sleep(DRAIN_POLL_SECONDS)
 
     async def _drain(self) -> None:
         for admission in list(self._admissions.values()):
@@ -150,8 +157,8 @@ class EndpointService:
             connection.cut(shutdown=True)
         deadline = time.monotonic() + DRAIN_SECONDS
         while self._connections and time.monotonic() < deadline:
-            self._tick()
-            await asyncio.sleep(FAST_TICK_SECONDS)
+            pause = self._tick()
+            await asyncio.sleep(min(pause, DRAIN_POLL_SECONDS))
         for connection in list(self._connections):
             connection.transport.abort()
         await asyncio.sleep(0)
@@ -292,8 +299,11 @@ class EndpointService:
                 return  # unchanged: no health check is needed
             if epochs != self.state.epochs:
                 await self._saver.save_epochs(epochs, target)
+            before = self.state.target
             if self.state.set_target(target, epochs):
                 self._leave_master()
+            if self.state.target != before:
+                self._watcher.target_changed()
             self._master_changed()
 
     async def _see_epoch(self, epoch: int) -> None:
@@ -369,7 +379,7 @@ class EndpointService:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self._wake_ticker.wait()
-                await asyncio.sleep(min(pause, FAST_TICK_SECONDS))
+                await asyncio.sleep(MIN_TICK_SECONDS)  # one tick for a burst of wake-ups
             self._wake_ticker.clear()
 
     def _tick(self) -> float:
@@ -377,13 +387,10 @@ class EndpointService:
         now = time.monotonic()
         pause = IDLE_TICK_SECONDS
         for connection, link in self.links():
-            if link.needs_fast_tick or link.pending or not connection.reading:
+            if link.tick_in_seconds(now) < math.inf or not connection.reading:
                 connection.tick(now)
-            if link.needs_fast_tick:
-                pause = FAST_TICK_SECONDS
-            elif link.pending:
-                pause = min(pause, PENDING_TICK_SECONDS)
+                pause = min(pause, link.tick_in_seconds(now))
         if self.state.expire(now):
             self.mode_changed()
             self.peer_listener.scale()
-        return pause
+        return max(pause, MIN_TICK_SECONDS)

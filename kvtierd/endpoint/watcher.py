@@ -9,7 +9,6 @@ nothing about it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import secrets
@@ -76,20 +75,27 @@ class BackendWatcher:
         self._on_change = on_change
         self._check_requested = asyncio.Event()
         self._check_requested.set()
+        self._checks: asyncio.Task[None] | None = None
 
     def request_check(self) -> None:
         self._check_requested.set()
 
+    def target_changed(self) -> None:
+        """Abandons the checks of the former target, whose host may be dead and take the whole timeout."""
+        if self._checks is not None:
+            self._checks.cancel()
+        self.request_check()
+
     async def run(self) -> None:
         while True:
             await self._check_requested.wait()
-            self._check_requested.clear()
-            await self._until_answered()
+            async with asyncio.TaskGroup() as tasks:
+                self._checks = tasks.create_task(self._until_answered())
 
     async def _until_answered(self) -> None:
-        tries, silent = 0, False
+        target, tries, silent = self._state.target, 0, False
         while True:
-            target, target_generation = self._state.target, self._state.target_generation
+            self._check_requested.clear()
             started = time.monotonic()
             try:
                 answer, process = await self._ask()
@@ -101,19 +107,17 @@ class BackendWatcher:
                     return
             except TimeoutError:
                 silent = True
-                self._lost(target, target_generation, f"{target} does not answer a handshake", gone=False)
+                self._lost(f"{target} does not answer a handshake", gone=False)
             except MetaGoneError as error:
                 silent = False
-                self._lost(target, target_generation, str(error), gone=True)
+                self._lost(str(error), gone=True)
             except HopError as error:
-                self._lost(target, target_generation, str(error), gone=False)
+                self._lost(str(error), gone=False)
             except OSError as error:
                 if tries:  # the first time it may be about to close its port
                     gone = not isinstance(target, PeerTarget)
-                    self._lost(target, target_generation, f"{target}: {error.strerror or error}", gone=gone)
+                    self._lost(f"{target}: {error.strerror or error}", gone=gone)
             else:
-                if (target, target_generation) != (self._state.target, self._state.target_generation):
-                    continue
                 if silent:
                     await asyncio.sleep(SETTLE_SECONDS)
                 self._found(answer, process)
@@ -122,14 +126,7 @@ class BackendWatcher:
             pause = _pause(tries, hop=isinstance(target, PeerTarget)) - (time.monotonic() - started)
             if self._state.held_until is not None and not self._state.backend.gone:
                 pause = min(pause, HOLD_STEP_SECONDS * tries)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, pause)):
-                    await self._target_changes(target, target_generation)
-
-    async def _target_changes(self, target: object, target_generation: int) -> None:
-        while (target, target_generation) == (self._state.target, self._state.target_generation):
-            self._check_requested.clear()
-            await self._check_requested.wait()
+            await asyncio.sleep(max(0.0, pause))
 
     def _found(self, answer: HopReply | None, process: Identity | None) -> None:
         deaths = self._state.backend.deaths
@@ -146,9 +143,7 @@ class BackendWatcher:
             _log.info("MetaService at %s answers", self._state.target)
         self._on_change()
 
-    def _lost(self, target: object, target_generation: int, why: str, *, gone: bool) -> None:
-        if (target, target_generation) != (self._state.target, self._state.target_generation):
-            return
+    def _lost(self, why: str, *, gone: bool) -> None:
         if gone:
             if self._state.backend.reachable or self._state.backend.since is not None:
                 _log.warning("MetaService is gone: %s", why)

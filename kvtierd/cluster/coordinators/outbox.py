@@ -77,7 +77,7 @@ async def check_successor(
             hint=f"choose one of {', '.join(candidates)}",
             code="cluster.no-such-node",
         )
-    if not await network.reach(to, REACH_SECONDS):
+    if not network.just_heard(to) and not await network.reach(to, REACH_SECONDS):
         raise ClusterError(
             f"{to} cannot be reached, so it cannot become the master",
             why=network.contact(to).problem,

@@ -28,6 +28,7 @@ from kvtierd.settings import ClusterSettings
 VOTER_BACKOFF_SECONDS = 1.0
 MAX_BACKOFF_SECONDS = 5.0
 LISTEN_AGAIN_SECONDS = 2.0
+JUST_HEARD_SECONDS = 0.05
 REACH_AGAIN_SECONDS = 0.2
 
 _log = structlog.get_logger(__name__)
@@ -151,6 +152,11 @@ class PeerNetwork:
                 return False
             await asyncio.sleep(REACH_AGAIN_SECONDS)
         return True
+
+    def just_heard(self, name: str) -> bool:
+        """Whether this peer's last heartbeat is as good as a new one."""
+        heard_seconds = self.links[name].facts_at_seconds
+        return heard_seconds is not None and self._now() - heard_seconds < JUST_HEARD_SECONDS
 
     def uptime_seconds(self, name: str) -> float:
         """For how long this peer's kvtierd has run, as it last said; 0 when it never did."""

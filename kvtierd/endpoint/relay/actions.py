@@ -89,3 +89,5 @@ class LinkTimes:
     withhold: float = 0.015  # until every thread of the client waits
     missing: float = 0.15  # a number given out and not seen for this long will not come
     linger: float = 0.5  # after FIN: listen for requests that crossed it
+    tick: float = 0.02  # precise enough for the longer times above
+    fast_tick: float = 0.003  # while looking for a quiet moment

@@ -23,6 +23,7 @@ requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that n
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from kvtierd.endpoint.clients import ClientProcess
@@ -100,24 +101,24 @@ class Link:
 
     # -- what the shell may ask ------------------------------------------------------------------
 
-    @property
-    def needs_fast_tick(self) -> bool:
-        """Whether a deadline of a few milliseconds is pending."""
-        return (
-            self._settles_at is not None
-            or not self._guessed
-            or self._mode in (Mode.QUIESCE, Mode.HOLD)
-            or self.state
-            in (
-                LinkState.LEAVING,
-                LinkState.HOLDING,
-                LinkState.LEFT,
-            )
-        )
+    def tick_in_seconds(self, now: float) -> float:
+        """How long the next ``tick`` can wait; infinite if nothing depends on time."""
+        times = self._times
+        if self.state in (LinkState.LEAVING, LinkState.HOLDING):
+            return times.fast_tick
+        if self.state is LinkState.PLAIN:
+            return math.inf
+        waits = self.pending or self.state is LinkState.LEFT or not self._guessed
+        seconds = times.tick if waits or self._mode in (Mode.QUIESCE, Mode.HOLD) else math.inf
+        if self._settles_at is not None:
+            seconds = min(seconds, self._settles_at - now)
+        if held := self._flight.held:
+            seconds = min(seconds, held[0][2] + times.hold - now)
+        return seconds
 
     @property
     def pending(self) -> bool:
-        """Something waits for an answer: tick at the usual pace."""
+        """Something waits for an answer."""
         gaps = self.client.identity.is_process and self.client.numbers.gaps
         return bool(self._flight) or self.silent or gaps
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 HOLD_SECONDS = 2.0
 MAX_ROUND_DELAY_SECONDS = 0.25
 POLL_SECONDS = 0.001
+FOLLOW_POLL_SECONDS = 0.02  # for a term that begins without a new view
 KILL_SECONDS = 10.0
 MEMCACHE_VERSION = "1.3."  # whose registration and replication the steps rely on
 
@@ -222,8 +223,11 @@ class SwitchoverSteps:
                 return leadership.epoch > old_epoch and now_seconds() >= leadership.serve_after_seconds
             return view is not None and view.epoch > old_epoch and view.master != mastership.network.node
 
-        if not await wait_until(succeeded, HOLD_SECONDS):
-            raise ClusterError("no new master is known yet", code="cluster.not-master")
+        cache, deadline = mastership.leader_cache, time.monotonic() + HOLD_SECONDS
+        while not succeeded():
+            if time.monotonic() >= deadline:
+                raise ClusterError("no new master is known yet", code="cluster.not-master")
+            await cache.changed(cache.entry, FOLLOW_POLL_SECONDS)
         if mastership.is_master:
             await mastership.take_over()
         elif (view := mastership.leader_cache.newest) is not None:

@@ -452,4 +452,4 @@ def main() -> NoReturn:
     if record is None:
         raise SystemExit("the record of the unit is gone")
     Keeper(record, options).run()
-    sys.exit(0)
+    os._exit(0)  # nothing is buffered, and Python's clean-up would compete with a switchover

@@ -29,6 +29,7 @@ class FakeNetwork:
         self.sent = []
         self.heartbeats = []
         self.unreachable = set()
+        self.heard = set()
         self.uptimes = {}
         self.answer = lambda to, message: []
         self.on_take_over = None
@@ -52,6 +53,9 @@ class FakeNetwork:
 
     async def reach(self, name, seconds):
         return name in await self.send_heartbeats([name])
+
+    def just_heard(self, name):
+        return name in self.heard
 
     def uptime_seconds(self, name):
         return self.uptimes.get(name, 1000.0)

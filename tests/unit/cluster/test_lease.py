@@ -12,7 +12,7 @@ from kvtierd.cluster.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
-from kvtierd.cluster.coordinators.outbox import MAX_SENDS
+from kvtierd.cluster.coordinators.outbox import MAX_SENDS, check_successor
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -544,6 +544,14 @@ async def test_handing_over_gives_the_lease_back_when_the_target_can_take_it(sce
     assert ("resign", "b") in scene.elector.seen
     assert {to for to, _ in scene.network.sent} == {"b", "c"}
     assert scene.leadership.role == "follower"
+
+
+@pytest.mark.parametrize("just_heard", [False, True])
+async def test_a_successor_is_asked_whether_it_is_there_unless_it_has_just_said_so(scene, just_heard):
+    scene.network.heard = {"b"} if just_heard else set()
+    scene.network.unreachable.add("b")
+    with contextlib.nullcontext() if just_heard else pytest.raises(ClusterError, match="cannot be reached"):
+        await check_successor(scene.network, ("b", "c"), "b", 1.0)
 
 
 @pytest.mark.parametrize("to", ["a", "x", ""])

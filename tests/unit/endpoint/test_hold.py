@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from endpoint_lab import EndpointCluster, answer_of, exist
 
@@ -64,6 +66,18 @@ def test_after_a_miss_the_link_waits_for_the_next_call_before_it_closes(calls_ag
     assert len(link.client.carried_requests) == calls_again
 
 
+def test_a_link_asks_for_a_tick_when_its_held_call_expires():
+    link = link_in(Mode.HOLD)
+    assert link.tick_in_seconds(0.0) == LinkTimes().settle
+    link.client_data(exist(1), 0.0)
+    assert link.tick(0.01) == []
+    assert link.tick_in_seconds(0.01) == LinkTimes().tick
+    assert link.tick_in_seconds(0.075) == pytest.approx(0.005)
+    assert link.tick(0.08) == [MISS]
+    link.set_mode(Mode.SERVE, 0.09)
+    assert link.tick_in_seconds(0.09) == math.inf
+
+
 def test_a_provider_is_registered_when_its_last_request_is_answered():
     link, seen = link_in(Mode.HOLD), []
     for sequence, request in ((3, REPLAY), (4, LAST)):
@@ -113,5 +127,21 @@ async def test_a_hold_opens_nothing_before_the_providers_have_registered(tmp_pat
         with pytest.raises(EndpointError):
             await node.control.wait_gone()  # until the hold expires
         assert answer_of(await (await node.client()).ask(exist(100))) == 0
+    finally:
+        await cluster.close()
+
+
+async def test_a_peer_that_follows_before_the_successor_has_taken_over_is_not_refused(tmp_path):
+    cluster = EndpointCluster(tmp_path, "abc")
+    try:
+        await cluster.start()
+        successor, peer = cluster["b"], cluster["c"]
+        for node in (successor, peer):
+            await node.control.hold(60)
+        await peer.control.set_target({"peer": successor.name}, epoch=2)
+        status = await successor.until(lambda s: s["inbound"]["peers"])  # it has the peer's hello
+        assert (status["epoch_seen"], status["inbound"]["refused"]) == (1, {})
+        await successor.control.set_target(cluster.local, epoch=2)
+        await peer.until(lambda s: s["backend"]["reachable"])
     finally:
         await cluster.close()

@@ -540,3 +540,17 @@ async def test_what_an_endpoint_of_before_clusters_left_behind(
     # The daemon of before knows only this form, and no epochs.
     await node.control.set_target(cluster.local)
     client.writer.close()
+
+
+async def test_a_new_master_is_checked_without_waiting_for_the_silent_one(
+    make: Callable[[str], EndpointCluster],
+) -> None:
+    cluster = make("abc")
+    await cluster.start()
+    silent, node = cluster["b"], cluster["c"]
+    assert silent.process is not None
+    silent.process.send_signal(signal.SIGSTOP)
+    await node.control.set_target({"peer": silent.name}, epoch=2)
+    await cluster["a"].control.set_target(cluster.local, epoch=3)
+    await node.control.set_target({"peer": "node-a"}, epoch=3)
+    await node.until(lambda s: s["backend"]["reachable"])  # a check may take NEVER_SECONDS
