@@ -66,6 +66,7 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
     # Followers find a dead master, so a server need not be quick in finding dead followers.
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 5000),
+    ("grpc.keepalive_permit_without_calls", 1),  # or every network outage leaves an idle connection for ever
     ("grpc.http2.ping_timeout_ms", 5000),
     ("grpc.http2.max_pings_without_data", 0),
 )

@@ -558,3 +558,17 @@ async def test_a_peer_without_the_call_has_no_gateway_and_no_problem(tmp_path, m
         link = served.link_of("b").links["a"]
         assert await link.report_workers(worker_report(), 30) == Confirmation(running=False)
         assert not link.problem
+
+
+async def test_an_idle_connection_whose_peer_has_vanished_is_closed(tmp_path, monkeypatch):
+    quick = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
+    options = dict(module.SERVER_OPTIONS) | dict.fromkeys(quick, 300)
+    # Probes of the bandwidth are pings too, which only a new connection gets.
+    options |= {"grpc.http2.bdp_probe": 0, "grpc.server_handshake_timeout_ms": 600_000}
+    monkeypatch.setattr(module, "SERVER_OPTIONS", tuple(options.items()))
+    no_settings, settings_ack = bytes.fromhex("000000040000000000"), bytes.fromhex("000000040100000000")
+    async with serving(tmp_path, None) as served:
+        reader, writer = await asyncio.open_connection(served.network.settings.peers[0].address, served.port)
+        with contextlib.closing(writer), contextlib.suppress(ConnectionResetError):
+            writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + no_settings + settings_ack)
+            assert b"timeout" in await asyncio.wait_for(reader.read(), 30)  # the reason in its GOAWAY
