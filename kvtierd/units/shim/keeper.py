@@ -166,6 +166,13 @@ class Keeper:
         """Enters the phase in which SIGKILL is sent until no process is left."""
         self.phase = KILLING
         self.killing_since = self.next_kill_at = now + grace
+        if self.is_parent and self.main_exit is None:  # not reaped, so the id is still the unit's
+            try:
+                # Usually that is the whole unit, and a search of /proc takes long on a large host.
+                os.killpg(self.record["pid"], signal.SIGKILL)
+                self.next_kill_at += KILL_AGAIN_SECONDS
+            except OSError:
+                pass
         self.notify_followers()
 
     def kill_all(self, now: float) -> None:
@@ -394,7 +401,8 @@ class Keeper:
         if signum == signal.SIGKILL:
             if self.phase != KILLING:
                 self.begin_killing(time.monotonic(), grace=0.0)
-            self.next_kill_at = 0.0
+            elif self.main_exit is not None:
+                self.next_kill_at = 0.0  # no grace for what is left
             return
         for stat in self.unit_processes():
             procfs.send_signal(stat, signum)
