@@ -33,6 +33,7 @@ FAST_TRIES = 300
 HOP_FAST_SECONDS = 0.25
 HOP_SLOW_SECONDS = 1.0
 HOP_FAST_TRIES = 20
+HOLD_DELAY_SECONDS = 0.1  # in a switchover the master's links break as planned, and the next target is near
 HOLD_STEP_SECONDS = 0.002  # while calls are held, each pause is so much longer than the last
 SETTLE_SECONDS = 0.1  # after a freeze: let it work off the broken connections first
 
@@ -94,6 +95,12 @@ class BackendWatcher:
 
     async def _until_answered(self) -> None:
         target, tries, silent = self._state.target, 0, False
+        if (
+            self._state.held_until is not None
+            and self._state.backend.reachable
+            and isinstance(target, PeerTarget)
+        ):
+            await asyncio.sleep(HOLD_DELAY_SECONDS)
         while True:
             self._check_requested.clear()
             started = time.monotonic()
