@@ -97,7 +97,11 @@ def test_a_program_that_is_gone_is_tried_once_and_the_advice_works(node):
 @pytest.mark.root
 def test_a_lock_that_is_a_directory_is_named_and_fatal(real_tier):
     lock = "/tmp/mmc_meta_service.lock"
-    spoil = f'mount -t tmpfs none /tmp && mkdir {lock} && printf %s "$CONF" >/tmp/conf && exec "$@"'
+    spoil = (
+        "cd /tmp && mount -t tmpfs none /tmp && for kept in */; do "  # the checkout may be there
+        'mkdir "/tmp/$kept" && mount --no-canonicalize --rbind "./$kept" "/tmp/$kept"; done; '
+        f'mkdir {lock} && printf %s "$CONF" >/tmp/conf && exec "$@"'
+    )
     unit = real_tier.spawn(
         "meta",
         ["unshare", "--mount", "sh", "-c", spoil, "sh", sys.executable, str(SCRIPTS / "run_meta.py")],
