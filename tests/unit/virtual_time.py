@@ -8,6 +8,8 @@ import time
 
 import pytest
 
+from kvtierd.ticks import next_tick
+
 
 class _Jump(selectors.SelectSelector):
     """Instead of waiting, moves the loop's time."""
@@ -57,7 +59,7 @@ class Gate(threading.Event):
 @contextlib.contextmanager
 def virtual_clocks(loop):
     """Puts a running loop and the leases' clock on virtual time, in which work in an executor takes no time."""
-    now = loop.time()
+    now = next_tick(loop.time(), 60.0)  # periodic work is aligned, so its phase is the same in every run
     jobs = set()
     real_select, real_run, real_clock = loop._selector.select, loop.run_in_executor, time.clock_gettime
 

@@ -67,7 +67,7 @@ class ControllerDriver:
     """A node whose controller gets the snapshots of the test and whose actions are recorded."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **policy: Any) -> None:
-        use_loop_clock(monkeypatch)
+        use_loop_clock(monkeypatch, controller_module)
         self.sight, self.actions = Sight(), FakeActions()
         monkeypatch.setattr(controller_module, "boottime_seconds", lambda: self.sight.now)
         monkeypatch.setattr(controller_module, "boot_id", lambda: "this boot")
@@ -367,6 +367,9 @@ async def test_one_step_at_a_time_at_the_interval(driver: ControllerDriver) -> N
     await first
     driver.controller.round()
     assert driver.controller._stepping is first, "not before the interval is over"
+    await asyncio.sleep(controller_module.STEP_SECONDS)
+    driver.controller.round()
+    assert driver.controller._stepping is not first
 
 
 async def test_snapshots_are_kept_one_in_a_while(driver: ControllerDriver) -> None:
