@@ -21,8 +21,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import platformdirs
+import pytest
 
 ROOT = Path(__file__).parents[2]
+runs_the_checkout = pytest.mark.skipif(
+    ROOT.is_relative_to("/tmp") or ROOT.is_relative_to("/var/tmp"),
+    reason="the service's PrivateTmp hides this checkout: clone it outside /tmp and /var/tmp",
+)
 PACKAGES = (
     "systemd,systemd-sysv,dbus,iproute2,procps,init-system-helpers,adduser,python3-minimal,libpython3-stdlib"
 )

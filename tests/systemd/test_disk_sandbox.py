@@ -14,7 +14,7 @@ import pytest
 
 sys.path.append(str(Path(__file__).parents[1]))
 
-from lab import ROOT, CannotBootError, booted
+from lab import ROOT, CannotBootError, booted, runs_the_checkout
 from private_dev import private_dev, run
 
 PROBE = """
@@ -41,6 +41,7 @@ def guest():
         pytest.skip(str(error))
 
 
+@runs_the_checkout
 def test_the_daemon_reads_content_and_health(guest, tmp_path):
     lines = (ROOT / "systemd/kvtierd.service").read_text().splitlines()
     sandbox = lines[lines.index("NoNewPrivileges=yes") : lines.index("[Install]")]

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from lab import ROOT, CannotBootError, Guest, booted, image
+from lab import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.provision.assembly import cache_directory
@@ -100,6 +100,7 @@ def boot(series: str, earlier_plan: bool) -> None:
         wait_for(guest, is_ready)
 
 
+@runs_the_checkout
 def test_ready_without_an_operator_when_the_cards_come_late() -> None:
     try:
         image()

@@ -10,7 +10,7 @@ import pytest
 
 sys.path.append(str(Path(__file__).parents[1]))
 
-from lab import ROOT, CannotBootError, booted
+from lab import ROOT, CannotBootError, booted, runs_the_checkout
 from private_dev import private_dev
 
 from kvtierd.provision.assembly import cache_directory
@@ -82,6 +82,7 @@ def disk(guest, tmp_path):
         guest.stop()
 
 
+@runs_the_checkout
 def test_a_holder_that_is_not_root_serves_from_its_disk(guest, disk):
     (guest.shared / "kvtierd.toml").write_text(SETTINGS.format(disk=disk, user=USER))
     sources = ROOT / "systemd", Path(sys.executable).parent, cache_directory()
