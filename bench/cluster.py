@@ -23,8 +23,9 @@ SWITCHOVERS = 6
 
 
 def rows() -> list[Row]:
-    """One cluster, one fault after the other."""
-    with Cluster(3, f'mode = "lease"\nlease = "{LEASE_SECONDS:.0f}s"', net=9) as lab:
+    """One fault after the other, in a cluster as three hosts have it by default: with TLS and no relay processes."""
+    settings = f'mode = "lease"\nlease = "{LEASE_SECONDS:.0f}s"'
+    with Cluster(3, settings, net=9, relay_processes=1, tls=True) as lab:
         lab.wait_well(180)
         found = [*_meta_service_killed(lab), *_switchover(lab)]
         return [*found, *_host_lost(lab)]

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
+from kvtierd.cluster.certificates.authority import make_authority, write_pair
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.emulator.launch import MEMORY_OF, cleanup
@@ -179,6 +180,7 @@ class Cluster:
         hosts: Hosts | None = None,
         pool: str = "64MiB",
         relay_processes: int = 2,
+        tls: bool = False,
     ) -> None:
         ensure_driver(cache_directory())  # here, since all daemons would build it at the same time
         self.memory = Path(tempfile.mkdtemp(prefix="kvtierd-cluster-"))
@@ -202,6 +204,23 @@ class Cluster:
                 shutil.rmtree(node.directory)
             used |= ports
             self.nodes[name] = node
+        if tls:
+            self._use_tls()
+
+    def _use_tls(self) -> None:
+        self._authority = make_authority(self.memory / "ca")
+        for node in self.nodes.values():
+            self.issue_certificate(node)
+            files = f'ca = "{self.memory}/ca/ca.pem", cert = "{node.directory}/node.pem", key = "{node.directory}/node.key"'
+            node.settings.write_text(
+                node.settings.read_text().replace("insecure = true", f"tls = {{ {files} }}")
+            )
+
+    def issue_certificate(self, node: ClusterNode) -> None:
+        issued = self._authority.issue(node.name, "lab", [self.addresses[node.name]])
+        write_pair(
+            node.directory / "node.pem", issued.certificate_pem, node.directory / "node.key", issued.key_pem
+        )
 
     def __enter__(self) -> Cluster:
         try:

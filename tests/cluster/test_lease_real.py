@@ -1,4 +1,4 @@
-"""Three real daemons that elect their master, and what happens to them. Loopback addresses: no root needed.
+"""Three real daemons that elect their master, and what happens to them. TLS on loopback addresses: no root needed.
 
 The tests share a cluster: each begins when everything is well again, and brings back what it has taken down.
 """
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 
 @pytest.fixture(scope="module")
 def started() -> Iterator[Cluster]:
-    with Cluster(3, net=11) as running:
+    with Cluster(3, net=11, tls=True) as running:
         running.wait_well(120)
         yield running
 

@@ -10,12 +10,11 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 import small_bounds
-from cluster_lab import LEASE, Cluster, ClusterNode
+from cluster_lab import LEASE, Cluster
 from gateway_lab import edit_settings
 from netns_lab import NetLab
 from week import SPARED, SPEED
 
-from kvtierd.cluster.certificates.authority import make_authority, write_pair
 from kvtierd.errors import KvtierError
 
 GATEWAYS = [SPARED, "b"]
@@ -71,29 +70,19 @@ class _SmallBoundsHosts:
 
 class WeekCluster(Cluster):
     def __init__(self, net: NetLab) -> None:
-        super().__init__(3, LEASE, hosts=_SmallBoundsHosts(net), pool=f"{POOL_MIB}MiB")
+        super().__init__(3, LEASE, hosts=_SmallBoundsHosts(net), pool=f"{POOL_MIB}MiB", tls=True)
         self.net = net
         self.began = time.monotonic()
         self.clock_errors_seconds: dict[str, float] = {}
         self._clock_lock = threading.Lock()
-        self._authority = make_authority(self.memory / "ca")
         for node in self.nodes.values():
             node.own_clock = True
-            self.issue_certificate(node)
-            tls = f'ca = "{self.memory}/ca/ca.pem", cert = "{node.directory}/node.pem", key = "{node.directory}/node.key"'
-            edit_settings(node, "insecure = true", f"tls = {{ {tls} }}")
             edit_settings(node, "[pool]\n", f"[pool]\nworld_size = {small_bounds.RANKS}\n")
             edit_settings(node, "[meta]\n", META)
             edit_settings(
                 node, "args = { ", 'host = "0.0.0.0"\nl3_switch = true\nargs = { stats-interval = "1s", '
             )
             node.settings.write_text(node.settings.read_text() + TABLES)
-
-    def issue_certificate(self, node: ClusterNode) -> None:
-        issued = self._authority.issue(node.name, "lab", [self.addresses[node.name]])
-        write_pair(
-            node.directory / "node.pem", issued.certificate_pem, node.directory / "node.key", issued.key_pem
-        )
 
     def week_seconds(self) -> float:
         return (time.monotonic() - self.began) * SPEED
