@@ -36,6 +36,7 @@ class Commands:
             "recover": (self._recover, frozenset()),
             "quiesce": (self._quiesce, frozenset({"timeout_seconds", "quiet_seconds", "settled_seconds"})),
             "start_relays": (self._start_relays, frozenset()),
+            "preconnect": (self._preconnect, frozenset({"peer"})),
             "delay_replication": (self._delay_replication, frozenset()),
             "hold": (self._hold, frozenset({"seconds", "meta_pid"})),
             "wait_gone": (self._wait_gone, frozenset()),
@@ -140,6 +141,14 @@ class Commands:
 
     async def _start_relays(self, arguments: dict[str, Any]) -> dict[str, Any]:
         await self._calls.start_relays()
+        return {}
+
+    async def _preconnect(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        name = arguments.get("peer")
+        peer = self._service.config.peer(name) if isinstance(name, str) else None
+        if peer is None:
+            raise EndpointError(f"peer: expected a peer's name, got {name!r}", code="endpoint.request")
+        await self._calls.preconnect(peer)
         return {}
 
     async def _delay_replication(self, arguments: dict[str, Any]) -> dict[str, Any]:

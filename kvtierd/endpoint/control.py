@@ -20,9 +20,9 @@ drop_peer      name                                          ``{"dropped"}``: ho
 reload                                                       ``{"peers"}``: their names, read from the file again
 =============  ============================================  =====================================================
 
-A switchover adds ``start_relays``, ``delay_replication``, ``hold`` (seconds, meta_pid), ``wait_gone``, ``wait_registered``
-and ``release`` (serve), which ``hold.CallHold`` describes, and gives ``quiesce`` a shorter ``settled_seconds``.
-``open_access_log`` passes a descriptor with its answer; see ``access_log``.
+A switchover adds ``start_relays``, ``preconnect`` (peer), ``delay_replication``, ``hold`` (seconds, meta_pid),
+``wait_gone``, ``wait_registered`` and ``release`` (serve), which ``hold.CallHold`` describes, and gives ``quiesce`` a
+shorter ``settled_seconds``. ``open_access_log`` passes a descriptor with its answer; see ``access_log``.
 
 What a daemon does in a cluster:
 
@@ -221,6 +221,9 @@ class EndpointControl:
 
     async def start_relays(self) -> None:
         await self._call("start_relays")
+
+    async def preconnect(self, peer: str) -> None:
+        await self._call("preconnect", peer=peer)
 
     async def delay_replication(self) -> None:
         await self._call("delay_replication")

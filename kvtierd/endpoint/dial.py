@@ -25,6 +25,8 @@ from kvtierd.errors import EndpointError
 
 SHUTDOWN_SECONDS = 1.0
 CLUSTER_HANDSHAKES = 128  # half of what a master takes at once; health checks need the rest
+PRECONNECT_SECONDS = 1.0  # less than the old master waits for a step
+IDLE_SECONDS = 3.0  # less than the other side waits for a hello
 _TCP_RTO_MAX_MS = 44  # Linux 6.15; without it, recovery from an outage can take as long as the outage
 _RTO_MAX_MS = 1000
 _ANY_NAME = "kvtierd"  # asyncio wants one; names are checked here and not by ssl
@@ -108,6 +110,32 @@ class Dialer:
         self.on_higher_epoch: Callable[[int], None] = lambda epoch: None
         self.last_refusal = ""
         self._handshakes = asyncio.Semaphore(concurrent_handshakes(len(config.peers)))
+        self._idle: dict[_HopClient, Peer] = {}  # connected and verified; no hello is sent yet
+
+    async def preconnect(self, peer: Peer, count: int) -> None:
+        """Opens connections that ``open`` uses for the meta port, if the peer becomes the master within seconds.
+
+        Until their hello they count as handshakes on the peer, so no more than this host's share are opened. One at
+        a time, because calls still pass both endpoints and would wait for a burst of signatures.
+        """
+        share = CLUSTER_HANDSHAKES // len(self.config.peers)
+        with contextlib.suppress(OSError):  # ``open`` tries again, and reports it
+            async with asyncio.timeout(PRECONNECT_SECONDS):
+                for _ in range(min(count, share) - len(self._idle)):
+                    hop_client = await self._reach(peer)
+                    self._idle[hop_client] = peer
+                    asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_if_idle, hop_client)
+
+    def _close_if_idle(self, hop_client: _HopClient) -> None:
+        if self._idle.pop(hop_client, None) is not None:
+            hop_client.transport.abort()
+
+    def _take_idle(self, peer: Peer) -> _HopClient | None:
+        for hop_client, its_peer in self._idle.items():
+            if its_peer == peer and not hop_client.lost:
+                del self._idle[hop_client]
+                return hop_client
+        return None
 
     async def open(
         self,
@@ -154,7 +182,7 @@ class Dialer:
         peer = self.config.peer(route.peer)
         if peer is None:
             raise HopError(f"{route.peer} is not among the peers")
-        hop_client = await self._reach(peer)
+        hop_client = (self._take_idle(peer) if hello.port is Port.META else None) or await self._reach(peer)
         handed_over = False
         try:
             answer = await self._ask(peer, hop_client, hello)

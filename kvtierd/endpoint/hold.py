@@ -14,6 +14,7 @@ from collections.abc import Callable
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.relay.actions import LinkState, Mode
 from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
+from kvtierd.endpoint.targets import Peer
 from kvtierd.errors import EndpointError
 
 POLL_SECONDS = 0.001
@@ -34,6 +35,10 @@ class CallHold:
         listener.scale(successor=True)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(listener.relays.started(), RELAY_START_SECONDS)
+
+    async def preconnect(self, successor: Peer) -> None:
+        """Opens a connection to the successor for each link, and one for the health check that precedes them."""
+        await self._service.dialer.preconnect(successor, len(self._service.links()) + 1)
 
     async def delay_replication(self) -> None:
         """Withholds a provider's reply to REPLICATE until ``begin`` is done. Returns when there is one, or none comes.
@@ -81,9 +86,11 @@ class CallHold:
         self._service.peer_listener.scale()
 
     def _registered(self) -> bool:
+        if not self._state.backend.reachable:
+            return False
         done = {link.client for _, link in self._service.links() if link.registered}
         providers = {c for c in self._state.clients.survivors() if c.provider and not c.fenced}
-        return self._state.backend.reachable and providers <= done
+        return providers <= done
 
     def _resume_replication(self) -> None:
         for connection, link in self._service.links():

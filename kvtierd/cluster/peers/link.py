@@ -158,10 +158,10 @@ class PeerLink:
         if reply.code:
             raise _refused(reply)
 
-    async def switchover_step(self, under_epoch: int, step: str, timeout_seconds: float) -> None:
+    async def switchover_step(self, under_epoch: int, step: str, to: str, timeout_seconds: float) -> None:
         """Has the peer take one step of a switchover; returns when it is complete."""
         request = pb.SwitchoverStepRequest(
-            cluster=self._cluster, sender=self._node, epoch=under_epoch, step=step
+            cluster=self._cluster, sender=self._node, epoch=under_epoch, step=step, successor=to
         )
         older = pb.SwitchoverStepReply(code="cluster.not-fit", problem="it runs an older kvtierd")
         reply = await self._call(

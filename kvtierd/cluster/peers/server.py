@@ -92,7 +92,7 @@ class RpcHandlers:
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
     take_over: Callable[[str, int], Awaitable[int]] | None = None
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
-    switchover_step: Callable[[str, int, str], Awaitable[None]] | None = None
+    switchover_step: Callable[[str, int, str, str], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
     report_workers: Callable[[str, WorkerReport], Awaitable[Confirmation]] | None = None
@@ -227,7 +227,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         if self._handlers.switchover_step is None:
             await self._refuse(context, peer, "no-switchover", "this node has no clients to move")
         try:
-            await self._handlers.switchover_step(peer, request.epoch, request.step)
+            await self._handlers.switchover_step(peer, request.epoch, request.step, request.successor)
         except KvtierError as error:
             return pb.SwitchoverStepReply(**_refusal(error))
         return pb.SwitchoverStepReply()

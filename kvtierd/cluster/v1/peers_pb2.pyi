@@ -299,16 +299,18 @@ class PrepareReply(_message.Message):
     def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ...) -> None: ...
 
 class SwitchoverStepRequest(_message.Message):
-    __slots__ = ("cluster", "sender", "epoch", "step")
+    __slots__ = ("cluster", "sender", "epoch", "step", "successor")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     sender: str
     epoch: int
     step: str
-    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., epoch: _Optional[int] = ..., step: _Optional[str] = ...) -> None: ...
+    successor: str
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., epoch: _Optional[int] = ..., step: _Optional[str] = ..., successor: _Optional[str] = ...) -> None: ...
 
 class SwitchoverStepReply(_message.Message):
     __slots__ = ("code", "problem", "why", "hint")

@@ -3,6 +3,7 @@
 The old master leads every node through these steps, so that no call waits for a round of a daemon's loop:
 
 - ``check``: the node and its endpoint know the steps. The successor starts its relay processes.
+- ``preconnect``: its endpoint does the TLS handshakes with the successor's. A failure here changes nothing.
 - ``hold``: its endpoint holds new calls. The master then quiesces, kills its MetaService and hands over.
 - ``follow``: the endpoint turns to the successor, and the node's providers register there.
 - ``serve``: the held calls go on. Or ``release``, if a step failed anywhere.
@@ -113,6 +114,7 @@ class Switchover:
         if plan is not None and plan.meta is not None and meta is not None and meta.pid is not None:
             self._server = await asyncio.to_thread(_server_process, meta.pid, plan.meta.server_meta_url)
         removals = await keeper.wait_for_no_removals()
+        await self._call("preconnect", [name for name in self._everyone if name != self._to])
         with contextlib.suppress(KvtierError):
             await endpoint.delay_replication()
         # The peers first: a call of theirs that is held here would stay in flight there.
@@ -155,9 +157,9 @@ class Switchover:
         async def call(name: str) -> str:
             try:
                 if name == self._network.node:
-                    await self._mastership.switchover.take(name, self._epoch, step)
+                    await self._mastership.switchover.take(name, self._epoch, step, self._to)
                 else:
-                    await self._network.links[name].switchover_step(self._epoch, step, HOLD_SECONDS)
+                    await self._network.links[name].switchover_step(self._epoch, step, self._to, HOLD_SECONDS)
             except KvtierError as error:
                 return f"{name}: {error.why or error.message}"
             return ""
@@ -181,12 +183,12 @@ class SwitchoverSteps:
                 async with asyncio.timeout(MAX_ROUND_DELAY_SECONDS):
                     await self._ended.wait()
 
-    async def take(self, sender: str, epoch: int, step: str) -> None:
-        """Takes one step for ``sender``, the master of ``epoch``. Raises ``KvtierError``."""
+    async def take(self, sender: str, epoch: int, step: str, to: str) -> None:
+        """Takes one step for ``sender``, which hands ``epoch`` over to ``to``. Raises ``KvtierError``."""
         endpoint, view = self._node.endpoint, self._node.mastership.leader_cache.newest
         if endpoint is None:
             raise ClusterError("it has no endpoint", code="cluster.not-fit")
-        if step in {"check", "hold"}:
+        if step in {"check", "preconnect", "hold"}:
             leads = view is not None and (view.master, view.epoch) == (sender, epoch)
         else:
             leads = self._leader == (sender, epoch) and time.monotonic() < self._until_seconds
@@ -199,6 +201,8 @@ class SwitchoverSteps:
                 await endpoint.release(serve=False)  # an older endpoint refuses the command
                 if meta_pid is not None:
                     await endpoint.start_relays()
+            case "preconnect":
+                await endpoint.preconnect(to)
             case "hold":
                 self._leader, self._until_seconds = (sender, epoch), time.monotonic() + HOLD_SECONDS
                 self._ended.clear()

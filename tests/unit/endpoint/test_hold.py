@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+from unittest.mock import AsyncMock
 
+import psutil
 import pytest
 from endpoint_lab import EndpointCluster, answer_of, exist
+from waiting import until
 
 from kvtierd.endpoint.clients import ClientProcess, Identity
+from kvtierd.endpoint.dial import CLUSTER_HANDSHAKES, HopError
 from kvtierd.endpoint.relay.actions import DropServer, FinishClient, LinkTimes, Mode, SendClient, SendServer
 from kvtierd.endpoint.relay.link import Link
+from kvtierd.endpoint.state import EndpointState
+from kvtierd.endpoint.targets import PeerTarget
+from kvtierd.endpoint.watcher import HOLD_DELAY_SECONDS, BackendWatcher
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
@@ -145,3 +153,85 @@ async def test_a_peer_that_follows_before_the_successor_has_taken_over_is_not_re
         await peer.until(lambda s: s["backend"]["reachable"])
     finally:
         await cluster.close()
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("held", [False, True])
+async def test_the_old_master_is_checked_later_while_calls_are_held(held):
+    state, dialer = EndpointState(PeerTarget("a"), purge_on_unclean=True), AsyncMock()
+    state.backend_found(0.0)
+    state.held_until = math.inf if held else None
+    dialer.open.side_effect = HopError("closed")
+    watching = asyncio.create_task(BackendWatcher(state, dialer, 1.0, lambda: None).run())
+    await asyncio.sleep(HOLD_DELAY_SECONDS / 2)
+    assert dialer.open.called is not held
+    await asyncio.sleep(HOLD_DELAY_SECONDS)
+    assert not state.backend.reachable
+    watching.cancel()
+
+
+# -- connections to the successor that are opened before the hold
+
+
+@pytest.fixture
+async def three(tmp_path):
+    """Node a is the master, b its successor. Not started yet."""
+    cluster = EndpointCluster(tmp_path, "abc")
+    cluster["b"].config["handshake_seconds"] = 60
+    yield cluster
+    await cluster.close()
+
+
+def ports_to(node, peer):
+    """The local ports of the node's connections to the peer."""
+    connections = psutil.Process(node.process.pid).net_connections("tcp")
+    return {c.laddr.port for c in connections if c.raddr == (peer.ip, peer.peer_port)}
+
+
+async def move_to_b(cluster, client):
+    """Returns the client's next connection."""
+    await cluster["b"].control.set_target(cluster.local, epoch=2)
+    await cluster["b"].until(lambda s: s["backend"]["reachable"])
+    await cluster["c"].control.set_target({"peer": "node-b"}, epoch=2)
+    await client.ended()
+    return await cluster["c"].client()
+
+
+async def test_a_client_moves_over_a_connection_that_was_opened_before(three):
+    await three.start()
+    client = await three["c"].client()
+    await three["c"].control.preconnect("node-b")
+    before = ports_to(three["c"], three["b"])
+    assert len(before) == 2, "the client's and the health check's"
+    moved = await move_to_b(three, client)
+    assert ports_to(three["c"], three["b"]) < before
+    assert (await three["b"].control.status())["inbound"]["refused"] == {}
+    assert (await moved.ask(LAST)).sequence == 4
+
+
+@pytest.mark.parametrize("ends", ["before", "after"])
+async def test_a_successor_that_restarts_is_dialled_as_usual(three, ends):
+    await three.start()
+    client = await three["c"].client()
+    if ends == "before":
+        three["b"].kill()
+    await three["c"].control.preconnect("node-b")
+    three["b"].kill()
+    three["b"].launch()
+    await three["b"].until(lambda s: s["inbound"]["listen_error"] == "")
+    assert (await (await move_to_b(three, client)).ask(LAST)).sequence == 4
+
+
+async def test_a_host_opens_only_its_share_and_closes_what_it_does_not_use(three):
+    peers = three["c"].config["peers"]
+    peers += [{"name": f"more-{n}", "address": f"127.0.9.{n}:1"} for n in range(3, CLUSTER_HANDSHAKES // 2)]
+    await three.start()
+    clients = [await three["c"].client() for _ in range(3)]
+    for _ in range(2):
+        await three["c"].control.preconnect("node-b")
+        assert 0 < len(ports_to(three["c"], three["b"])) <= 2
+    await until(lambda: not ports_to(three["c"], three["b"]))
+    assert answer_of(await clients[0].ask(exist(1))) == 0
+    with pytest.raises(EndpointError) as refused:
+        await three["c"].control.preconnect("node-z")
+    assert refused.value.stable_code == "endpoint.request"

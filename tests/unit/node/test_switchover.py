@@ -27,7 +27,7 @@ class OldMaster(test_cluster_verbs.FakeCluster):
         for name, link in self.mastership.network.links.items():
             link.switchover_step = functools.partial(self.step, name)
 
-    async def step(self, name, _epoch, step, _seconds):
+    async def step(self, name, _epoch, step, _to, _seconds):
         if name == "c":
             self.calls.append(step)
             if step == self.failing:
@@ -49,10 +49,11 @@ class OldMaster(test_cluster_verbs.FakeCluster):
 @pytest.mark.parametrize(
     ("failing", "calls"),
     [
-        ("", "check hold short-quiesce end-meta follow serve"),
+        ("", "check preconnect hold short-quiesce end-meta follow serve"),
         ("check", "check quiesce end-meta release"),
-        ("hold", "check hold quiesce end-meta release"),
-        ("follow", "check hold short-quiesce end-meta follow release"),
+        ("preconnect", "check preconnect hold short-quiesce end-meta follow serve"),
+        ("hold", "check preconnect hold quiesce end-meta release"),
+        ("follow", "check preconnect hold short-quiesce end-meta follow release"),
     ],
 )
 async def test_a_failed_step_leaves_the_rest_to_the_loops(tmp_path, failing, calls):
@@ -87,9 +88,12 @@ async def test_a_failed_hand_over_releases_the_calls(tmp_path):
     assert (cluster.mastership.clean_epoch, cluster.mastership.handing_over) == (0, False)
 
 
-@pytest.mark.parametrize(("sender", "epoch", "step"), [("c", 3, "hold"), ("b", 2, "hold"), ("b", 3, "serve")])
+@pytest.mark.parametrize(
+    ("sender", "epoch", "step"),
+    [("c", 3, "hold"), ("b", 2, "hold"), ("c", 3, "preconnect"), ("b", 3, "serve")],
+)
 async def test_only_the_master_leads_and_it_begins_with_the_hold(tmp_path, sender, epoch, step):
     cluster = test_mastership.FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
     cluster.told.newest = ClusterView(3, "b")
     with raises_code(ClusterError, "cluster.not-master"):
-        await cluster.mastership.switchover.take(sender, epoch, step)
+        await cluster.mastership.switchover.take(sender, epoch, step, "a")
