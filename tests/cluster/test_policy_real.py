@@ -153,6 +153,8 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
             wait_until(lambda: "added-0" in ctl(node, "policy", "show"), 20)
             again = next(u for u in node.status().units if u.id == "kvtier-pool-added-0")
             assert again.pid == holder.pid, told(node)
+            # The daemon answers before its first round, which loads the decisions.
+            wait_until(lambda: node.status().HasField("last_decision"), 20, lambda: told(node))
             assert node.status().last_decision.rule == "pool-small"
 
             wait_until(

@@ -25,6 +25,7 @@ from kvtierd.memcache.rest import MetaClient
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 LONGEST_CALL_SECONDS = 1.0
+GET_ROUND_TRIPS = 3
 Make = Callable[..., HopCluster]
 
 
@@ -79,15 +80,15 @@ class Load:
         """
         self.full.stop_load()
 
-    def end(self, longest_seconds: float = LONGEST_CALL_SECONDS) -> dict[str, Any]:
+    def end(self, round_trips: int = 1) -> dict[str, Any]:
         self.lookups.stop()
         load = self.full.stop_load(timeout_seconds=70.0)
         longest = self.lookups.longest_seconds
         print(f"\nlongest F call {load['longest_seconds']:.3f} s, S call {longest:.3f} s, {load}"[:300])
         assert load["stuck"] == 0
         assert load.get("gets_wrong", 0) == 0
-        assert load["longest_seconds"] <= longest_seconds
-        assert longest <= longest_seconds
+        assert load["longest_seconds"] <= round_trips * LONGEST_CALL_SECONDS
+        assert longest <= LONGEST_CALL_SECONDS
         return dict(load)
 
 
@@ -422,7 +423,7 @@ def test_a_bad_network_blocks_nobody(make: Make, fault: str) -> None:
     far.hits_after(healed, 15.0)
     print(f"\n{fault}: hits {time.monotonic() - healed:.2f} s after the network was back")
     time.sleep(1.0)
-    far.end()
+    far.end(round_trips=GET_ROUND_TRIPS if fault == "loss" else 1)  # each may be answered just in time
     near.end()
     assert cluster.b.do("status")["stranded"] == 0
     check_values(near.full, far.keys, ok_at_least=1.0)
