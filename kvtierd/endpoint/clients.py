@@ -128,7 +128,7 @@ class ClientProcess:
     """One client process.
 
     - ``joined``: it has completed a handshake on the meta port, so it has a rank (S clients need none) and is a
-      survivor when the MetaService restarts.
+      survivor when the MetaService restarts. This ends when it leaves the pool.
     - ``deliver``: set while one of its links can take answers. Until then, answers to requests that crossed a close
       wait in ``carried``.
     - ``rank``: from its handshake; ``None`` for S clients and before the handshake.
@@ -288,7 +288,7 @@ class ClientTable:
         return len(ended)
 
     def survivors(self) -> list[ClientProcess]:
-        """Every process that has joined and is not known to have ended."""
+        """Every process that has joined and is not known to have left or ended."""
         return [client for client in self._clients.values() if client.joined]
 
     def totals(self) -> ClientCounters:

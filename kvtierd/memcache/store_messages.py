@@ -12,7 +12,7 @@ HELLO = struct.Struct("<4xB3xII")  # whether it reconnects, rank, world size
 UNSPECIFIED = 0xFFFF_FFFF
 SET, GET_PREFIX, CONTROL = 0, 2, 13
 # The operation of a control message is its first key.
-ADD, REMOVE, JOIN, REPORT, CONNECT_ACK = b"0", b"1", b"3", b"6", b"9"
+ADD, REMOVE, JOIN, LEAVE, REPORT, CONNECT_ACK = b"0", b"1", b"3", b"4", b"6", b"9"
 LINK_WANTED, LINK_CONNECTED = 1, 4
 PROVIDER_ROLE = b"\0"  # the last byte of a rank's description in JOIN and REPORT
 
@@ -33,7 +33,8 @@ class StoreMessage(NamedTuple):
 
     @property
     def operation(self) -> bytes:
-        return self.keys[0] if self.kind == CONTROL and self.keys and self.values else b""
+        operation = self.keys[0] if self.kind == CONTROL and self.keys else b""
+        return operation if self.values or operation == LEAVE else b""  # all others need a value
 
     def encode(self) -> bytes:
         lists = b"".join(

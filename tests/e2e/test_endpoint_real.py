@@ -272,6 +272,25 @@ def test_a_cut_keeps_keys_and_roles(real_tier: RealTier, endpoint: Callable[...,
     assert full.get_into("seed-1", size=SIZE) == "ok"
 
 
+def test_a_closing_client_is_neither_reconnected_nor_waited_for(
+    real_tier: RealTier, endpoint: Callable[..., Endpoint]
+) -> None:
+    """The MetaService drops its link in the middle of ``close``. About 1 in 600 reconnects then block for 60 s."""
+    front = endpoint()
+    real_tier.start_meta()
+    real_tier.start_pool()
+    client = real_tier.client()
+    assert client.put("kept", size=SIZE) == 0
+    for _ in range(2):
+        assert front.status()["survivors"]["expected"] == 2
+        client.close()
+        assert front.status()["survivors"] == {"expected": 1, "back": 1}
+        assert client.init() == 0
+        wait_until(lambda: client.get_into("kept", size=SIZE) == "ok", 10, "it reads again")
+    assert "MetaClientCommon link broken" not in client.unit.output()
+    assert "Traceback" not in (front.folder / "endpoint.log").read_text()
+
+
 @pytest.mark.slow
 def test_the_endpoint_itself_may_be_killed(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()

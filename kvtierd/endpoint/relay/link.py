@@ -256,13 +256,16 @@ class Link:
     def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
         """Makes the client reconnect, after its in-flight requests are answered if possible.
 
+        A client that has left the pool keeps the connection until it closes it: a reconnect during MemCache's
+        ``close`` can wait 60 s for an answer that no thread reads any more.
+
         ``shutdown``: the endpoint is stopping, so every answer must be sent on this connection.
         """
         self._shutdown = shutdown
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
-        if self.state in (LinkState.RELAY, LinkState.ORPHAN):
+        if self.state in (LinkState.RELAY, LinkState.ORPHAN) and (self.client.joined or shutdown):
             self._enter(LinkState.LEAVING, now)
         return []
 

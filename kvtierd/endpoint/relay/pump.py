@@ -269,6 +269,8 @@ class StoreConnection(ClientConnection):
             super().data_received(data)
         else:
             self._ranks.from_client(data)
+            if self._ranks.left and self.client is not None and self.client.store_connection is self:
+                self.client.joined = False
             self._flush()
 
     def attach(self, server: ServerConnection) -> None:
@@ -338,7 +340,8 @@ class StoreConnection(ClientConnection):
 
     def _flush(self) -> None:
         ranks = self._ranks
-        for side, data in ((self, ranks.to_client), (self.server, ranks.to_server)):
+        server = None if self.ended else self.server  # it has been sent the client's FIN
+        for side, data in ((self, ranks.to_client), (server, ranks.to_server)):
             if data and side is not None:
                 side.write(bytes(data))
             data.clear()

@@ -30,6 +30,7 @@ class RankReuseGuard:
 
     def __init__(self, identity: str, owners: dict[int, str]) -> None:
         self.to_client, self.to_server = bytearray(), bytearray()
+        self.left = False  # the client has given up its rank
         self._identity, self._owners = identity, owners
         self._from_client, self._from_server = bytearray(), bytearray()
         self._rank: int | None = None  # of the handshake
@@ -72,6 +73,8 @@ class RankReuseGuard:
             if message.operation == store.REPORT:
                 self._description = message.values[0]
                 self._read_owners()
+            elif message.operation == store.LEAVE:
+                self.left = True
             elif message.operation == store.CONNECT_ACK:
                 self._mapping = False
             elif message.request_id == REQUEST_ID and self._releasing:

@@ -41,7 +41,7 @@ def exist_answer(sequence: int, result: int = 0) -> bytes:
 
 
 def process(pid: int = 42) -> ClientProcess:
-    return ClientProcess(Identity(pid, 7) if pid else Identity(address="10.0.0.9"))
+    return ClientProcess(Identity(pid, 7) if pid else Identity(address="10.0.0.9"), joined=True)
 
 
 def make(mode: Mode = Mode.SERVE, client: ClientProcess | None = None, now: float = 0.0) -> Link:
@@ -211,6 +211,16 @@ def test_quiet_orphan_leaves_between_calls() -> None:
     assert link.tick(2.012) == []
     assert kinds(link.tick(2.017)) == [FinishClient]
     assert link.state is LinkState.LEFT
+
+
+@pytest.mark.parametrize("orphan", [False, True])
+def test_a_client_that_has_left_the_pool_is_cut_only_at_shutdown(orphan: bool) -> None:
+    link = make()
+    link.client.joined = False
+    if orphan:
+        link.server_lost(1.0)
+    assert link.cut(2.0) + link.tick(3.0) == []
+    assert FinishClient in kinds(link.cut(4.0, shutdown=True) + link.tick(5.0))
 
 
 def test_busy_orphan_is_sent_away_while_all_its_threads_wait() -> None:

@@ -83,6 +83,15 @@ def test_anything_else_passes_unchanged(sent):
     assert guard.to_client == guard.to_server[store.HELLO.size :] == sent
 
 
+def test_leaving_is_noticed_and_passed_on():
+    guard, leave = connected({}), store.StoreMessage(store.CONTROL, (store.LEAVE,)).encode()
+    guard.from_client(store.StoreMessage(store.CONTROL, (store.JOIN,)).encode())  # lacks its value
+    assert not guard.left
+    guard.from_client(leave)
+    assert guard.left
+    assert guard.to_server.endswith(leave)
+
+
 def test_what_waits_is_bounded():
     guard, large = connected({2: "old"}), HEADER.pack(0, 0, MAX_BODY_BYTES, 1, 0) + bytes(MAX_BODY_BYTES)
     guard.from_server(ADD + large)
