@@ -128,6 +128,7 @@ class AdmissionControl:
         deadline = time.monotonic() + self._config.waiting_seconds
         while True:
             if not await self._wait(connection, client, deadline, may_deliver=True):
+                self._state.joined(client)  # or this link would never be cut
                 link = Link(client, self._state.link_mode, time.monotonic(), self._times, connected=False)
                 connection.start_link(link, None, framing.HANDSHAKE_ACCEPTED)
                 return

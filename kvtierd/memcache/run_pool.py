@@ -17,6 +17,8 @@ thread waits for them, and init and close run in other threads with a deadline.
 from __future__ import annotations
 
 import argparse
+import ctypes
+import inspect
 import os
 import signal
 import sys
@@ -99,7 +101,10 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
 
 def leave_pool(store: Any, deadline_seconds: float) -> int:
     """Closes the LocalService: its segment leaves the pool. The exit status."""
-    call = Call(store.close)
+    try:  # the C function behind close(), which itself keeps the interpreter lock past any deadline
+        call = Call(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
+    except (OSError, TypeError, AttributeError):
+        call = Call(store.close)
     call.start()
     call.join(deadline_seconds)
     if call.is_alive():

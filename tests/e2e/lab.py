@@ -269,7 +269,7 @@ class RealTier:
 
     def start_pool(
         self,
-        *,
+        *options: str,
         dram: str = "64MB",
         max_dram: str = "64MB",
         device: int = 0,
@@ -279,7 +279,7 @@ class RealTier:
         """Starts a pool holder ("P") and waits until it has joined."""
         conf = self.write_local_conf(f"pool-{device}", dram=dram, max_dram=max_dram)
         argv = [self.python, str(SCRIPTS / "run_pool.py"), "--device", str(device)]
-        argv += ["--init-deadline", str(init_deadline_seconds)]
+        argv += ["--init-deadline", str(init_deadline_seconds), *options]
         unit = self.spawn(f"pool-{device}", argv, {"MMC_LOCAL_CONFIG_PATH": str(conf)})
         if wait:
             unit.await_output("kvtierd-pool ready", init_deadline_seconds + 5)

@@ -174,7 +174,7 @@ def test_l3_is_taken_off_and_on_while_requests_are_served(switchable):
 
     def load():
         number = 0
-        while not stop.is_set():
+        while not stop.is_set() and not failures:
             number += 1
             try:
                 complete(

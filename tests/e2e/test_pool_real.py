@@ -55,6 +55,14 @@ def test_pool_holder_says_when_it_is_in_and_leaves_in_good_order(real_tier: Real
     assert real_tier.ask(MetaClient.cluster_status).ranks == ()
 
 
+def test_pool_holder_stops_at_its_deadline_while_the_metaservice_hangs(real_tier: RealTier) -> None:
+    meta = real_tier.start_meta()
+    pool = real_tier.start_pool("--close-deadline", "0.2")
+    meta.signal(signal.SIGSTOP)
+    assert pool.stop() == 70
+    assert "close did not end within 0.2 s" in pool.output()
+
+
 def test_joinable_names_who_is_missing(real_tier: RealTier) -> None:
     real_tier.start_meta()
     pool = real_tier.start_pool()

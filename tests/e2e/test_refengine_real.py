@@ -261,6 +261,34 @@ def test_a_failed_join_is_named_and_tried_again(warm_tier: RealTier) -> None:
     engine.await_saved(31)
 
 
+@pytest.mark.parametrize(
+    "store",
+    [
+        "kvtierd_refengine.l3store import MemcacheStore; store = MemcacheStore()",
+        "kvtierd_vllm.connector.store import MemcacheStore; store = MemcacheStore(lookups_only=False)",
+    ],
+    ids=["refengine", "vllm"],
+)
+def test_other_threads_run_while_a_store_closes(warm_tier: RealTier, store: str) -> None:
+    """With the MetaService frozen, ``close`` waits. If it kept the interpreter lock, the script would too."""
+    script = f"""
+from {store}
+import os, signal, threading
+assert store.open() == 0
+os.kill({warm_tier.units[0].pid}, signal.SIGSTOP)
+closing = threading.Thread(target=store.close)
+closing.start()
+closing.join(0.2)
+still_closing = closing.is_alive()
+os.kill({warm_tier.units[0].pid}, signal.SIGCONT)
+closing.join()
+os._exit(0 if still_closing and store.exists(["key"])[0] < 0 else 3)
+"""
+    conf = warm_tier.write_local_conf("closing", dram="0", max_dram="64MB")
+    unit = warm_tier.spawn("closing", [warm_tier.python, "-c", script], {"MMC_LOCAL_CONFIG_PATH": str(conf)})
+    assert unit.wait(60) == 0, unit.output()[-2000:]
+
+
 def test_sigterm_finishes_the_running_request_and_leaves_the_pool(warm_tier: RealTier) -> None:
     engine = Engine(warm_tier)
     with concurrent.futures.ThreadPoolExecutor(1) as threads:

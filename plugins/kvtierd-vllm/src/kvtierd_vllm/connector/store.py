@@ -7,7 +7,9 @@ differs from the stored one (nothing is written then).
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
+import inspect
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
@@ -92,4 +94,12 @@ class MemcacheStore:
         return list(self._store.remove_batch(list(keys)))
 
     def close(self) -> int:
-        return int(self._store.close()) if self._store is not None else 0
+        """Calls the C function behind the library's ``close``, which itself keeps the interpreter lock."""
+        if self._store is None:
+            return 0
+        try:
+            close = ctypes.CDLL(inspect.getfile(type(self._store))).mmc_uninit
+        except (OSError, TypeError, AttributeError):
+            close = self._store.close
+        close()
+        return 0
