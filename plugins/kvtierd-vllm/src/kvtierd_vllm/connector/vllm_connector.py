@@ -36,7 +36,7 @@ from .versions import FULL_ATTENTION, block_format, is_resumed, kind, layer_spec
 
 _log = logging.getLogger(__name__)
 # vLLM gives its workers 4 s before it kills them; MemCache's close takes 2.5 s.
-_LEAVE_SECONDS: Final = 3.0
+_LEAVE_SECONDS: Final = 5.0  # a normal close takes about 3 s
 _PROBE_KEY: Final = "kvtierd-probe"
 
 
