@@ -118,7 +118,7 @@ class Dialer:
         Until their hello they count as handshakes on the peer, so no more than this host's share are opened. One at
         a time, because calls still pass both endpoints and would wait for a burst of signatures.
         """
-        share = CLUSTER_HANDSHAKES // len(self.config.peers)
+        share = CLUSTER_HANDSHAKES // len(self.config.peers)  # unlike concurrent_handshakes, it may be 0
         with contextlib.suppress(OSError):  # ``open`` tries again, and reports it
             async with asyncio.timeout(PRECONNECT_SECONDS):
                 for _ in range(min(count, share) - len(self._idle)):
