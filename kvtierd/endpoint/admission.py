@@ -257,7 +257,11 @@ class AdmissionControl:
         target_generation = self._state.target_generation
         try:
             answer = await self._dialer.open(
-                port, opener, DIAL_SECONDS, connection_generation=_generation_of(client), joined=client.joined
+                port,
+                opener,
+                DIAL_SECONDS,
+                connection_generation=_generation_of(client),
+                joined=client.survivor,
             )
         except HopRefused as refusal:
             await self._refused_there(client, refusal.answer)
@@ -324,7 +328,7 @@ def _generation_of(client: ClientProcess) -> int:
     return (
         connection_generation
         if client.provider
-        and client.joined
+        and client.survivor
         and client.connection_generations.get(Port.CONFIG_STORE) == connection_generation
         else 0
     )

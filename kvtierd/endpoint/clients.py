@@ -127,8 +127,8 @@ class ClientTraffic:
 class ClientProcess:
     """One client process.
 
-    - ``joined``: it has completed a handshake on the meta port, so it has a rank (S clients need none) and is a
-      survivor when the MetaService restarts. This ends when it leaves the pool.
+    - ``joined``: it has completed a handshake on the meta port, so it has a rank (S clients need none).
+    - ``left``: it has since given up that rank by closing its client.
     - ``deliver``: set while one of its links can take answers. Until then, answers to requests that crossed a close
       wait in ``carried``.
     - ``rank``: from its handshake; ``None`` for S clients and before the handshake.
@@ -140,6 +140,7 @@ class ClientProcess:
     identity: Identity
     name: str = ""
     joined: bool = False
+    left: bool = False
     connected_unix_seconds: float = 0.0
     disconnected_at: float | None = None  # monotonic
     links: int = 0
@@ -161,6 +162,11 @@ class ClientProcess:
     _deliverer: object = None
     _traffic: ClientTraffic = dataclasses.field(default_factory=ClientTraffic)
     _account_batch: Callable[[], None] | None = None
+
+    @property
+    def survivor(self) -> bool:
+        """Whether a new MetaService admits it first, and waits for it."""
+        return self.joined and not self.left
 
     def defer(self, account_batch: Callable[[], None]) -> None:
         """A link begins a batch of frames. That of another link ends, so frames count in the order of arrival."""
@@ -289,7 +295,7 @@ class ClientTable:
 
     def survivors(self) -> list[ClientProcess]:
         """Every process that has joined and is not known to have left or ended."""
-        return [client for client in self._clients.values() if client.joined]
+        return [client for client in self._clients.values() if client.survivor]
 
     def totals(self) -> ClientCounters:
         """The sum over all clients, dropped ones included."""

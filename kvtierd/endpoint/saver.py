@@ -75,7 +75,7 @@ class StateSaver:
     def _unsaved(self) -> dict[str, Any] | None:
         """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
         state = self._state
-        mark = state.revision, [(c.provider, dict(c.rank_owners)) for c in state.clients if c.joined]
+        mark = state.revision, [(c.provider, dict(c.rank_owners)) for c in state.clients.survivors()]
         if mark == self._saved:
             return None
         self._saved = mark

@@ -259,12 +259,12 @@ class EndpointState:
 
     def admits(self, client: ClientProcess) -> bool:
         """Whether this process may be connected to the MetaService now."""
-        return (self.admission is Admission.ALL or client.joined) and not client.fenced
+        return (self.admission is Admission.ALL or client.survivor) and not client.fenced
 
     def joined(self, client: ClientProcess) -> None:
         """Records the client's completed handshake."""
-        if not client.joined:
-            client.joined = True
+        if not client.survivor:
+            client.joined, client.left = True, False
             self.revision += 1
 
     def fence(self, client: ClientProcess) -> bool:

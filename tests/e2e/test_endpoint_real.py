@@ -275,7 +275,7 @@ def test_a_cut_keeps_keys_and_roles(real_tier: RealTier, endpoint: Callable[...,
 def test_a_closing_client_is_neither_reconnected_nor_waited_for(
     real_tier: RealTier, endpoint: Callable[..., Endpoint]
 ) -> None:
-    """The MetaService drops its link in the middle of ``close``. About 1 in 600 reconnects then block for 60 s."""
+    """The MetaService drops its link in the middle of ``close``. A reconnect then blocks for 60 s now and then."""
     front = endpoint()
     real_tier.start_meta()
     real_tier.start_pool()
@@ -284,7 +284,10 @@ def test_a_closing_client_is_neither_reconnected_nor_waited_for(
     for _ in range(2):
         assert front.status()["survivors"]["expected"] == 2
         client.close()
-        assert front.status()["survivors"] == {"expected": 1, "back": 1}
+        status = front.status()
+        assert status["survivors"] == {"expected": 1, "back": 1}
+        (row,) = (row for row in status["clients"] if row["pid"] == client.unit.pid)
+        assert (row["joined"], row["back"]) == (True, False), "the daemon sees it as disconnected"
         assert client.init() == 0
         wait_until(lambda: client.get_into("kept", size=SIZE) == "ok", 10, "it reads again")
     assert "MetaClientCommon link broken" not in client.unit.output()

@@ -265,7 +265,7 @@ class Link:
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
-        if self.state in (LinkState.RELAY, LinkState.ORPHAN) and (self.client.joined or shutdown):
+        if self.state in (LinkState.RELAY, LinkState.ORPHAN) and (shutdown or not self.client.left):
             self._enter(LinkState.LEAVING, now)
         return []
 

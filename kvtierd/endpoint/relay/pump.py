@@ -270,7 +270,7 @@ class StoreConnection(ClientConnection):
         else:
             self._ranks.from_client(data)
             if self._ranks.left and self.client is not None and self.client.store_connection is self:
-                self.client.joined = False
+                self.client.left = True
             self._flush()
 
     def attach(self, server: ServerConnection) -> None:

@@ -85,7 +85,7 @@ def rare_event(link: Link, now: float, rng: random.Random) -> list[Action]:
 
 def transcript(kind: type[Link], seed: int) -> list[Any]:
     """All that two links of one process send and show, under random traffic, faults and single reads."""
-    rng, client = random.Random(seed), ClientProcess(Identity(42, 7), has_rank=True, joined=True)
+    rng, client = random.Random(seed), ClientProcess(Identity(42, 7), has_rank=True)
     links = [(kind(client, Mode.SERVE, 0.0, LinkTimes()), bytearray(), bytearray(), []) for _ in range(2)]
     seen: list[Any] = []
     now, sequence = 0.0, 0

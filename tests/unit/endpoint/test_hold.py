@@ -35,7 +35,7 @@ MISS = SendClient(framing.miss_answer(Opcode.IS_EXIST, 1, 1))
 
 
 def link_in(mode):
-    return Link(ClientProcess(Identity(42, 7), joined=True), mode, 0.0, LinkTimes())
+    return Link(ClientProcess(Identity(42, 7)), mode, 0.0, LinkTimes())
 
 
 def leaving_with_a_held_call(now):

@@ -41,7 +41,7 @@ def exist_answer(sequence: int, result: int = 0) -> bytes:
 
 
 def process(pid: int = 42) -> ClientProcess:
-    return ClientProcess(Identity(pid, 7) if pid else Identity(address="10.0.0.9"), joined=True)
+    return ClientProcess(Identity(pid, 7) if pid else Identity(address="10.0.0.9"))
 
 
 def make(mode: Mode = Mode.SERVE, client: ClientProcess | None = None, now: float = 0.0) -> Link:
@@ -216,7 +216,7 @@ def test_quiet_orphan_leaves_between_calls() -> None:
 @pytest.mark.parametrize("orphan", [False, True])
 def test_a_client_that_has_left_the_pool_is_cut_only_at_shutdown(orphan: bool) -> None:
     link = make()
-    link.client.joined = False
+    link.client.left = True
     if orphan:
         link.server_lost(1.0)
     assert link.cut(2.0) + link.tick(3.0) == []

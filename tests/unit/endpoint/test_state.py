@@ -99,6 +99,17 @@ def test_a_new_target_is_a_stranger() -> None:
     assert state.backend.deaths == 0
 
 
+def test_a_client_that_has_left_is_a_newcomer_until_it_joins_again() -> None:
+    state = make()
+    client = state.clients.obtain(Identity(7, 70), "engine", 0.0)
+    state.joined(client)
+    client.left = True
+    state.backend_gone("refused")
+    assert (state.admits(client), state.clients.survivors(), state.to_save()["survivors"]) == (False, [], [])
+    state.joined(client)
+    assert (state.admits(client), state.clients.survivors()) == (True, [client])
+
+
 def test_a_restarted_endpoint_knows_its_survivors() -> None:
     state = make()
     client = state.clients.obtain(Identity(7, 70), "engine", 0.0)
