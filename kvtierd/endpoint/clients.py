@@ -149,6 +149,7 @@ class ClientProcess:
     rank: int | None = None
     fenced: bool = False
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
+    joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
     store_connection: object = None
     connection_generations: dict[int, int] = dataclasses.field(default_factory=dict)  # by port

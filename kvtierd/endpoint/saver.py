@@ -75,7 +75,8 @@ class StateSaver:
     def _unsaved(self) -> dict[str, Any] | None:
         """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
         state = self._state
-        mark = state.revision, [(c.provider, dict(c.rank_owners)) for c in state.clients.survivors()]
+        joined = (c for c in state.clients if c.joined)
+        mark = state.revision, [(c.provider, c.left, c.joins, dict(c.rank_owners)) for c in joined]
         if mark == self._saved:
             return None
         self._saved = mark

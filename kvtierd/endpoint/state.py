@@ -279,7 +279,7 @@ class EndpointState:
 
     def to_save(self) -> dict[str, Any]:
         """The content of the state file."""
-        survivors = sorted(self.clients.survivors(), key=lambda c: c.links, reverse=True)[
+        survivors = sorted((c for c in self.clients if c.joined), key=lambda c: c.links, reverse=True)[
             :MAX_SAVED_SURVIVORS
         ]
         return {
@@ -305,6 +305,8 @@ class EndpointState:
                     "rank": c.rank,
                     "provider": c.provider,
                     "stranded": c.fenced,
+                    "left": c.left,
+                    "joins": c.joins,
                     "rank_owners": [[rank, owner] for rank, owner in c.rank_owners.items()],
                     "eras": [
                         [port, connection_generation]
@@ -364,6 +366,8 @@ class _Survivor:
     fenced: bool
     connection_generations: dict[int, int]
     rank_owners: dict[int, str]
+    left: bool
+    joins: int
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
@@ -380,11 +384,14 @@ class _Survivor:
                 for port, connection_generation in value.get("eras", [])[:2]
             },
             {int(number): str(owner) for number, owner in value.get("rank_owners", [])},
+            value.get("left") is True,
+            int(value.get("joins", 1)),
         )
 
     def put_into(self, clients: ClientTable, unix_seconds: float) -> None:
         client = clients.obtain(self.identity, self.name, unix_seconds)
         client.joined, client.has_rank, client.rank = True, self.has_rank, self.rank
+        client.left, client.joins = self.left, self.joins
         client.rank_owners, client.ranks_stale = dict(self.rank_owners), bool(self.rank_owners)
         client.provider, client.fenced, client.connection_generations = (
             self.provider,

@@ -45,6 +45,31 @@ def test_old_and_new_clients_share_the_new_holders_memory(
         assert (newcomer.get_into("old", size=SIZE), survivor.get_into("new", size=SIZE)) == ("ok", "ok")
 
 
+@pytest.mark.parametrize("endpoint_restarts", [False, True])
+def test_a_provider_that_closes_and_joins_again_has_new_memory(
+    real_tier: RealTier, tmp_path: Path, endpoint_restarts: bool
+) -> None:
+    """As an engine with memory of its own does when its L3 is detached and attached."""
+    tier = real_tier
+    with start_endpoint(tier, tmp_path / "a") as front:
+        meta, provider, survivor = tier.start_meta(), tier.client(dram="64MB"), tier.client()
+        roles = tier.ask(MetaClient.cluster_status).roles()
+        meta.kill()
+        tier.start_meta()
+        front.await_back(2, 30)
+        await_roles(tier, front, roles)
+        provider.close()
+        if endpoint_restarts:
+            front.close()
+            front.launch()
+            front.await_back(1, 30)
+        await_roles(tier, front, {survivor.rank(): "proxy"})
+        front.do("admit", "all")
+        assert provider.init() == 0
+        assert tier.ask(MetaClient.cluster_status).roles() == roles, "the rank was not reused"
+        check_shared_memory(survivor, provider)
+
+
 def start_endpoint(tier: RealTier, folder: Path) -> contextlib.closing[Endpoint]:
     """The clients that start from now on use it."""
     folder.mkdir()

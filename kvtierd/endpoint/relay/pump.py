@@ -269,15 +269,16 @@ class StoreConnection(ClientConnection):
             super().data_received(data)
         else:
             self._ranks.from_client(data)
-            if self._ranks.left and self.client is not None and self.client.store_connection is self:
-                self.client.left = True
+            if self.client is not None and self.client.store_connection is self:
+                self.client.joins = self._ranks.joins
+                self.client.left |= self._ranks.left
             self._flush()
 
     def attach(self, server: ServerConnection) -> None:
         client, loop = self.client, asyncio.get_running_loop()
         if client is not None and client.identity.is_process:
             self._ranks = RankReuseGuard(
-                f"{client.identity.pid}.{client.identity.start_ticks}", client.rank_owners
+                f"{client.identity.pid}.{client.identity.start_ticks}", client.rank_owners, client.joins
             )
             client.store_connection = self
         self._ranks.from_client(bytes(self.early))

@@ -26,10 +26,12 @@ class RankReuseGuard:
     Args:
         identity: Names the client's process; "" if it is not known.
         owners: By rank, the only process whose memory the client can have mapped. Updated in place.
+        joins: How often the process has joined. With each further time it brings new memory and is a new owner.
     """
 
-    def __init__(self, identity: str, owners: dict[int, str]) -> None:
+    def __init__(self, identity: str, owners: dict[int, str], joins: int = 0) -> None:
         self.to_client, self.to_server = bytearray(), bytearray()
+        self.joins = joins
         self.left = False  # the client has given up its rank
         self._identity, self._owners = identity, owners
         self._from_client, self._from_server = bytearray(), bytearray()
@@ -67,6 +69,8 @@ class RankReuseGuard:
             del buffer[: store.HELLO.size]
         while frame := self._next_frame(buffer):
             message = store.decode(frame)
+            if message.operation == store.JOIN and self._rank == store.UNSPECIFIED:
+                self.joins += 1
             if message.operation in (store.JOIN, store.REPORT):
                 self._write_owner(message)
             self.to_server += frame
@@ -119,7 +123,8 @@ class RankReuseGuard:
     def _write_owner(self, message: store.StoreMessage) -> None:
         how = "joined" if message.operation == store.JOIN else "reconnected"
         how = how if message.values[0].endswith(store.PROVIDER_ROLE) else "client"
-        key, value = KEY_PREFIX + b"%d" % message.rank, f"{how} {self._identity}".encode()
+        owner = f"{self._identity}.{self.joins}" if self.joins > 1 else self._identity
+        key, value = KEY_PREFIX + b"%d" % message.rank, f"{how} {owner}".encode()
         self.to_server += store.StoreMessage(store.SET, (key,), (value,), sequence=WRITE_SEQUENCE).encode()
 
     def _read_owners(self) -> None:

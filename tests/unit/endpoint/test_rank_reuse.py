@@ -29,8 +29,8 @@ def owner(value):
     ).encode()
 
 
-def connected(owners, rank=7):
-    guard = RankReuseGuard("1.1", owners)
+def connected(owners, rank=7, joins=0):
+    guard = RankReuseGuard("1.1", owners, joins)
     guard.from_client(store.HELLO.pack(1, rank, 16))
     guard.from_server(HANDSHAKE_ACCEPTED)
     assert guard.to_client == HANDSHAKE_ACCEPTED
@@ -81,6 +81,21 @@ def test_anything_else_passes_unchanged(sent):
     guard.from_server(sent)
     guard.from_client(sent)
     assert guard.to_client == guard.to_server[store.HELLO.size :] == sent
+
+
+@pytest.mark.parametrize(
+    ("joins", "rank", "operation", "written"),
+    [
+        (0, store.UNSPECIFIED, store.JOIN, b"joined 1.1"),
+        (1, 7, store.REPORT, b"reconnected 1.1"),
+        (1, store.UNSPECIFIED, store.JOIN, b"joined 1.1.2"),
+        (2, 7, store.REPORT, b"reconnected 1.1.2"),
+    ],
+)
+def test_a_process_is_a_new_owner_with_each_join_but_not_with_a_reconnect(joins, rank, operation, written):
+    guard, sent = connected({}, rank, joins), control(operation, store.PROVIDER_ROLE)
+    guard.from_client(sent)
+    assert written + sent in guard.to_server
 
 
 def test_leaving_is_noticed_and_passed_on():

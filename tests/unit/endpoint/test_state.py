@@ -103,9 +103,12 @@ def test_a_client_that_has_left_is_a_newcomer_until_it_joins_again() -> None:
     state = make()
     client = state.clients.obtain(Identity(7, 70), "engine", 0.0)
     state.joined(client)
-    client.left = True
+    client.left, client.joins = True, 2
     state.backend_gone("refused")
-    assert (state.admits(client), state.clients.survivors(), state.to_save()["survivors"]) == (False, [], [])
+    assert (state.admits(client), state.clients.survivors()) == (False, [])
+    restarted = make()
+    restarted.restore(json.loads(json.dumps(state.to_save())), 1.0, 200.0)
+    assert [(c.left, c.joins) for c in restarted.clients] == [(True, 2)]
     state.joined(client)
     assert (state.admits(client), state.clients.survivors()) == (True, [client])
 
