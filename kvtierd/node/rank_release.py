@@ -6,7 +6,7 @@ import asyncio
 import urllib.parse
 from collections.abc import Mapping
 
-from kvtierd.errors import KvtierError
+from kvtierd.errors import KvtierError, UnitError
 from kvtierd.http_get import TlsFiles, tls_context
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.node.state import Node
@@ -29,10 +29,9 @@ class RankRelease:
     def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Why the unit may not start yet; begins a release if one is due."""
         node, plan = self._node, self._node.plan
-        if node.endpoint is not None or plan is None or plan.meta is None:
+        if plan is None or not _needs_release(node, plan, spec):
             return None
-        provider = spec.kind == "pool" or (spec.uses_pool and plan.pool.placement == "engine")
-        if not provider or not (ranks := node.mastership.meta_service().ranks):
+        if not (ranks := node.mastership.meta_service().ranks):
             return None
         if self._task is None or self._task.done():
             pool = node.recovery.generation, {rank.rank for rank in ranks.values() if rank.memory_bytes}
@@ -40,18 +39,44 @@ class RankRelease:
             if pool == self._pool and run in self._runs and not self._error:
                 return None
             self._pool, self._runs = pool, {run, *((v.id, v.instance) for v in views.values() if not v.pid)}
-            self._task = asyncio.create_task(self._release(plan, plan.meta.client_config_store_url))
+            self._task = asyncio.create_task(self._release(plan))
         return f"waits until the pool's clients have released unused ranks{self._error}"
 
-    async def _release(self, plan: NodePlan, url: str) -> None:
-        address, files = urllib.parse.urlsplit(url), plan.tls
-        host = plan.direct.addresses[plan.direct.master] if plan.direct else address.hostname
-        try:
-            tls = tls_context(url, TlsFiles(files.ca, files.cert, files.key, "")) if files else None
-            if tls is not None:
-                tls.check_hostname = False  # any node of the cluster's CA may be the master
-            await release_free_ranks(host or "", address.port or 0, plan.pool.world_size, tls)
-            self._error = ""
-        except (OSError, KvtierError) as error:
-            self._error = f" (the config store at {host}: {str(error) or 'no answer'})"
+    async def _release(self, plan: NodePlan) -> None:
+        error = await _release(plan)
+        self._error = error and f" ({error})"
+        if error:
             await asyncio.sleep(RETRY_SECONDS)
+
+
+async def release_before_attach(node: Node, spec: UnitSpec) -> None:
+    """The same for a running engine that is about to join the pool again. Raises ``UnitError``."""
+    plan = node.plan
+    if plan is not None and _needs_release(node, plan, spec) and (error := await _release(plan)):
+        raise UnitError(
+            f"the pool's clients could not be told to release the former memory of {spec.id}",
+            why=error,
+            hint="try again when kvtierctl status shows the MetaService as ready",
+            code="engine.l3-busy",
+        )
+
+
+def _needs_release(node: Node, plan: NodePlan, spec: UnitSpec) -> bool:
+    provider = spec.kind == "pool" or (spec.uses_pool and plan.pool.placement == "engine")
+    return provider and node.endpoint is None and plan.meta is not None
+
+
+async def _release(plan: NodePlan) -> str:
+    """Returns the error, or ""."""
+    assert plan.meta is not None
+    url = plan.meta.client_config_store_url
+    address, files = urllib.parse.urlsplit(url), plan.tls
+    host = plan.direct.addresses[plan.direct.master] if plan.direct else address.hostname
+    try:
+        tls = tls_context(url, TlsFiles(files.ca, files.cert, files.key, "")) if files else None
+        if tls is not None:
+            tls.check_hostname = False  # any node of the cluster's CA may be the master
+        await release_free_ranks(host or "", address.port or 0, plan.pool.world_size, tls)
+    except (OSError, KvtierError) as error:
+        return f"the config store at {host}: {str(error) or 'no answer'}"
+    return ""

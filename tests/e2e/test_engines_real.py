@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import os
 import signal
 import threading
 import time
+import types
 
 import psutil
 import pytest
+from lab import wait_until
 
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode, free_ports
@@ -225,6 +228,39 @@ def test_a_new_daemon_knows_what_was_taken_off_and_a_new_run_of_the_engine_has_i
     node.restart_engine()
     assert remark(node) == ""
     until_l3_hits(node, "a new run " * 40)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(280)
+@pytest.mark.parametrize("endpoint", ["relay", "direct"])
+def test_an_engine_shares_its_own_memory_again_after_it_was_taken_off(endpoint):
+    """For 32 s after a new MetaService, MemCache does not tell the other engine that this memory is gone."""
+    port = free_ports(1)[0]
+    node = DemoNode(
+        lambda _: None,
+        pool="128MiB",
+        engine=L3_ENGINE,
+        extra=f'[[engine]]\nname = "two"\nport = {port}\n{L3_ENGINE}',
+        orderly=False,
+    )
+    text = node.settings.read_text().replace("[meta]\n", f'[meta]\nendpoint = "{endpoint}"\n')
+    node.settings.write_text(text.replace("[pool]\n", '[pool]\nplacement = "engine"\n'))
+    with node:
+        other = types.SimpleNamespace(engine_port=port)
+        for _ in range(6):  # without an endpoint, only a restart brings back a lost role report
+            node.client.control_unit("meta", "ACTION_RESTART", 60.0)
+            with contextlib.suppress(AssertionError):
+                wait_until(lambda: not node.status().problems, 12, "the pool is ready")
+                break
+        node.wait_ready()
+        until_l3_hits(node, "back again " * 40)
+        for on in (False, True):
+            node.client.switch_l3("ref", on=on, wait_seconds=20)
+        prompt = "in its new memory " * 30
+        digest = until_l3_hits(node, prompt)
+        assert until_l3_hits(other, prompt) == digest
+        logs = list(node.directory.glob("logs/units/kvtier-engine-*.log"))
+        assert ["wrong bytes" in log.read_text() for log in logs] == [False, False]
 
 
 def test_an_engine_that_does_not_have_it_says_why(pair):

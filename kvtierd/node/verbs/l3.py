@@ -9,6 +9,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.l3_switch import CALL_SECONDS, OPERATOR, Switched, calls_of, switch
 from kvtierd.engines.talk import ask
 from kvtierd.errors import StateError, UnitError
+from kvtierd.node.rank_release import release_before_attach
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import HttpCall, UnitSpec
@@ -68,6 +69,8 @@ class L3Verbs:
             return await node.observer.observe_now(spec.id)
 
         try:
+            if on and node.detached.is_off(spec.id, instance):
+                await release_before_attach(node, spec)
             done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
         except UnitError as error:
             why = f" ({error.why})" if error.why else ""

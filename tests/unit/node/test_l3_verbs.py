@@ -13,6 +13,7 @@ from kvtierd.node.verbs import l3 as module
 from kvtierd.node.verbs.l3 import L3Verbs
 from kvtierd.plan.model import EngineTalk, HttpCall, PoolPlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
+from kvtierd.workload.demo import free_ports
 
 from .node_lab import (
     change_plan,
@@ -22,7 +23,7 @@ from .node_lab import (
 
 ID = "kvtier-engine-e"
 SPEC = UnitSpec(
-    id=ID, kind="engine", name="e", argv=("x",),
+    id=ID, kind="engine", name="e", argv=("x",), uses_pool=True,
     talk=EngineTalk(
         base_url="http://x",
         l3_detach=(HttpCall(method="DELETE", path="/l3"),),
@@ -79,6 +80,20 @@ async def test_a_client_that_brings_memory_takes_it_along_and_that_is_said(node,
     change_plan(node, pool=PoolPlan(placement="engine", providers=1))
     reply = await L3Verbs(node).switch("e", on=False, wait_seconds=5)
     assert "part of the pool" in reply.note
+
+
+async def test_it_stays_off_while_other_clients_may_still_use_its_former_memory(node, engine):
+    (closed,) = free_ports(1)
+    change_plan(
+        node,
+        pool=PoolPlan(placement="engine", providers=1, world_size=2),
+        meta=types.SimpleNamespace(client_config_store_url=f"tcp://127.0.0.1:{closed}"),
+    )
+    await L3Verbs(node).switch("e", on=False, wait_seconds=5)
+    with pytest.raises(UnitError, match="release the former memory"):
+        await L3Verbs(node).switch("e", on=True, wait_seconds=5)
+    assert engine.asked == ["DELETE"]
+    assert "detached" in node.remark(node.view(ID))
 
 
 async def test_the_remark_is_of_one_run(node, engine):
