@@ -35,8 +35,8 @@ from .transfers import Transfers
 from .versions import FULL_ATTENTION, block_format, is_resumed, kind, layer_specs, reads_no_external_kv
 
 _log = logging.getLogger(__name__)
-# vLLM gives its workers 4 s before it kills them; MemCache's close takes 2.5 s.
-_LEAVE_SECONDS: Final = 5.0  # a normal close takes about 3 s
+# vLLM gives its workers 4 s before it kills them; MemCache's close takes about 3 s.
+_LEAVE_SECONDS: Final = 3.5
 _PROBE_KEY: Final = "kvtierd-probe"
 
 
