@@ -43,16 +43,16 @@ class RankRelease:
         return f"waits until the pool's clients have released unused ranks{self._error}"
 
     async def _release(self, plan: NodePlan) -> None:
-        error = await _release(plan)
+        error = await _try_release(plan)
         self._error = error and f" ({error})"
         if error:
             await asyncio.sleep(RETRY_SECONDS)
 
 
 async def release_before_attach(node: Node, spec: UnitSpec) -> None:
-    """The same for a running engine that is about to join the pool again. Raises ``UnitError``."""
+    """Releases unused ranks before a running engine joins the pool again. Raises ``UnitError``."""
     plan = node.plan
-    if plan is not None and _needs_release(node, plan, spec) and (error := await _release(plan)):
+    if plan is not None and _needs_release(node, plan, spec) and (error := await _try_release(plan)):
         raise UnitError(
             f"the pool's clients could not be told to release the former memory of {spec.id}",
             why=error,
@@ -66,8 +66,8 @@ def _needs_release(node: Node, plan: NodePlan, spec: UnitSpec) -> bool:
     return provider and node.endpoint is None and plan.meta is not None
 
 
-async def _release(plan: NodePlan) -> str:
-    """Returns the error, or ""."""
+async def _try_release(plan: NodePlan) -> str:
+    """Has the pool's clients unmap all unused ranks. Returns why that failed, or an empty string."""
     assert plan.meta is not None
     url = plan.meta.client_config_store_url
     address, files = urllib.parse.urlsplit(url), plan.tls
