@@ -15,6 +15,7 @@ from kvtierd.plan.device_files import die_devices, shared_devices
 from kvtierd.plan.inventory import AscendInstall, Npu
 from kvtierd.plan.model import NO_RESOURCES, Resources
 from kvtierd.plan.toolchain import Toolchain
+from kvtierd.settings.section import RunnerSettings
 
 DRIVER_MOUNTS = (
     "/usr/local/dcmi",
@@ -42,19 +43,18 @@ _WRAPPER: Final = "kvtierd.engines.docker_run"
 
 def docker_argv(
     toolchain: Toolchain,
+    settings: RunnerSettings,
     *,
     name: str,
-    image: str,
     command: Sequence[str],
     env: Mapping[str, str],
     devices: Iterable[int] = (),
     npus: Sequence[Npu] = (),
     series: str | None = None,
-    extra_devices: Iterable[str] = (),
+    disks: Iterable[str] = (),
     model: str = "",
     directories: Iterable[str] = (),
     read_only: Iterable[str] = (),
-    mounts: Sequence[str] = (),
     shm_size: str | None = None,
     stop_seconds: float = 20.0,
     stop_signal: str = "SIGTERM",
@@ -64,18 +64,17 @@ def docker_argv(
 
     Args:
         toolchain: for the wrapper that removes a leftover container and stops this one gracefully.
+        settings: the image, and what the operator wants of the container.
         name: the container's name; the unit's id.
-        image: the image.
         command: what runs inside.
         env: its environment. Only the names go into argv; docker takes the values from its own environment.
         devices: logical NPU numbers.
         npus: the host's dies, for the device file of each number.
         series: the hardware, for the devices and files that all dies share.
-        extra_devices: the operator's, as ``--device`` takes them.
+        disks: block devices that the unit owns.
         model: an engine's model; mounted read-only if it is a path of the host.
         directories: kvtierd's own directories that must be seen inside under the same path.
         read_only: the same, and the container may not write to them.
-        mounts: the operator's, ``source:target[:ro]``.
         shm_size: of the container's /dev/shm; ``None``: docker's default.
         stop_seconds: the timeout of ``docker stop``.
         stop_signal: what ``docker stop`` sends.
@@ -84,7 +83,7 @@ def docker_argv(
     program = ("--docker", toolchain.docker) if toolchain.docker else ()
     cards = die_devices(devices, npus)
     volumes = [f"{path}:{path}" for path in (*(DRIVER_MOUNTS if cards else ()), *directories)]
-    volumes = _overridden([*volumes, *(f"{path}:{path}:ro" for path in read_only)], mounts)
+    volumes = _overridden([*volumes, *(f"{path}:{path}:ro" for path in read_only)], settings.mounts)
     network = (*NETWORK_FILES, *(A5_NETWORK_FILES if series == "A5" else ())) if cards else ()
     optional = [
         path
@@ -92,6 +91,8 @@ def docker_argv(
         if not any(PurePosixPath(path).is_relative_to(_target(volume)) for volume in volumes)
     ]
     conditions = [word for path in optional for word in ("--if-present", path)]
+    if settings.ipc == "host":
+        shm_size = None  # /dev/shm is the host's, and podman refuses a size for it
     argv = [
         toolchain.python, "-m", _WRAPPER, "--name", name, *program, "--stop-seconds", f"{stop_seconds:g}",
         *conditions, "--",
@@ -103,7 +104,7 @@ def docker_argv(
         # Memory that is registered with a card is locked, and docker's daemon passes on a limit of 8 MiB.
         argv += ["--ulimit", "memlock=-1"]
     files = [f"/dev/{file}" for file in (*cards, *(shared_devices(series) if cards else ()))]
-    for device in _overridden(files, extra_devices):
+    for device in _overridden(files, (*settings.extra_devices, *disks)):
         argv += ["--device", device]
     for volume in (*volumes, *(f"{path}:{path}:ro" for path in optional)):
         argv += ["-v", volume]
@@ -113,7 +114,22 @@ def docker_argv(
         argv.append(f"--memory={resources.memory_max_bytes}b")
     for variable in sorted(env):
         argv += ["-e", variable]
-    return (*argv, image, *command)
+    return (*argv, *operator_options(settings), settings.image or "", *command)
+
+
+def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
+    """The options of ``docker run`` that the operator asks for. They come last, so that they win."""
+    named = {"--ipc": settings.ipc, "--runtime": settings.container_runtime}
+    return (
+        *(["--privileged"] if settings.privileged else []),
+        *(f"{option}={value}" for option, value in named.items() if value),
+        *settings.docker_args,
+    )
+
+
+def renumbers_dies(settings: RunnerSettings) -> bool:
+    """Whether the driver numbers the unit's dies from 0. A privileged container has the host's numbers."""
+    return settings.runner == "docker" and not settings.privileged
 
 
 def _target(mapping: str) -> PurePosixPath:

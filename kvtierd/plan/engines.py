@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.foreign import describe_exception
-from kvtierd.plan.docker import container_env, docker_argv
+from kvtierd.plan.docker import container_env, docker_argv, renumbers_dies
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plan.environment import merge_env
@@ -37,17 +37,15 @@ def _command(
         return launch.argv
     return docker_argv(
         toolchain,
+        engine,
         name=engine_id(engine.name),
-        image=engine.image or "",
         command=launch.argv,
         env=launch.env,
         devices=engine.devices,
         npus=planned.context.inventory.npus,
         series=planned.context.series,
-        extra_devices=engine.extra_devices,
         model=engine.model,
         directories=directories,
-        mounts=engine.mounts,
         shm_size=engine.shm_size,
         stop_seconds=launch.stop.timeout_seconds,
         stop_signal=launch.stop.signal,
@@ -116,7 +114,7 @@ def plan_engine(
         f.model_copy(update={"user": engine.user}) if f.private or f.path.startswith(own) else f
         for f in launch.files
     )
-    env = container_env(launch.env, engine.devices) if engine.runner == "docker" else launch.env
+    env = container_env(launch.env, engine.devices) if renumbers_dies(engine) else launch.env
     launch = launch.model_copy(update={"files": files, "env": env})
     return PlannedEngine(engine, context, launch, metrics_url, talk)
 

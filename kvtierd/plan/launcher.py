@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
-from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON, docker_argv
+from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON, docker_argv, renumbers_dies
 from kvtierd.plan.environment import memcache_env, merge_env
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, Npu
 from kvtierd.plan.model import Series
@@ -19,22 +19,23 @@ class Container:
     """Container options for MemCache's processes.
 
     Attributes:
-        image: The image; MemCache is in it.
-        mounts: Configured mounts, ``source:target[:ro]``.
+        settings: The image, which has MemCache, and what the operator wants of the container.
         directories: Mounted under the same path: MemCache's files and its logs.
         scripts: The directory of our start scripts, mounted read-only.
         npus: The host's dies.
         series: The hardware.
-        extra_devices: Configured extra devices.
     """
 
-    image: str
-    mounts: tuple[str, ...]
+    settings: MetaSettings
     directories: tuple[str, ...]
     scripts: str
     npus: tuple[Npu, ...]
     series: Series
-    extra_devices: tuple[str, ...]
+
+    @property
+    def image(self) -> str:
+        """The image's name."""
+        return self.settings.image or ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,6 +58,11 @@ class MemcacheLauncher:
     container: Container | None = None
     user: str | None = None
 
+    @property
+    def renumbers_dies(self) -> bool:
+        """Whether a pool holder knows its die as number 0."""
+        return self.container is not None and renumbers_dies(self.container.settings)
+
     def command(
         self,
         toolchain: Toolchain,
@@ -76,17 +82,16 @@ class MemcacheLauncher:
         inner = merge_env({k: v for k, v in toolchain.base_env.items() if k != "PATH"}, env)
         argv = docker_argv(
             toolchain,
+            self.container.settings,
             name=name,
-            image=self.container.image,
             command=command,
             env=inner,
             devices=devices,
             npus=self.container.npus,
             series=self.container.series,
-            extra_devices=(*self.container.extra_devices, *disks),
+            disks=disks,
             directories=(*self.container.directories, *directories),
             read_only=(self.container.scripts,),
-            mounts=self.container.mounts,
             stop_seconds=stop_seconds,
         )
         return (*toolchain.prefix, *argv), merge_env(toolchain.base_env, inner)
@@ -137,13 +142,11 @@ def memcache_launcher(
         meta_env=meta_env,
         pool_env=pool_env,
         container=Container(
-            image=meta.image or "",
-            mounts=meta.mounts,
+            settings=meta,
             directories=directories,
             scripts=str(PurePosixPath(toolchain.run_meta_script).parent),
             npus=inventory.npus,
             series=series,
-            extra_devices=meta.extra_devices,
         ),
         user=meta.user,
     )

@@ -67,14 +67,17 @@ def make_toolchain(settings: Settings) -> Toolchain:
         run_meta_script=str(scripts.joinpath("run_meta.py")),
         run_pool_script=str(scripts.joinpath("run_pool.py")),
         emulation=emulation,
-        docker=_docker_override(),
+        docker=_docker_override(settings),
     )
 
 
-def _docker_override() -> str | None:
-    """The docker on our PATH, if the fixed PATH of units would find another or none."""
-    preferred = shutil.which("docker")
-    return preferred if preferred != shutil.which("docker", path=UNIT_PATH) else None
+def _docker_override(settings: Settings) -> str | None:
+    """The container client, unless it is the ``docker`` that the fixed PATH of units finds."""
+    client = settings.node.container_client
+    preferred = shutil.which(client)
+    if preferred and preferred != shutil.which(client, path=UNIT_PATH):
+        return preferred
+    return None if client == "docker" else client
 
 
 def purge_script() -> str:
@@ -168,7 +171,7 @@ def installed_engines(
         if source.start and (version or in_container):
             installations[driver.package, engine.image or python] = Installation(
                 driver.package, version or "", python, source, engine.user, engine.image or "",
-                _docker_override() or "docker",
+                _docker_override(settings) or "docker",
             )  # fmt: skip
     return list(installations.values())
 

@@ -36,6 +36,12 @@ class NodeSettings(Section):
     series: Literal["auto", "300I-A2", "800I-A2", "A3", "A5", "emulated"] = Field(
         "auto", description="hardware series; auto: from npu-smi", examples=["auto", "800I-A2"]
     )
+    container_client: str = Field(
+        "docker",
+        pattern=r"^(/[^\x00-\x1f]+|\w[\w.-]*)$",
+        description="program that runs containers (runner = docker): a name or an absolute path",
+        examples=["podman"],
+    )
 
 
 class PathsSettings(Section):

@@ -14,6 +14,24 @@ Duration = Annotated[float, BeforeValidator(parse_duration)]
 Port = Annotated[int, Field(ge=1025, le=65535)]
 
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,62})")
+_CONTAINER_KEYS = (
+    "image",
+    "mounts",
+    "extra_devices",
+    "privileged",
+    "ipc",
+    "container_runtime",
+    "docker_args",
+)
+# Options of docker run that docker_args may not hold, with the reason.
+_RESERVED_OPTIONS = {
+    "--name": "a container has the name of its unit",
+    "--rm": "kvtierd removes the container when its unit ends",
+    "--restart": "kvtierd starts the unit again",
+    "--detach|-[it]*d[it]*": "the unit lasts as long as docker's client is attached",
+    "--interactive|--tty|-[it]+": "a unit has no terminal",
+    "--privileged": "write privileged = true, which also keeps the host's numbers of the cards",
+}
 
 
 def _absolute(value: object) -> object:
@@ -61,12 +79,32 @@ class RunnerSettings(Section):
         description="further device files, /dev/source[:/target][:rwm] (runner = docker)",
         examples=[["/dev/infiniband"]],
     )
+    privileged: bool = Field(
+        False,
+        description="docker run --privileged: the container sees every card under the host's number, and claims none"
+        " (runner = docker)",
+        examples=[True],
+    )
+    ipc: str | None = Field(
+        None, pattern=r"^[a-z][\w.:/-]*$", description="docker run --ipc (runner = docker)", examples=["host"]
+    )
+    container_runtime: str | None = Field(
+        None,
+        pattern=r"^[\w/][\w./-]*$",
+        description="docker run --runtime (runner = docker)",
+        examples=["ascend"],
+    )
+    docker_args: tuple[str, ...] = Field(
+        (),
+        description="further arguments of docker run, one word each; they come after kvtierd's own (runner = docker)",
+        examples=[["--security-opt", "label=disable"]],
+    )
 
     @model_validator(mode="after")
     def _container(self) -> Self:
         if self.runner == "docker" and not self.image:
             raise ValueError("runner docker needs an image")
-        written = next((key for key in ("image", "mounts", "extra_devices") if getattr(self, key)), None)
+        written = next((key for key in _CONTAINER_KEYS if getattr(self, key)), None)
         if self.runner == "host" and written:
             raise ValueError(
                 f'{written} is for a container; write runner = "docker" as well, or leave it out'
@@ -80,4 +118,19 @@ class RunnerSettings(Section):
         for device in self.extra_devices:
             if not re.fullmatch(r"/dev/[^:\s\0]+(:/[^:\s\0]+)?(:[rwm]{1,3})?", device):
                 raise ValueError(f"device {device!r} is not of the form /dev/source[:/target][:rwm]")
+        _check_docker_args(self.docker_args)
         return self
+
+
+def _check_docker_args(words: tuple[str, ...]) -> None:
+    for before, word in zip(("", *words), words, strict=False):
+        if not word.isprintable() or word == "--":
+            raise ValueError(f"docker_args: {word!r} is not an argument of docker run")
+        # Docker would take any other word for the image.
+        if not word.startswith("-") and (not before.startswith("-") or "=" in before):
+            raise ValueError(f"docker_args: {word!r} is neither an option nor the value of one")
+        if re.match(r"-[\w-]+ ", word):
+            raise ValueError(f"docker_args: write the option and the value of {word!r} as two words")
+        for option, reason in _RESERVED_OPTIONS.items():
+            if re.fullmatch(option, word.partition("=")[0]):
+                raise ValueError(f"docker_args: leave out {word}: {reason}")

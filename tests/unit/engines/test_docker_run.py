@@ -11,6 +11,7 @@ from waiting import wait_for
 
 from kvtierd.plan.docker import container_of, docker_argv
 from kvtierd.plan.toolchain import Toolchain
+from kvtierd.settings.section import RunnerSettings
 
 STAND_IN = """
 import json, os, signal, subprocess, sys, time
@@ -53,7 +54,14 @@ def docker(tmp_path, monkeypatch):
 
 def argv(*command, **options):
     tools = Toolchain(python=sys.executable, run_meta_script="m", run_pool_script="p")
-    return docker_argv(tools, name="kvtier-engine-e", image="IMAGE", command=command, env={}, **options)
+    return docker_argv(
+        tools,
+        RunnerSettings(runner="docker", image="IMAGE"),
+        name="kvtier-engine-e",
+        command=command,
+        env={},
+        **options,
+    )
 
 
 def calls(home):
@@ -91,7 +99,9 @@ def test_a_docker_at_an_unusual_place_is_used_from_there(docker, monkeypatch):
     tools = Toolchain(
         python=sys.executable, run_meta_script="m", run_pool_script="p", docker=f"{docker}/bin/docker"
     )
-    made = docker_argv(tools, name="n", image="IMAGE", command=("true",), env={})
+    made = docker_argv(
+        tools, RunnerSettings(runner="docker", image="IMAGE"), name="n", command=("true",), env={}
+    )
     assert subprocess.run(made, timeout=30).returncode == 0
     assert container_of(made) == ("n", f"{docker}/bin/docker")
 
@@ -111,9 +121,10 @@ def test_without_docker_it_says_so_and_trying_again_cannot_help(monkeypatch, tmp
 def test_the_seed_s_container_comes_out():
     tools = Toolchain(python="/opt/python", run_meta_script="m", run_pool_script="p")
     made = docker_argv(
-        tools, name="kvtier-engine-q", image="quay.io/ascend/vllm-ascend:releases-v0.13.0-openeuler",
+        tools, RunnerSettings(runner="docker", image="quay.io/ascend/vllm-ascend:releases-v0.13.0-openeuler",
+        mounts=("/data/weights:/root/.cache",)), name="kvtier-engine-q",
         command=("python", "-m", "vllm"), env={"PYTHONHASHSEED": "0", "API_KEY": "secret"}, devices=(0, 1),
-        directories=("/var/lib/kvtierd/conf",), mounts=("/data/weights:/root/.cache",), shm_size="500g",
+        directories=("/var/lib/kvtierd/conf",), shm_size="500g",
     )  # fmt: skip
     text = " ".join(made)
     for part in (

@@ -30,6 +30,7 @@ from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, 
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.provision.stored_plan import restore_plan
+from kvtierd.settings.section import RunnerSettings
 
 from .node_lab import (
     make_node,
@@ -119,7 +120,7 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
     docker.chmod(0o755)
     tools = Toolchain(python=sys.executable, run_meta_script="x", run_pool_script="y", docker=str(docker))
     argv = docker_argv(
-        tools, name="kvtier-engine-e", image="i", env={}, stop_seconds=1,
+        tools, RunnerSettings(runner="docker", image="i"), name="kvtier-engine-e", env={}, stop_seconds=1,
         command=(sys.executable, "-c", "import time; time.sleep(30)"),
     )  # fmt: skip
     node = direct_node(tmp_path, argv=argv)

@@ -15,6 +15,7 @@ from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.plan.docker import IMAGE_CANN_HOME, container_of, docker_argv
 from kvtierd.plan.inventory import AscendInstall
+from kvtierd.settings.section import RunnerSettings
 
 
 def unit(inventory=None, drivers=None, **fields):
@@ -78,6 +79,36 @@ def test_the_model_is_mounted_and_the_operators_mounts_win(model, mounted):
     assert {v for v in values(argv, "-v") if "hccn.conf" in v or "dcmi" in v} == set(mounts[1:])
 
 
+def test_a_privileged_container_keeps_the_hosts_numbers():
+    drivers = {"fake": FakeDriver(env={"ASCEND_RT_VISIBLE_DEVICES": "4,5"})}
+    made = unit(drivers=drivers, devices=[4, 5], privileged=True)
+    assert made.env["ASCEND_RT_VISIBLE_DEVICES"] == "4,5"
+    assert "--privileged" in made.argv
+
+
+def test_the_operators_options_come_last():
+    argv = unit(ipc="host", container_runtime="ascend", docker_args=["--ulimit", "memlock=5"]).argv
+    assert argv[: argv.index("img:1")][-4:] == ("--ipc=host", "--runtime=ascend", "--ulimit", "memlock=5")
+    assert not any(word.startswith("--shm-size") for word in argv)
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        (["--rm"], "kvtierd removes"),
+        (["-itd"], "attached"),
+        (["-it"], "terminal"),
+        (["--name=x"], "name of its unit"),
+        (["--privileged"], "privileged = true"),
+        (["--pid host"], "two words"),
+        (["--pid=host", "img"], "neither an option"),
+    ],
+)
+def test_docker_args_that_would_break_the_unit_are_refused(words, reason):
+    with pytest.raises(ValueError, match=reason):
+        unit(docker_args=words)
+
+
 def test_cann_is_the_images():
     env = unit(host("a2-2cards", ascend=AscendInstall(cann_home="/host-only/cann"))).env
     assert env["ASCEND_HOME_PATH"] == IMAGE_CANN_HOME
@@ -103,7 +134,15 @@ def test_only_a_model_that_the_host_has_reaches_docker(tmp_path, present):
     if present:
         model.mkdir()
     tools = TOOLS.model_copy(update={"python": sys.executable, "docker": str(docker)})
-    argv = docker_argv(tools, name="n", image="i", command=("true",), env={}, devices=[0], model=str(model))
+    argv = docker_argv(
+        tools,
+        RunnerSettings(runner="docker", image="i"),
+        name="n",
+        command=("true",),
+        env={},
+        devices=[0],
+        model=str(model),
+    )
     subprocess.run(argv, check=True, timeout=30)
     calls = map(json.loads, (tmp_path / "calls").read_text().splitlines())
     run = next(call for call in calls if call[0] == "run")

@@ -8,6 +8,7 @@ from waiting import wait_for
 
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.toolchain import Toolchain
+from kvtierd.settings.section import RunnerSettings
 from kvtierd.units import procfs
 from kvtierd.units.owned import pids_under_shims
 
@@ -40,7 +41,9 @@ def test_the_processes_of_a_unit_s_container_are_ours_too(tmp_path):
     docker.write_text(f"#!/bin/sh\n[ $1 = inspect ] && echo {inside.pid} || sleep 30\n")
     docker.chmod(0o755)
     tools = Toolchain(python=sys.executable, run_meta_script="m", run_pool_script="p", docker=str(docker))
-    client = subprocess.Popen(docker_argv(tools, name="n", image="IMAGE", command=("x",), env={}))
+    client = subprocess.Popen(
+        docker_argv(tools, RunnerSettings(runner="docker", image="IMAGE"), name="n", command=("x",), env={})
+    )
     try:
         record(tmp_path / "units" / "u", client.pid)
         wait_for(lambda: inside.pid in pids_under_shims(tmp_path / "units"))

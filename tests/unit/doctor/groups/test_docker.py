@@ -11,6 +11,7 @@ from kvtierd.doctor.groups.docker import GROUP
 from kvtierd.doctor.shell_words import command_words
 from kvtierd.plan.docker import docker_argv
 from kvtierd.settings import EngineSettings
+from kvtierd.settings.section import RunnerSettings
 
 from ..fake_host import GIB, engine, examined, npus, planned
 
@@ -80,7 +81,8 @@ def test_the_advice_works_before_the_image_only(tmp_path, check):
 @pytest.mark.parametrize("series", ["800I-A2", "A3", "A5"])
 def test_kvtierds_own_command_passes(tmp_path, check, series):
     argv = docker_argv(
-        SimpleNamespace(python="python3", docker=None), name="e", image="i", command=SERVE, env={"A": "1"},
+        SimpleNamespace(python="python3", docker=None),
+        RunnerSettings(runner="docker", image="i"), name="e", command=SERVE, env={"A": "1"},
         devices=[0], npus=npus(1), series=series, shm_size=EngineSettings.model_fields["shm_size"].default,
     )  # fmt: skip
     outcome = examined(check, tmp_path, plan=planned(engine(argv=argv)), argv=argv)
