@@ -105,6 +105,38 @@ class AscendInstall(Record):
     cann_version: str | None = None
 
 
+class StartEnvironment(Record):
+    """What a unit finds where it starts, on this host or in an image, before kvtierd adds anything.
+
+    Attributes:
+        image, python, user, mounts: Whose it is, as the settings say. On the host only ``user`` is set.
+        image_id: The image that answered.
+        env: Its variables, without secrets: the user's ``HOME``, or what the image and its entrypoint set.
+        cann_env: What CANN's scripts export beyond ``env``.
+        names: The entries of the directory that it starts in: ``/``, or the image's working directory.
+        as_root: Whether the image runs its programs as root.
+        install: The image's interpreter and its packages.
+        problem: What could not be asked, and why. The other fields are then from the last answer, if there was one.
+    """
+
+    image: str = ""
+    python: str = ""
+    user: str | None = None
+    mounts: tuple[str, ...] = ()
+    image_id: str = ""
+    env: dict[str, str] = Field(default_factory=dict)
+    cann_env: dict[str, str] = Field(default_factory=dict)
+    names: tuple[str, ...] = ()
+    as_root: bool = True
+    install: MemcacheInstall | None = None
+    problem: str = ""
+
+    @property
+    def key(self) -> tuple[str, str, str | None, tuple[str, ...]]:
+        """Units with the same key start in the same environment."""
+        return self.image, self.python, self.user, self.mounts
+
+
 class Disk(Record):
     """A disk that the settings name for the SSD tier. ``kvtierd.plan.disks.refusal`` says whether it may be used."""
 
@@ -146,6 +178,7 @@ class Inventory(Record):
     ascend: AscendInstall = AscendInstall()
     memcache: tuple[MemcacheInstall, ...] = ()
     engines: tuple[EngineProfile, ...] = ()
+    environments: tuple[StartEnvironment, ...] = Field(default=(), exclude_if=lambda value: not value)
     shm_total_bytes: int | None = None
     disks: tuple[Disk, ...] = ()
     problems: tuple[str, ...] = ()  # what could not be found out, and why
