@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.foreign import DeadlineCalls
+from kvtierd.host.outside import DRIVER_TOOLS, run_outside
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
@@ -146,6 +147,8 @@ class CheckContext:
         """
 
         async def compute() -> CommandResult:
+            if Path(argv[0]).name in DRIVER_TOOLS:
+                return await run_outside(self.view, argv, timeout_seconds=seconds, user=user)
             return await self.view.runner.run(argv, timeout_seconds=seconds, user=user)
 
         result: CommandResult = await self.once(argv, compute)

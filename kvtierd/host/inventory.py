@@ -15,6 +15,7 @@ from kvtierd.host.ascend import AscendFindings, find_ascend
 from kvtierd.host.interpreters import DEFAULT_BINARY_HOME, probe_interpreter, probe_run_package
 from kvtierd.host.memory import read_memory
 from kvtierd.host.network import read_nics, read_ports
+from kvtierd.host.outside import run_outside
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import (
     AscendInstall,
@@ -138,7 +139,7 @@ async def read_npus(
         program = _NPU_SMI_HOME
     info, mapping, listing = await asyncio.gather(
         *(
-            view.runner.run([program, *words], timeout_seconds=timeout_seconds)
+            run_outside(view, [program, *words], timeout_seconds=timeout_seconds)
             for words in (["info"], ["info", "-m"], ["info", "-l"])
         )
     )

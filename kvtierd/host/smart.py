@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-import re
 from typing import Any
 
 from kvtierd.host.disks import system_program
+from kvtierd.host.outside import run_outside
 from kvtierd.host.view import HostView
 from kvtierd.plan.disk_health import DiskHealth
 
 SMARTCTL_SECONDS = 10.0
 SMARTCTL_OPTIONS = ("--json", "--info", "--health", "--attributes", "--log=devstat")
 _NVME_UNIT_BYTES = 512_000
-_CAP_SYS_ADMIN = 21
 # For SATA disks without the standard statistics: the vendors' attributes that hold the percentage left, best first.
 _LIFE_LEFT = (
     ("SSD_Life_Left", "raw"),
@@ -29,20 +28,16 @@ _LIFE_LEFT = (
 async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECONDS) -> DiskHealth:
     """Never raises. It starts a process, and the figures change slowly: call it rarely."""
     argv = [system_program(view, "smartctl"), *SMARTCTL_OPTIONS, path]
-    if _is_sandboxed(view):
-        # SMART commands need two capabilities that the daemon must not have; a transient service gets them.
-        properties = (
-            "CapabilityBoundingSet=CAP_SYS_ADMIN CAP_SYS_RAWIO CAP_DAC_OVERRIDE",
-            "DevicePolicy=closed",
-            f"DeviceAllow={path} rw",
-            "NoNewPrivileges=yes",
-            "ProtectSystem=strict",
-            "RestrictAddressFamilies=AF_UNIX",
-            f"RuntimeMaxSec={seconds:g}",
-        )
-        options = ("--quiet", "--pipe", "--wait", "--collect", *(f"--property={p}" for p in properties))
-        argv = ["systemd-run", *options, "--", *argv]
-    result = await view.runner.run(argv, timeout_seconds=seconds)
+    # SMART commands need two capabilities that the daemon must not have.
+    properties = (
+        "CapabilityBoundingSet=CAP_SYS_ADMIN CAP_SYS_RAWIO CAP_DAC_OVERRIDE",
+        "DevicePolicy=closed",
+        f"DeviceAllow={path} rw",
+        "NoNewPrivileges=yes",
+        "ProtectSystem=strict",
+        "RestrictAddressFamilies=AF_UNIX",
+    )
+    result = await run_outside(view, argv, timeout_seconds=seconds, properties=properties)
     try:  # The exit status is not 0 for a failing disk, whose figures matter most.
         return parse_health(json.loads(result.stdout))
     except (ValueError, KeyError, TypeError, AttributeError):
@@ -89,10 +84,3 @@ def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
 
 def _scaled(count: Any, unit: int) -> int | None:
     return None if count is None else int(count) * unit
-
-
-def _is_sandboxed(view: HostView) -> bool:
-    if not (view.live and view.exists("/run/systemd/system")):
-        return False
-    bounding = re.search(r"^CapBnd:\s*(\w+)", view.text("/proc/self/status") or "", re.MULTILINE)
-    return bounding is not None and not int(bounding[1], 16) >> _CAP_SYS_ADMIN & 1

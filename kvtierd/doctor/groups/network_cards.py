@@ -25,6 +25,7 @@ from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network import GROUP
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.host import hccn
+from kvtierd.host.outside import run_outside
 from kvtierd.host.view import CommandResult
 from kvtierd.plan.device_files import driver_number
 from kvtierd.plan.series import detect_series
@@ -107,7 +108,7 @@ async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResu
     """One call, repeated while another program, such as an exporter, keeps the tool busy."""
     for pause_seconds in (0.0, *BUSY_PAUSES_SECONDS):
         await asyncio.sleep(pause_seconds)
-        answer = await context.view.runner.run(argv, timeout_seconds=COMMAND_SECONDS)
+        answer = await run_outside(context.view, argv, timeout_seconds=COMMAND_SECONDS)
         if not hccn.is_busy(answer.stdout + answer.stderr):
             return answer
     return dataclasses.replace(answer, code=None, error="still busy with another program's call; try again")

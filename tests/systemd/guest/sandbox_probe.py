@@ -135,6 +135,27 @@ def systemd_answers_over_d_bus_and_starts_a_unit() -> None:
 
 
 @probe
+def a_command_runs_outside_in_the_host_s_namespace_and_leaves_no_trace() -> None:
+    from kvtierd.host.outside import run_outside
+    from kvtierd.host.view import HostView
+
+    def run(*words: str, seconds: float = 20, **options) -> CommandResult:
+        return asyncio.run(run_outside(HostView(), words, timeout_seconds=seconds, **options))
+
+    assert run("readlink", "/proc/self/ns/mnt").stdout.strip() == os.readlink("/proc/1/ns/mnt")
+    odd = ' a "b" $HOME ${HOME} %n \\ `c`\nd '
+    assert run("printf", "%s", odd).stdout == odd
+    assert run("printenv", "TOKEN", env={"TOKEN": odd}).stdout == odd + "\n"
+    assert "s3cret" not in run("systemctl", "show", "run-*", env={"TOKEN": "s3cret"}).stdout
+    assert run("id", "-un", user="nobody").stdout == "nobody\n"
+    assert run("sh", "-c", "echo no >&2; exit 3").describe() == "sh -c echo no >&2; exit 3: exit 3: no"
+    assert run("no-such-program").error == "is not installed, or not on PATH"
+    assert "kvtierd runs" not in run("journalctl", "--boot").stdout
+    assert run("sleep", "4322", seconds=0.5).timed_out
+    assert run("sh", "-c", "while pgrep -fx '.*/sleep 4322'; do sleep 0.2; done").ok
+
+
+@probe
 def the_journal_of_a_unit_can_be_followed() -> None:
     from kvtierd.units.systemd.journal import follow, of_service
 
