@@ -1,4 +1,4 @@
-"""What plugins import: the modules that docs/plugins.md names, by what can be had from each of them."""
+"""What plugins import: the modules that docs/plugin*.md name, by what can be had from each of them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 from .words import MODULES, hints, parameters, plain, type_words
 
 RELEASED = sorted((Path(__file__).parent / "released").glob("*.json"))
-DOCS = Path(__file__).parents[2] / "docs" / "plugins.md"
+PAGES = sorted((Path(__file__).parents[2] / "docs").glob("plugin*.md"))
 
 
 def python_api() -> dict[str, Any]:
@@ -37,7 +37,7 @@ def _earlier(module: str) -> set[str]:
 
 def promised(api: dict[str, Any]) -> dict[str, Any]:
     """Without what a module has only for its own use: kept is what it defines, what the docs name, and their types."""
-    documented = set(re.findall(r"\w+", DOCS.read_text(encoding="utf-8")))
+    documented = {word for page in PAGES for word in re.findall(r"\w+", page.read_text(encoding="utf-8"))}
     kept: dict[str, Any] = {}
     for module, names in api.items():
         home = importlib.import_module(module)

@@ -1,4 +1,7 @@
-"""Unpacks the samples in ``stored/`` for the tests; ``stored_make.py`` says what is in them."""
+"""Unpacks the samples in ``stored/`` for the tests; ``stored_make.py`` says what is in them.
+
+The sample of cd3b8ac has what that release added: a node with a gateway, a disk, and an engine's profile.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def open_sample(source: str, to: Path) -> Path:
         "CODE": CODE,
         "HOME": Path.home(),
     }
-    words |= {f"PORT_{n}": port for n, port in enumerate(free_ports(7))}
+    words |= {f"PORT_{n}": port for n, port in enumerate(free_ports(9))}
     found = STORED / source
     assert found.exists(), found
     for file in [found] if found.is_file() else [f for f in found.rglob("*") if f.is_file()]:

@@ -22,21 +22,25 @@ from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import target_dict
 from kvtierd.events import EventLog
+from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.cluster import coordination
 from kvtierd.node.cluster.direct import DirectClients
+from kvtierd.node.local_gateway import LocalGateway
 from kvtierd.node.policy import controller
 from kvtierd.node.recovery import ClientWatcher
 from kvtierd.observe.logs.follow import Position, PositionStore
+from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.settings import load_settings
 from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import TierMachine
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend
+from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.systemd.record import UnitRecords
 
 from ..unit.act.act_lab import FakeActions
@@ -219,3 +223,30 @@ def test_the_endpoint_s_epochs_and_clients(cluster: Path) -> None:
         Identity(22095, 38541): ("python", True, True, 0, True, False),
         Identity(22143, 38581): ("python", True, True, 3, False, False),
     }
+
+
+def test_a_plan_with_a_gateway_and_what_its_units_were_started_with(tmp_path: Path) -> None:
+    node = open_sample("cd3b8ac/node", tmp_path)
+    plan = last_plan(load_settings(node / "kvtierd.toml"), pytest.fail)
+    stored = json.loads((node / "state" / "plan.json").read_text())
+    assert (len(plan.units), plan.gateway.unit) == (6, "kvtier-gateway-main")
+    assert list(lost(stored, plan.model_dump(mode="json"))) == []
+    for unit in plan.units:
+        started = StartedSpecs(node / "run", pytest.fail).load(unit.id)
+        stored = json.loads((node / "run" / f"started-{unit.id}.json").read_text())
+        assert list(lost(stored, {"version": 1} | started.model_dump(mode="json"))) == []
+
+
+def test_the_engines_that_a_gateway_was_told_of(tmp_path: Path) -> None:
+    reports = LocalGateway(node_of(open_sample("cd3b8ac/node", tmp_path) / "state")).reports
+    (engine,) = reports["sample"].engines
+    assert (engine.unit, engine.listing, engine.worker.id) == (
+        "kvtier-engine-ref", "in", "sample/ref/5e7ca5cd779b50f4"
+    )  # fmt: skip
+
+
+def test_prepared_disks_and_the_options_of_an_engine(tmp_path: Path) -> None:
+    open_sample("cd3b8ac/host", tmp_path)
+    assert DiskLedger(str(tmp_path), pytest.fail).read() == {"eui.0025388b91b2c3d4": {"name": "/dev/nvme1n1"}}
+    stored = json.loads((tmp_path / "engine-profiles.json").read_text())["40a9981d98c0f954b0722bc2"]
+    assert list(lost(stored, EngineProfile.from_stored(stored).model_dump(mode="json"))) == []

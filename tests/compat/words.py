@@ -15,14 +15,17 @@ from typing import Any
 
 MODULES = (
     "kvtierd.hookspecs",
+    "kvtierd.drivers",
     "kvtierd.plan.engine",
+    "kvtierd.plan.engine_start",
+    "kvtierd.plan.gateway",
     "kvtierd.plan.model",
     "kvtierd.plan.inventory",
     "kvtierd.mmc_conf.model",
     "kvtierd.checks",
     "kvtierd.testing",
 )
-"""What plugins import from: the modules that docs/plugins.md names."""
+"""What plugins import from: the modules that docs/plugin*.md name."""
 
 
 def type_words(kind: Any) -> set[str]:
