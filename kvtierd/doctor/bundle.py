@@ -200,7 +200,7 @@ class _Collector:
 
     async def _plan(self) -> Any:
         try:
-            return json.loads((await asyncio.to_thread(self._client.get_plan)).plan_json)
+            return json.loads((await asyncio.to_thread(self._client.get_plan, all_fields=True)).plan_json)
         except KvtierError:
             plan = await self._context.plan()
             if plan is None:

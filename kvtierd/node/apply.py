@@ -11,6 +11,7 @@ import dataclasses
 import sys
 from collections.abc import Callable, Iterator
 
+from kvtierd import __version__
 from kvtierd.accounts import file_owner
 from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.control.v1 import control_pb2 as pb
@@ -30,12 +31,14 @@ from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import ENDPOINT_ID, META_ID, engine_id
+from kvtierd.plan.upgrade import accept_earlier_forms
 from kvtierd.plugins import PluginSet, load_plugins
 from kvtierd.provision.assembly import make_toolchain, prepare_emulation, purge_script
 from kvtierd.provision.carry_out import (
     make_directories,
     reserve_hugepages,
     save_plan,
+    stored_plan_is_newer,
     sync_files,
     writable_program_warnings,
 )
@@ -270,6 +273,7 @@ class SettingsApplier:
             if unit.kind in {"meta", "endpoint"}
             and unit.id in running
             and before.get(unit.id, unit.digest) != unit.digest
+            and not unit.earlier_digest
         ]
         if moved and not restart_changed:
             raise PlanError(
@@ -314,7 +318,23 @@ class SettingsApplier:
             return await self._new_plan(
                 settings, plugins, adjusted.without_ssds(off), restart_changed=restart_changed
             )
-        return _Candidate(settings, plan, adjusted, inventory)
+        plan = plan.model_copy(update={"made_by": _software(plugins)})
+        return _Candidate(settings, self._accept_earlier_forms(plan, settings, adjusted), adjusted, inventory)
+
+    def _accept_earlier_forms(self, plan: NodePlan, settings: Settings, adjusted: Adjustments) -> NodePlan:
+        """Marks the running units that differ from ``plan`` only by an upgrade, so that they keep running."""
+        node, before = self.node, self.node.plan
+        if before is None:
+            return plan
+        planned, actual = self._running_digests(before), node.supervisor.running_digests()
+        up_to_date = {u.id: actual[u.id] for u in before.units if planned.get(u.id) == u.digest}
+        # An earlier daemon did not store its settings, so only the files' times tell whether they are the same.
+        same = settings == node.settings and (
+            self.accepted or stored_plan_is_newer(settings, node.settings_file)
+        )
+        return accept_earlier_forms(
+            plan, before, up_to_date, same_settings=same and adjusted == node.adjusted
+        )
 
     async def _check(self, new: _Candidate, *, restart_changed: bool) -> None:
         plan = new.plan
@@ -334,10 +354,12 @@ class SettingsApplier:
         return plan.pool if plan is not None and self.node.pool_members() else None
 
     def _running_digests(self, plan: NodePlan) -> dict[str, str]:
-        """An engine that differs from ``plan`` only by having started without the pool counts as unchanged."""
+        """A unit that differs from ``plan`` only by an upgrade, or by a start without the pool, counts as unchanged."""
         running = dict(self.node.supervisor.running_digests())
         for unit in plan.units:
-            if unit.uses_pool and self.node.supervisor.running_spec(unit).awaits_pool:
+            if unit.accepts(running.get(unit.id, "")):
+                running[unit.id] = unit.digest
+            elif unit.uses_pool and self.node.supervisor.running_spec(unit).awaits_pool:
                 off = without_pool(unit, self.node.plugins.drivers.get(unit.plugin or ""), plan.files)
                 if running.get(unit.id) == off.digest:
                     running[unit.id] = unit.digest
@@ -468,6 +490,12 @@ class SettingsApplier:
             purge_ended=node.supervisor.wake,
         )
         node.keeper.restore()
+
+
+def _software(plugins: PluginSet) -> str:
+    """Names the code that plans. The interpreter is a part of it, since units' command lines have its path."""
+    versions = sorted(f"{plugin.distribution} {plugin.version}" for plugin in plugins.plugins)
+    return ", ".join([f"kvtierd {__version__} in {sys.prefix}", *versions])
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:

@@ -11,7 +11,6 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.gateway.workers import Confirmation, EngineEntry, worker_state
 from kvtierd.observe.snapshot import ClusterState, Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
-from kvtierd.plan.resize import pending_notes
 from kvtierd.provision.carry_out import HugepageState
 from kvtierd.tier.machine import TierView
 from kvtierd.units.views import UnitView
@@ -38,6 +37,7 @@ class NodeState:
     cluster: ClusterState
     started_unix_seconds: float
     now_unix_seconds: float
+    notes: Sequence[str] = ()
 
 
 def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
@@ -149,7 +149,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         clients=_clients(state.endpoint, views),
         hugepages=_hugepages(plan, state.hugepages),
         problems=state.problems,
-        notes=pending_notes(plan.pool) if plan else (),
+        notes=state.notes,
         endpoint_mode=str(state.endpoint["mode"]) if state.endpoint else "",
         started=state.started_unix_seconds,
         at=state.now_unix_seconds,

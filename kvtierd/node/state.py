@@ -22,7 +22,9 @@ from kvtierd.observe.logs.engine_lines import LineObserver
 from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import resolve_unit
+from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.carry_out import HugepageState
 from kvtierd.settings import Settings
@@ -182,6 +184,12 @@ class Node:
             found.append(f"{self.events.unwritten} events could not be written to {self.state}")
         return found
 
+    def _notes(self) -> list[str]:
+        """What an operator should know although nothing is wrong."""
+        if self.plan is None:
+            return []
+        return [*pending_notes(self.plan.pool), *upgrade_notes(self.plan, self.supervisor.running_digests())]
+
     def _pool_remedies(self, views: tuple[UnitView, ...]) -> list[str]:
         """What only an operator can do for a pool that lacks memory while its MetaService is up."""
         if self.tier.state != "meta_up" or self.plan is None:
@@ -229,6 +237,7 @@ class Node:
             endpoint=self.endpoint_status,
             hugepages=self.hugepages,
             problems=self._problems(views) + disk_problems(observed),
+            notes=self._notes(),
             backend=self.backend.name,
             cluster=dataclasses.replace(
                 self.cluster,

@@ -1,7 +1,4 @@
-"""Hashes a unit's files to detect that it needs a restart.
-
-Running units are compared by this digest after an upgrade, so its input must stay the same across releases.
-"""
+"""Hashes a unit's files to detect that it needs a restart."""
 
 from __future__ import annotations
 

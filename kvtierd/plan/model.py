@@ -248,6 +248,8 @@ class UnitSpec(Record):
     awaits_pool: bool = Field(default=False, exclude_if=lambda value: not value)
     # The block devices that it overwrites.
     disks: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    # The digest of a process that differs from this specification only by an upgrade, and so needs no restart.
+    earlier_digest: str = Field(default="", exclude_if=lambda value: not value)
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down
     )
@@ -263,6 +265,10 @@ class UnitSpec(Record):
         if self.guard_file is not None:
             relevant["guard_file"] = self.guard_file
         return hashlib.sha256(json.dumps(relevant, sort_keys=True).encode()).hexdigest()[:16]
+
+    def accepts(self, digest: str) -> bool:
+        """Whether a process that was started with this digest needs no restart."""
+        return bool(digest) and digest in {self.digest, self.earlier_digest}
 
 
 class HugepagePlan(Record):
@@ -448,6 +454,12 @@ class GatewayPlan(Record):
     workers_call: HttpCall | None = None
 
 
+_NEW_FIELDS: Final[dict[str, Any]] = {
+    "made_by": True,
+    "units": {"__all__": {"earlier_digest"}},
+}
+
+
 class NodePlan(Record):
     """The desired state of one node, with notes and refusals for the operator."""
 
@@ -470,6 +482,8 @@ class NodePlan(Record):
     left_out: dict[str, str] = Field(default_factory=dict)  # engines of this node that are not planned -> why
     gateway: GatewayPlan | None = Field(default=None, exclude_if=lambda value: value is None)
     ssd: SsdPlan | None = Field(default=None, exclude_if=lambda value: value is None)
+    # The versions of kvtierd and its plugins; only in a plan that a daemon has applied.
+    made_by: str = Field(default="", exclude_if=lambda value: not value)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
     failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)
 
@@ -485,6 +499,16 @@ class NodePlan(Record):
     def unit(self, unit_id: str) -> UnitSpec | None:
         """The specification with this id, if the plan has it."""
         return next((u for u in self.units if u.id == unit_id), None)
+
+    def as_json_values(self, *, for_old_clients: bool = False) -> dict[str, Any]:
+        """The plan without the fields that it does not use, since release 0.1.0 refuses unknown ones.
+
+        ``for_old_clients`` also leaves out what a node with settings of that release has too.
+        """
+        unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(self.pool, name)}
+        return self.model_dump(
+            mode="json", exclude={"pool": unused} | (_NEW_FIELDS if for_old_clients else {})
+        )
 
     def shown(self) -> Self:
         """This plan as it may be shown or leave the host: without secrets in environments, command lines and messages."""

@@ -21,6 +21,7 @@ from kvtierd.provision.stored_plan import restore_plan
 from kvtierd.provision.write_as import write_as
 from kvtierd.secret_files import existing_secret, new_secret
 from kvtierd.settings import Settings
+from kvtierd.settings.sources import DROP_IN_DIRECTORY, drop_ins
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import HUGEPAGES, PLAN
 
@@ -135,9 +136,18 @@ async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int
 
 def save_plan(settings: Settings, plan: NodePlan) -> None:
     """Stores the current plan, so that a restarted daemon knows its units even if it cannot make a new one."""
-    # Release 0.1.0 refuses a plan with fields that it does not know, so these are written only when in use.
-    unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(plan.pool, name)}
-    _plan_file(settings, lambda _: None).write(plan.model_dump(mode="json", exclude={"pool": unused}))
+    _plan_file(settings, lambda _: None).write(plan.as_json_values())
+
+
+def stored_plan_is_newer(settings: Settings, settings_file: Path) -> bool:
+    """Whether the plan was stored after the last change to the settings file and its drop-ins."""
+    directory = settings_file.parent / DROP_IN_DIRECTORY  # it changes when a drop-in is removed
+    sources = [settings_file, *drop_ins(settings_file), *([directory] if directory.is_dir() else [])]
+    try:
+        stored_ns = (Path(settings.paths.state) / PLAN.name).stat().st_mtime_ns
+        return all(source.stat().st_ctime_ns <= stored_ns for source in sources)
+    except OSError:
+        return False
 
 
 def last_plan(settings: Settings, warn: Callable[[str], object]) -> NodePlan | None:

@@ -126,8 +126,10 @@ class _Pass:
 
     def compare_specification(self, process: UnitProcess) -> None:
         known = bool(self.spec.argv)  # without a plan nothing can be compared
-        digest = self.sample.spec_digest or self.spec.digest
-        stale = known and process.spec_digest != digest and self.sample.desired == "run"
+        changed = process.spec_digest != self.sample.spec_digest and not self.spec.accepts(
+            process.spec_digest
+        )
+        stale = known and changed and self.sample.desired == "run"
         if stale and not self.status.stale:
             self.emit(
                 "stale", "runs with an older specification; it takes effect at the next restart", "warning"

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import tomllib
+import typing
 from pathlib import Path
 
 import pytest
+from pydantic import BaseModel
 
+from kvtierd.plan import model
 from kvtierd.settings import load_settings
 
 from .commands import every_verb
@@ -44,3 +47,28 @@ def test_what_was_released_still_works():
 def test_a_variable_still_sets_a_key(monkeypatch):
     monkeypatch.setenv("KVTIERD_POOL__DRAM", "96MiB")
     assert load_settings(Path("examples/emulation.toml").absolute()).pool.dram == 96 * 1024**2
+
+
+def test_the_plan_that_old_clients_get_has_no_field_that_came_after_0_2_0():
+    """Release 0.1.0 refuses a plan with an unknown field; those of 0.2.0 are there only with its new settings."""
+    released = json.loads((HERE / "released" / "0.2.0.json").read_text())["Python"]["kvtierd.plan.model"]
+
+    def check(record, left_out):
+        for name, field in record.model_fields.items():
+            if field.exclude or left_out.get(name) is True:
+                continue
+            assert name in released[record.__name__]["attributes"], (
+                f"add {record.__name__}.{name} to _NEW_FIELDS"
+            )
+            inner = left_out.get(name, {})
+            inner = inner.get("__all__", inner) if isinstance(inner, dict) else inner
+            for kind in records_in(field.annotation):
+                check(kind, inner if isinstance(inner, dict) else dict.fromkeys(inner, True))
+
+    check(model.NodePlan, model._NEW_FIELDS)
+
+
+def records_in(kind):
+    if isinstance(kind, type) and issubclass(kind, BaseModel):
+        return [kind]
+    return [record for argument in typing.get_args(kind) for record in records_in(argument)]

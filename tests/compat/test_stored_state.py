@@ -198,3 +198,39 @@ def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
         [line.text for line in node.client.logs(ENGINE, lines=50)][len(begin) :]
     )
     assert not psutil.pid_exists(node.runs[ENGINE]["pid"])
+
+
+def test_a_node_of_0_2_0_with_a_gateway() -> None:
+    upgraded = DemoNode(lambda _: None, orderly=False, wait=False)
+    state = open_sample("cd3b8ac/node", upgraded.directory) / "state"
+    units = [unit["id"] for unit in json.loads((state / "plan.json").read_text())["units"]]
+    (upgraded.directory / "run" / "stopped-by-operator.json").write_text(json.dumps({"stopped": units}))
+    events = [json.loads(line)["message"] for line in (state / "events.jsonl").read_text().splitlines()]
+    key = (state / "gateway" / "admin.key").read_text()
+    with upgraded:
+        deadline = time.monotonic() + 60
+        while "made_by" not in (state / "plan.json").read_text() or not has_policy(upgraded):
+            assert time.monotonic() < deadline, upgraded.status()
+            time.sleep(0.1)
+        status = upgraded.status()
+        assert {unit.id for unit in status.units} == set(units)
+        assert (
+            "paused by an operator: sample: its DIMMs are being replaced; kvtierctl resume" in status.problems
+        )
+        assert [event.message for event in upgraded.client.events()][: len(events)] == events
+        assert [(a.rule, a.state) for a in upgraded.client.why(last=20).actions] == [
+            ("thresholds", "done"), ("pool-small", "done")
+        ]  # fmt: skip
+        assert json.loads(upgraded.client.policy().adjustments_json)["holders"] == [
+            {"index": 0, "dram_bytes": 2 << 20}
+        ]
+        assert (state / "gateway" / "admin.key").read_text() == key
+        assert not list(upgraded.directory.rglob("*.damaged*"))
+
+
+def has_policy(node: DemoNode) -> bool:
+    try:
+        node.client.why()
+    except KvtierError:
+        return False
+    return True

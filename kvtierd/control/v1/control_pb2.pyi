@@ -509,8 +509,10 @@ class GatewayWorker(_message.Message):
     def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ...) -> None: ...
 
 class GetPlanRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("all_fields",)
+    ALL_FIELDS_FIELD_NUMBER: _ClassVar[int]
+    all_fields: bool
+    def __init__(self, all_fields: _Optional[bool] = ...) -> None: ...
 
 class GetPlanReply(_message.Message):
     __slots__ = ("plan_json",)

@@ -6,6 +6,7 @@ Verbs that start or stop units only record the desired state; the daemon's loop 
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import Awaitable, Callable
 
@@ -78,11 +79,12 @@ class NodeVerbs:
         return reply
 
     @verb("GetPlan")
-    def get_plan(self) -> pb.GetPlanReply:
+    def get_plan(self, *, all_fields: bool) -> pb.GetPlanReply:
         """The current plan, with secrets redacted."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")
-        return pb.GetPlanReply(plan_json=self._node.plan.shown().model_dump_json())
+        values = self._node.plan.shown().as_json_values(for_old_clients=not all_fields)
+        return pb.GetPlanReply(plan_json=json.dumps(values))
 
     @verb("Reload")
     @shielded

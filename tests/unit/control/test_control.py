@@ -42,7 +42,7 @@ class FakeNode:
         )
 
     @verb("GetPlan")
-    def get_plan(self):
+    def get_plan(self, all_fields):
         raise PlanError("no plan is in force", why="because", hint="look", code="plan.none")
 
     @verb("Reload")

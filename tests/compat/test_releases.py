@@ -1,0 +1,111 @@
+"""The releases' own code, from the history: upgraded in place while it serves, and as a client of today's daemon."""
+
+import json
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvtierd.workload.demo import DemoNode
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+
+CHECKOUT = Path(__file__).parents[2]
+RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac"}
+ENGINE = "kvtier-engine-ref"
+VERBS = (
+    "status", "status --json", "why", "events", "logs ref", "policy show", "peers", "plugins", "version", "pause",
+    "resume", "reload", "apply", "verify ref --yes",
+)  # fmt: skip
+
+
+def install(source, environment):
+    """Makes this interpreter import kvtierd and its plugins from ``source``, and the libraries from ours."""
+    if not environment.exists():
+        venv.create(environment, symlinks=True)
+    (site,) = environment.glob("lib/python*/site-packages")
+    paths = [source, *source.glob("plugins/*/src"), sysconfig.get_path("purelib")]
+    (site / "kvtierd.pth").write_text("".join(f"{path}\n" for path in paths))
+    return str(environment / "bin" / "python")
+
+
+class UpgradedNode(DemoNode):
+    """A node that a release has started, whose installation was then replaced by this checkout."""
+
+    def __init__(self, release, directory):
+        super().__init__(lambda _: None, pool="64MiB", orderly=False, ready_seconds=120)
+        self.old_python = install(release, directory / "old")
+        self.python = install(release, directory / "node")
+        self._environment = directory / "node"
+
+    def start_daemon(self):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "executable", self.python)
+            patch.chdir("/")
+            super().start_daemon()
+
+    def upgrade(self):
+        self.started_as = self.processes()
+        install(CHECKOUT, self._environment)
+        self.stop_daemon()
+        self.start_daemon()
+        self.client.close()
+        self.client = type(self.client)(self.directory / "run" / "kvtierd.sock")
+        self.wait_ready()
+
+    def processes(self):
+        return {unit.id: unit.pid for unit in self.status().units}
+
+    def kvtierctl(self, python, words):
+        argv = [python, "-m", "kvtierd.cli", "--settings", str(self.settings), *words.split()]
+        done = subprocess.run(argv, cwd="/", capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+
+@pytest.fixture(params=RELEASES)
+def node(request, tmp_path):
+    commit = RELEASES[request.param]
+    archive = subprocess.run(
+        ["git", "-C", str(CHECKOUT), "archive", commit, "kvtierd", "plugins"],
+        capture_output=True,
+        check=False,
+    )
+    if archive.returncode:
+        pytest.skip(f"the released commit {commit} is not in this checkout: git fetch --unshallow")
+    (release := tmp_path / "release").mkdir()
+    subprocess.run(["tar", "-x", "-C", str(release)], input=archive.stdout, check=True)
+    with UpgradedNode(release, tmp_path) as started:
+        started.upgrade()
+        yield started
+
+
+def form_of(pid):
+    process = psutil.Process(pid)
+    return process.cmdline(), process.environ(), process.cwd()
+
+
+def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
+    applied = json.loads(node.kvtierctl(node.python, "apply --json"))
+    assert (applied["stale_units"], applied["cached_blocks"]) == ([], "kept")
+    printed = {words: node.kvtierctl(node.old_python, words) for words in VERBS}
+    assert "emptied: from L3" in printed["verify ref --yes"]
+    node.stop_daemon()  # the next daemon knows it too
+    node.start_daemon()
+    node.wait_ready()
+    node.kvtierctl(node.python, "apply")
+    status = node.status()
+    assert node.processes() == node.started_as
+    assert not any(unit.stale for unit in status.units)
+    (note,) = status.notes
+    assert ENGINE in note
+
+    old_form = form_of(node.started_as[ENGINE])
+    node.kvtierctl(node.python, "restart ref")
+    assert form_of(node.processes()[ENGINE]) != old_form
+    assert not any(ENGINE in note for note in node.status().notes)
+    assert "emptied: from L3" in node.kvtierctl(node.python, "verify ref --yes")
