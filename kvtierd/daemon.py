@@ -54,6 +54,7 @@ from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plugins import load_plugins
+from kvtierd.provision import homes
 from kvtierd.provision.assembly import DEFAULT_SETTINGS, SOCKET_NAME
 from kvtierd.provision.carry_out import last_plan
 from kvtierd.provision.witness import is_witness
@@ -119,6 +120,7 @@ class NodeDaemon:
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
         )
+        supervisor.prepare = functools.partial(homes.prepare_home, settings.paths.state)
         events = EventLog(Path(settings.paths.state))
         return Node(
             settings_file=settings_file,
@@ -195,14 +197,15 @@ class NodeDaemon:
         self._start_checks.begin()
         await self._record_validated()
         self._spawn(keep_heap_trimmed())
-        self._spawn(self._keep_traces_pruned())
+        self._spawn(self._keep_logs_pruned())
         await self._replanner.run()
 
-    async def _keep_traces_pruned(self) -> None:
+    async def _keep_logs_pruned(self) -> None:
         while True:
             units = self.node.plan.units if self.node.plan is not None else ()
             for root in {unit.namespace for unit in units if unit.kind == "pool" or unit.uses_pool}:
                 await asyncio.to_thread(traces.prune_traces, root)
+            await asyncio.to_thread(homes.trim_logs, self.node.settings.paths.state)
             await sleep_to_tick(traces.PRUNE_SECONDS)
 
     async def _record_validated(self) -> None:

@@ -124,3 +124,8 @@ ENGINE_PROFILES = StateFormat(
     holds="the options that installed engines reported",
     when_lost="they are asked again",
 )
+ENVIRONMENTS = StateFormat(
+    "environments.json",
+    holds="what images and CANN's scripts last answered",
+    when_lost="they are asked again",
+)

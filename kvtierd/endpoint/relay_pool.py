@@ -56,7 +56,7 @@ class RelayProcess(RelayHandle):
     def __init__(self, on_message: Callable[[Message], None], on_end: Callable[[RelayProcess], None]) -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with ours, theirs:
-            argv = [sys.executable, "-m", "kvtierd.endpoint.relay_process", str(CHANNEL_VERSION)]
+            argv = [sys.executable, "-P", "-m", "kvtierd.endpoint.relay_process", str(CHANNEL_VERSION)]
             self.process = subprocess.Popen(argv, stdin=theirs.fileno())
             kept = socket.socket(fileno=ours.detach())
         self._channel = RelayChannel(kept, self._receive, lambda: self.kill("ended"))

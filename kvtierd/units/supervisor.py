@@ -71,6 +71,7 @@ class Supervisor:
 
     Attributes:
         stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
+        prepare: Called in a thread before each start of a unit; ``None``: there is nothing to prepare.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class Supervisor:
         self._rng = rng or random.Random()
         self._gate = gate
         self.stop_gate: Callable[[str], str | None] = lambda _unit_id: None
+        self.prepare: Callable[[UnitSpec], None] | None = None
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -496,6 +498,8 @@ class Supervisor:
             match action:
                 case StartProcess():
                     self._set_started_spec(managed, spec)
+                    if self.prepare is not None:
+                        await asyncio.to_thread(self.prepare, spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
                     managed.in_place_restarts, managed.in_place_declined = 0, False

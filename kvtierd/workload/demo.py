@@ -127,7 +127,7 @@ class DemoNode:
         with self._log.open("ab") as log:
             # A new session keeps Ctrl-C from reaching the daemon.
             self._daemon = subprocess.Popen(
-                [sys.executable, "-m", "kvtierd.daemon", "--settings", str(self.settings)],
+                [sys.executable, "-P", "-m", "kvtierd.daemon", "--settings", str(self.settings)],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True,
                 env={k: v for k, v in os.environ.items() if not k.startswith("KVTIERD_")},
             )  # fmt: skip
