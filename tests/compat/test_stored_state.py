@@ -206,6 +206,7 @@ def test_a_node_of_0_2_0_with_a_gateway() -> None:
     units = [unit["id"] for unit in json.loads((state / "plan.json").read_text())["units"]]
     (upgraded.directory / "run" / "stopped-by-operator.json").write_text(json.dumps({"stopped": units}))
     events = [json.loads(line)["message"] for line in (state / "events.jsonl").read_text().splitlines()]
+    (state / "gateway" / "admin.key").chmod(0o600)  # as it was stored; git keeps no such mode
     key = (state / "gateway" / "admin.key").read_text()
     with upgraded:
         deadline = time.monotonic() + 60
