@@ -9,6 +9,7 @@ guest shares the host's kernel, so its /proc/sys stays read-only, and /sys but f
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import platform
 import shutil
@@ -83,26 +84,42 @@ def image(extra: tuple[str, str] | None = None) -> Path:
         if shutil.which(tool) is None:
             raise CannotBootError(f"{tool} is missing: apt-get install {package}")
     name = f"guest-{suite()}-{platform.machine()}-{IMAGE_VERSION}"
-    packages = PACKAGES
-    if extra is not None:
-        name, packages = f"{name}-{extra[0]}", f"{packages},{extra[1]}"
-    cached = platformdirs.user_cache_path("kvtierd") / "systemd" / name
-    if cached.exists():
-        return cached
-    cached.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=cached.parent, prefix="unfinished-") as unfinished:
+    if extra is None:
+        return debian(name, PACKAGES)
+    return debian(f"{name}-{extra[0]}", f"{PACKAGES},{extra[1]}")
+
+
+def debian(name: str, packages: str) -> Path:
+    """A small Debian with these packages, kept under this name. Raises ``CannotBootError``."""
+
+    def make(root: Path) -> None:
+        archive = root.with_suffix(".tar")
         made = subprocess.run(
-            ["mmdebstrap", "--variant=minbase", f"--include={packages}", suite(), f"{unfinished}/root.tar"],
+            ["mmdebstrap", "--variant=minbase", f"--include={packages}", suite(), str(archive)],
             capture_output=True, text=True, check=False,
         )  # fmt: skip
         if made.returncode:
             raise CannotBootError(f"mmdebstrap cannot make a root file system: {made.stderr.strip()[-300:]}")
-        root = Path(unfinished) / "root"
-        root.mkdir()
-        subprocess.run(["tar", "-xf", f"{unfinished}/root.tar", "-C", str(root)], check=True)
-        with contextlib.suppress(OSError):  # somebody else was faster
-            root.rename(cached)
-    return cached
+        subprocess.run(["tar", "-xf", str(archive), "-C", str(root)], check=True)
+
+    return cached(f"systemd/{name}", make)
+
+
+def cached(name: str, fill: Callable[[Path], object]) -> Path:
+    """A directory in the user's cache, which ``fill`` fills once. Others who want it at that time wait for it."""
+    directory = platformdirs.user_cache_path("kvtierd") / name
+    if directory.exists():
+        return directory
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with Path(f"{directory}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not directory.exists():
+            with tempfile.TemporaryDirectory(dir=directory.parent, prefix="unfinished-") as unfinished:
+                content = Path(unfinished) / "content"
+                content.mkdir()
+                fill(content)
+                content.rename(directory)
+    return directory
 
 
 def _binds() -> list[Path]:
@@ -123,10 +140,16 @@ class Guest:
         directory: An empty directory for what it shares with the tests.
         cgroup: ``v2``, or ``v1`` for the hybrid layout of older distributions.
         extra: See ``image``.
+        options: Further options of systemd-nspawn.
     """
 
     def __init__(
-        self, name: str, directory: Path, cgroup: str = "v2", extra: tuple[str, str] | None = None
+        self,
+        name: str,
+        directory: Path,
+        cgroup: str = "v2",
+        extra: tuple[str, str] | None = None,
+        options: Sequence[str] = (),
     ) -> None:
         self.name = name
         self.shared = directory / "shared"  # /mnt in the guest, writable
@@ -134,6 +157,7 @@ class Guest:
         self._console = directory / "console"
         self._cgroup_version = cgroup
         self._extra = extra
+        self._options = options
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._leader = 0
         self._groups: list[Path] = []
@@ -155,7 +179,7 @@ class Guest:
             str(self._written),
             "systemd-nspawn", "--quiet", f"--directory={self._written}/root", f"--machine={self.name}", "--boot",
             "--capability=all", "--private-network", "--resolv-conf=off", "--timezone=off", "--link-journal=no",
-            "--console=read-only", f"--bind={self.shared}:/mnt", *binds,
+            "--console=read-only", f"--bind={self.shared}:/mnt", *binds, *self._options,
         ]  # fmt: skip
         env = {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1" if self._cgroup_version == "v2" else "0"}
         if not Path("/run/systemd/system").exists():
@@ -211,6 +235,11 @@ class Guest:
         """Where the host has what the guest wrote to this path."""
         return self._written / "upper" / path.lstrip("/")
 
+    @property
+    def root(self) -> Path:
+        """The running guest's file system, as its process 1 sees it."""
+        return Path(f"/proc/{self._leader}/root")
+
     def reboot(self, while_off: Callable[[], object] = lambda: None) -> None:
         """Powers it off and boots it again, with everything that was written. Raises ``CannotBootError``."""
         self.stop()
@@ -218,17 +247,18 @@ class Guest:
         self._leader = 0
         self.start()
 
-    def stop(self) -> None:
-        """Powers it off, in order if it will; then nothing of it is left."""
+    def stop(self, seconds: float = OFF_SECONDS) -> None:
+        """Powers it off, in order if it will within that time; then nothing of it is left."""
         process = self._nspawn
         if process is not None and process.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 if self._leader:
                     os.kill(self._leader, signal.SIGRTMIN + 4)  # poweroff.target
             try:
-                process.wait(OFF_SECONDS if self._leader else 0.1)
+                process.wait(seconds if self._leader else 0.1)
             except subprocess.TimeoutExpired:
-                process.kill()  # its process namespace goes with it
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(self._leader or process.pid, signal.SIGKILL)  # its process namespace goes with it
                 process.wait(10)
         self._nspawn = None
         for group in self._groups:

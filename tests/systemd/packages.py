@@ -10,14 +10,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-import platformdirs
 import pytest
 from kvpack.contents import SETTINGS_FILE
 from kvpack.nfpm import Package, Release, make
 from kvpack.stage import X_Y
-from lab import ROOT
+from lab import ROOT, cached
 
-RELEASED_COMMIT = "d7d3cdf"
+RELEASED_COMMITS = ("d7d3cdf", "cd3b8ac")
 NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
 
@@ -38,20 +37,19 @@ def build(out: Path, *arguments: str, source: Path = ROOT) -> Path:
     return out
 
 
-def released() -> Path:
-    """The released .deb files, built from the history once and kept in the user's cache directory."""
-    cached = platformdirs.user_cache_path("kvtierd") / "packaging" / f"released-{RELEASED_COMMIT}-{X_Y}"
-    if not cached.exists():
-        archive = subprocess.run(["git", "-C", str(ROOT), "archive", RELEASED_COMMIT], capture_output=True)
+def released(commit: str = RELEASED_COMMITS[0]) -> Path:
+    """The .deb files of a release, built from the history once and kept in the user's cache directory."""
+
+    def fill(out: Path) -> None:
+        archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit], capture_output=True)
         if archive.returncode:
-            pytest.skip(
-                f"the released commit {RELEASED_COMMIT} is not in this checkout: git fetch --unshallow"
-            )
-        cached.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=cached.parent) as source:
+            pytest.skip(f"the released commit {commit} is not in this checkout: git fetch --unshallow")
+        with tempfile.TemporaryDirectory(dir=out.parent) as source:
             subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-            build(Path(source, "dist"), "--form", "deb", source=Path(source)).rename(cached)
-    return cached
+            wheels = str(ROOT / ".cache/packages")
+            build(out, "--form", "deb", "--fast", "--cache", wheels, source=Path(source))
+
+    return cached(f"packaging/released-{commit}-{X_Y}", fill)
 
 
 def with_other_settings(deb: Path, directory: Path, form: str) -> Path:

@@ -1,0 +1,62 @@
+"""Keeps a test host up for trying things by hand, with this checkout's code on it.
+
+    python tests/host/by_hand.py DIRECTORY [--series A3] [--client podman] [--release COMMIT]
+
+DIRECTORY/run COMMAND runs a command inside, and DIRECTORY/update installs the checkout's code again. The usual
+settings are written, and the daemon is not started. SIGTERM or Ctrl-C ends it and leaves nothing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import shutil
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+TESTS = Path(__file__).resolve().parents[1]
+sys.path += [str(TESTS / "systemd"), str(TESTS.parent / "packaging")]
+
+from checkout_packages import SOURCES, repack  # noqa: E402
+from engine_image import write  # noqa: E402
+from kvpack.contents import SYSTEM  # noqa: E402
+from kvpack.stage import SITE  # noqa: E402
+from npu_host import SETTINGS, npu_host  # noqa: E402
+from packages import RELEASED_COMMITS, released  # noqa: E402
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--series", choices=["A2", "A3"], default="A2")
+    parser.add_argument("--client", choices=["docker", "podman"], default="docker")
+    parser.add_argument("--release", choices=RELEASED_COMMITS)
+    given = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    given.directory.mkdir()
+    try:
+        with npu_host("by-hand", None, given.series, given.client) as host:
+            with tempfile.TemporaryDirectory() as dist:
+                host.install(released(given.release) if given.release else repack(Path(dist)))
+            host.write("/etc/kvtierd/kvtierd.toml", SETTINGS)
+            write(given.directory, "run", f'#!/bin/sh\nexec {shlex.join(host.argv())} "$@"\n', 0o755)
+            write(given.directory, "update", f"#!/bin/sh\nexec {shlex.join(host.argv(*_update()))}\n", 0o755)
+            print(f"up; end it with: kill {os.getpid()}", flush=True)
+            signal.pause()
+    finally:
+        shutil.rmtree(given.directory)
+
+
+def _update() -> list[str]:
+    """A command that copies the checkout, which the guest sees, over what is installed."""
+    copies = [["cp", "-a", str(source), f"/{SITE}"] for source in SOURCES.values()]
+    copies += [["cp", str(TESTS.parent / "systemd" / file), f"/{target}"] for file, target in SYSTEM.items()]
+    removals = [["rm", "-r", f"/{SITE}/{source.name}"] for source in SOURCES.values()]
+    return ["sh", "-ec", "\n".join(map(shlex.join, [*removals, *copies, ["systemctl", "daemon-reload"]]))]
+
+
+if __name__ == "__main__":
+    main()
