@@ -20,7 +20,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-conf test-observe test-workload test-engines test-aisbench test-systemd test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -31,6 +31,7 @@ help:  ## show this list
 	  test-endurance 'nftables iproute2 (as root)' \
 	  test-observe 'prometheus chromium chromium-driver' \
 	  test-systemd 'mmdebstrap systemd-container (as root)' \
+	  test-host 'mmdebstrap systemd-container (as root); docker and podman run only inside its guest' \
 	  test-packages 'mmdebstrap iproute2 runc rpm rpmlint lintian debsig-verify gnupg binutils (as root)'
 
 setup: $(VENV)/.ready  ## make .venv with kvtierd, kvtierctl and the in-tree plugins
@@ -105,6 +106,9 @@ test-systemd: setup  ## units, daemon, faults and the packages inside a booted s
 	$(BIN)/pytest -rs tests/systemd/test_systemd.py $(PYTEST_ARGS)
 	$(MAKE) $(VENV)/.packages-ready
 	$(BIN)/pytest -rs tests/systemd --ignore tests/systemd/test_systemd.py --ignore tests/systemd/guest $(PYTEST_ARGS)
+
+test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and upgrades in a guest with real docker and podman (root, ten minutes)
+	$(BIN)/pytest -rs tests/host $(PYTEST_ARGS)
 
 packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/, for this Python's X.Y
 	$(BIN)/python packaging/build.py $(PACKAGES_ARGS)

@@ -47,7 +47,8 @@ def released(commit: str = RELEASED_COMMITS[0]) -> Path:
         with tempfile.TemporaryDirectory(dir=out.parent) as source:
             subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
             wheels = str(ROOT / ".cache/packages")
-            build(out, "--form", "deb", "--fast", "--cache", wheels, source=Path(source))
+            fast = ["--fast"] if commit != RELEASED_COMMITS[0] else []  # the first release has no such option
+            build(out, "--form", "deb", "--cache", wheels, *fast, source=Path(source))
 
     return cached(f"packaging/released-{commit}-{X_Y}", fill)
 
