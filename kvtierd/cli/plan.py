@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
@@ -121,7 +122,7 @@ def print_plan(made: NodePlan, waits: Sequence[dict[str, Any]] = ()) -> None:
     else:
         print_text("hugepages  none needed")
     lists = {
-        "ports": [f"{p.port:<6}{p.address:<16}{p.unit}: {p.purpose}" for p in made.ports],
+        "ports": _port_lines(made),
         "files": [f"{f.mode} {f.path}" for f in made.files],
         "units": [f"{u.id}: {shlex.join(_short(u.argv))}" for u in made.units],
         "start": [
@@ -149,6 +150,18 @@ def _print_ssd(ssd: SsdPlan) -> None:
             f"           takes {format_size(ssd.memory_bytes)} of memory beside the pool; an owner may need"
             f" {ssd.start_seconds:.0f} s more to start"
         )
+
+
+def _port_lines(made: NodePlan) -> list[str]:
+    """A line for each use; neighbouring ports with the same use, such as those of the ranks, share one."""
+    lines = []
+    for _, run in itertools.groupby(
+        enumerate(made.ports), lambda p: (p[1].port - p[0], p[1].unit, p[1].purpose)
+    ):
+        first, *others = (use for _, use in run)
+        last = f" (up to {others[-1].port})" if others else ""
+        lines.append(f"{first.port:<6}{first.address:<16}{first.unit}: {first.purpose}{last}")
+    return lines
 
 
 def _short(argv: tuple[str, ...]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Chooses the addresses of the MetaService and its config store, and claims their ports."""
+"""Chooses the addresses of the MetaService, its config store and the links between ranks, and claims their ports."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.plan.hardware import uses_hcom
 from kvtierd.plan.model import MetaAddress, PoolPlan
 from kvtierd.plan.ports import PortPlan
+from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings import ClusterSettings, MetaSettings, Settings
 
 LOOPBACK = "127.0.0.1"
 DEFAULT_METRICS_PORT = 8000
+MAX_PORT = 65535
 
 
 def plan_addresses(
@@ -46,8 +48,7 @@ def plan_addresses(
     dial = alias or (LOOPBACK if relay or standalone else node_address(settings.cluster, master))
     owner = ENDPOINT_ID if relay else META_ID
     configured = {p for p in (meta.metrics_port, meta.backend_port, meta.backend_config_store_port) if p}
-    links = _link_ports(meta, pool)
-    configured |= {meta.port, meta.config_store_port, *links, *engine_ports}
+    configured |= {meta.port, meta.config_store_port, *_link_ports(meta, pool), *engine_ports}
     ports.claim(meta.port, owner, "MetaService for engines", address=bind, setting="[meta] port")
     ports.claim(
         meta.config_store_port, owner, "config store for engines", address=bind,
@@ -68,8 +69,6 @@ def plan_addresses(
         metrics_port = ports.claim_default(
             metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port", avoid=configured
         )
-    for port in links:
-        ports.claim(port, "pool", "links between ranks", setting="[meta] hcom_port")
     return MetaAddress(
         client_meta_url=f"tcp://{bracketed(dial)}:{meta.port}",
         client_config_store_url=f"tcp://{bracketed(dial)}:{meta.config_store_port}",
@@ -77,6 +76,50 @@ def plan_addresses(
         server_config_store_url=f"tcp://{bracketed(bind)}:{server_store_port}",
         metrics_url=f"{scheme}://{LOOPBACK}:{metrics_port}",
     )
+
+
+def hcom_url(settings: Settings, node: str, protocol: str) -> str:
+    """Where this node's ranks listen for each other.
+
+    Host protocols bind to the address and choose their RDMA device by it. The others use only the port, but MemFabric
+    still wants an IPv4 address in front of it.
+    """
+    address = _rdma_address(settings, node)
+    if not uses_hcom(protocol) and not _is_ipv4(address):
+        address = LOOPBACK
+    return f"tcp://{bracketed(address)}:{settings.meta.hcom_port}"
+
+
+def plan_links(settings: Settings, node: str, pool: PoolPlan, ports: PortPlan, remarks: Remarks) -> None:
+    """Claims the ports of the links between ranks, after all others, and checks their address."""
+    if not (links := _link_ports(settings.meta, pool)):
+        return
+    address = _rdma_address(settings, node)
+    if is_loopback(address) or not _is_ipv4(address):
+        remarks.note(
+            "pool.rdma-address",
+            f"{pool.protocol} needs the IPv4 address of this host's RDMA interface, and {address} is not one:"
+            " write [node] rdma_address",
+        )
+    if links[-1] > MAX_PORT:
+        remarks.refuse(
+            "port.range",
+            f"{len(links)} ranks need the ports {links[0]} to {links[-1]}, and the highest port is {MAX_PORT}",
+            "lower [meta] hcom_port",
+        )
+        return
+    # Ranks are given out from 0, so the first ports are certain to be used; the others only as the pool grows.
+    certain = links[: pool.providers + len(pool.extra_holders) + pool.clients]
+    taken = [port for port in links if port not in certain and not ports.is_free(port)]
+    for port in links:
+        if port not in taken:
+            ports.claim(port, "pool", "links between ranks", address=address, setting="[meta] hcom_port")
+    if taken:
+        remarks.note(
+            "port.rank-range",
+            f"ranks listen on the ports {links[0]} to {links[-1]}, and {taken[0]} has another use:"
+            " move [meta] hcom_port to a free range",
+        )
 
 
 def bracketed(host: str) -> str:
@@ -93,6 +136,13 @@ def node_address(cluster: ClusterSettings, node: str) -> str:
     return next((p.address for p in cluster.peers if p.name == node), LOOPBACK)
 
 
+def reachable_address(settings: Settings, node: str) -> str:
+    """The address at which other hosts reach a node; loopback for a standalone node without [node] address."""
+    if settings.cluster.mode == "standalone":
+        return settings.node.address or LOOPBACK
+    return node_address(settings.cluster, node)
+
+
 def _backend(
     ports: PortPlan, wanted: int | None, front_port: int, purpose: str, setting: str, configured: set[int]
 ) -> int:
@@ -102,6 +152,13 @@ def _backend(
 
 
 def _link_ports(meta: MetaSettings, pool: PoolPlan) -> range:
-    """One port per rank, starting at [meta] hcom_port, for the protocols that need them."""
-    ranks = pool.providers + len(pool.extra_holders) + pool.clients if uses_hcom(pool.protocol) else 0
-    return range(meta.hcom_port, meta.hcom_port + ranks)
+    """A rank listens on [meta] hcom_port plus its number, and any node may be given any rank of the pool."""
+    return range(meta.hcom_port, meta.hcom_port + (pool.world_size if uses_hcom(pool.protocol) else 0))
+
+
+def _rdma_address(settings: Settings, node: str) -> str:
+    return settings.node.rdma_address or reachable_address(settings, node)
+
+
+def _is_ipv4(address: str) -> bool:
+    return is_ip_address(address) and ":" not in address

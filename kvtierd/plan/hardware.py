@@ -56,6 +56,6 @@ def series_env(series: Series, protocol: str) -> dict[str, str]:
     env = {"ACL_OP_INIT_MODE": "1"}
     if protocol == "device_sdma":
         env["ASCEND_ENABLE_USE_FABRIC_MEM"] = "1"
-    if protocol == "device_rdma":
+    if protocol == "device_rdma" and series != "300I-A2":  # its practice guide does without
         env["HCCL_INTRA_ROCE_ENABLE"] = "1"
     return env

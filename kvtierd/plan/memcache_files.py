@@ -10,7 +10,7 @@ from typing import Any, Literal
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.mmc_conf.render import render_local, render_meta
-from kvtierd.plan.addresses import LOOPBACK, bracketed, node_address
+from kvtierd.plan.addresses import bracketed, hcom_url, node_address
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, eviction_thresholds
 from kvtierd.plan.direct import is_direct_cluster
 from kvtierd.plan.model import FileSpec, MemcacheTls, MetaAddress, PoolPlan, SsdPlan
@@ -119,7 +119,7 @@ class MemcacheConf:
             config_store_url=self.address.client_config_store_url,
             world_size=self.pool.world_size,
             protocol=self.pool.protocol,
-            hcom_url=f"tcp://{self._hcom_address()}:{self.settings.meta.hcom_port}",
+            hcom_url=hcom_url(self.settings, self.node, self.pool.protocol),
             dram_size_bytes=dram_bytes,
             max_dram_size_bytes=self.pool.dram_bytes_per_provider,
             log_level=self.settings.meta.log_level,
@@ -129,13 +129,6 @@ class MemcacheConf:
     def _extra(self, kind: Literal["meta", "local"], written: Mapping[str, str]) -> dict[str, str]:
         """The operator's extra keys, overridden by the TLS keys."""
         return {**written, **tls_keys(self.tls, kind, self.version)}
-
-    def _hcom_address(self) -> str:
-        """The same on all nodes, as in the practice guide: the static master's address, else the first node's."""
-        cluster = self.settings.cluster
-        if cluster.mode == "standalone":
-            return self.settings.node.address or LOOPBACK
-        return node_address(cluster, cluster.master or cluster.nodes[0].name)
 
     def files(self, remarks: Remarks, *, a3: bool) -> list[FileSpec]:
         """Renders the files; invalid values become refusals. Without a MemCache version, only the endpoint's file."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 
 from kvtierd.errors import PlanError
-from kvtierd.plan.addresses import plan_addresses
+from kvtierd.plan.addresses import plan_addresses, plan_links
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders
 from kvtierd.plan.cluster_check import check_cluster
 from kvtierd.plan.devices import check_devices, held_card
@@ -38,7 +38,7 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.node_context import NodeContext
-from kvtierd.plan.pool import check_memory, plan_hugepages, plan_pool, pool_holders
+from kvtierd.plan.pool import check_available_memory, check_memory, plan_hugepages, plan_pool, pool_holders
 from kvtierd.plan.resize import is_resize, keep_size, resize_in_place
 from kvtierd.plan.resources import engine_resources
 from kvtierd.plan.tls import plan_tls
@@ -135,6 +135,7 @@ def _plan(
     gateway, gateway_units, gateway_files = plan_gateway(node, engines)
     units += gateway_units
     files += gateway_files
+    plan_links(node.settings, node.name, pool, node.ports, node.remarks)
     follows_conf = {
         engine_id(e.settings.name): e.launch.follows_conf for e in engines if e.launch.clients != 0
     }
@@ -243,10 +244,13 @@ def _ssd(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) -> SsdPlan
 
 def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> HugepagePlan:
     pages = plan_hugepages(node.settings.pool, node.series, pool, node.inventory, node.remarks)
+    ssd_bytes = ssd.memory_bytes if ssd else 0
     check_memory(
         node.settings.pool, pool, pages, node.inventory, node.remarks, owned_pages=node.owned_pages,
-        ssd_bytes=ssd.memory_bytes if ssd else 0,
+        ssd_bytes=ssd_bytes,
     )  # fmt: skip
+    if not pages.pages and not node.owned_pids:  # what runs is part of the memory in use
+        check_available_memory(node.settings.pool, pool, node.inventory, node.remarks, ssd_bytes=ssd_bytes)
     return pages
 
 
@@ -321,8 +325,9 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
                 node.toolchain, die, launcher=launcher, conf_path=f"{node.conf_dir}/{file}", name=name,
                 emulated=node.emulated, hugepages=hugepages, after=_client_dependencies(node), tls=tls is not None,
                 ssd=memcache.ssd, ssd_failures=memcache.adjustments.ssd_failures,
+                dram_bytes=dram_bytes, ready_within_seconds=node.settings.pool.ready_within,
             )
-            for name, die, _, file in pool_holders(pool, memcache.adjustments, memcache.ssd)
+            for name, die, dram_bytes, file in pool_holders(pool, memcache.adjustments, memcache.ssd)
         ]  # fmt: skip
     return units
 

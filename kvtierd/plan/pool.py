@@ -19,7 +19,9 @@ from kvtierd.quantities import GIB, MIB, align_down, format_size
 from kvtierd.settings import PoolSettings
 
 HUGETLB_LIMIT = "hugepages.cgroup-limit"
+UNUSED_PAGES = "hugepages.unused-size"
 MIN_WORLD_SIZE = 16
+FABRIC_PROTOCOL = "device_sdma"  # the pool is A3's fabric memory, which the driver allocates
 SHARED_MEMORY_PROTOCOL = "host_shm"  # without hugepages the pool's memory is in /dev/shm
 
 
@@ -86,6 +88,13 @@ def plan_pool(
             f" {format_size(pool.dram - capacity)} stay unused",
         )
     clients = engine_ranks if placement == "standalone" else 0
+    if clients and protocol.startswith("device_") and protocol != FABRIC_PROTOCOL:
+        remarks.note(
+            "pool.holder-unsupported",
+            f"vllm-ascend supports a separate pool holder only on A3 over HCCS; with {protocol} the holder and an"
+            " engine may compete for one card's network port. If either fails to join, write [pool] placement ="
+            ' "engine"',
+        )
     world_size = _world_size(
         pool, providers + clients, spare_ranks, growth if placement == "standalone" else 0, nodes, remarks
     )
@@ -196,16 +205,18 @@ def plan_hugepages(
                 f" less than the pool's {format_size(total_bytes(planned))}",
                 'write hugepages = "auto"',
             )
-    if size > 2 * MIB and size in available and pool.hugepage_size is None:
-        advice = (
-            'write [pool] hugepage_size = "2MiB"'
-            if 2 * MIB in available
-            else "boot a kernel with 4 KiB pages"
+    default = inventory.default_hugepage_size_bytes
+    if default and size not in {default, GIB}:
+        remarks.note(
+            UNUSED_PAGES,
+            f"MemFabric takes hugepages of 1 GiB or of the kernel's default size ({format_size(default)}): pages of"
+            f" {format_size(size)} stay idle, and the pool fails or takes other memory. Remove [pool] hugepage_size",
         )
+    elif 2 * MIB < size < GIB:
         remarks.note(
             "hugepages.large",
-            f"this kernel's default hugepage is {format_size(size)}: the pool rounds up to whole pages, and a host"
-            f" that has run for long may grant few of them. For pages of 2 MiB, {advice}",
+            f"this kernel's default hugepage is {format_size(size)}, and a host that has run for long may grant few"
+            " of them. kvtierd-hugepages.service reserves them early at the next boot",
         )
     _check_hugetlb_limit(total_bytes(planned), size, inventory, remarks)
     return HugepagePlan(
@@ -263,7 +274,7 @@ def check_memory(
             f"mount -o remount,size={total_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
         )
     total = inventory.memory_total_bytes
-    reserve = pool.host_reserve if pool.host_reserve is not None else max(16 * GIB, total // 10)
+    reserve = _host_reserve(pool, inventory)
     named = "[pool] host_reserve" if pool.host_reserve is not None else "max(16 GiB, 10 % of memory)"
     already = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
     planned_pages = hugepages.pages * hugepages.page_size_bytes
@@ -299,3 +310,29 @@ def check_memory(
             f" hugepages would leave {format_size(max(left_now, 0))}, less than {format_size(reserve)} ({named})",
             "end what uses the memory, or lower [pool] dram",
         )
+
+
+def check_available_memory(
+    pool: PoolSettings, planned: PoolPlan, inventory: Inventory, remarks: Remarks, *, ssd_bytes: int
+) -> None:
+    """Warns if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
+    needed = total_bytes(planned) + ssd_bytes
+    available = inventory.memory_available_bytes
+    if available - needed < min(_host_reserve(pool, inventory), inventory.memory_total_bytes // 2):
+        remarks.note(
+            "memory.busy-now",
+            f"the pool needs {format_size(needed)} and {format_size(available)} are available now, which leaves the host"
+            " too little: end what uses the memory, or lower [pool] dram",
+        )
+    if planned.protocol == FABRIC_PROTOCOL:
+        remarks.note(
+            "memory.fabric",
+            "on A3 only part of the free memory can hold the pool: whole pieces of 1 GiB or 2 MiB in certain address"
+            " ranges. mfcli mem scan, which comes with MemFabric, shows how much that is",
+        )
+
+
+def _host_reserve(pool: PoolSettings, inventory: Inventory) -> int:
+    if pool.host_reserve is not None:
+        return pool.host_reserve
+    return max(16 * GIB, inventory.memory_total_bytes // 10)

@@ -10,6 +10,7 @@ from kvtierd.foreign import DeadlineCalls
 from kvtierd.plan.digest import with_files_digest
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import FileSpec, NodePlan, UnitSpec
+from kvtierd.plan.units import allocation_seconds
 from kvtierd.settings import Settings
 
 WAIT_SECONDS: Final = 120.0
@@ -24,7 +25,9 @@ _CALLS = DeadlineCalls()
 def wait_seconds(settings: Settings, plan: NodePlan) -> float:
     if settings.pool.engine_wait is not None:
         return settings.pool.engine_wait
-    return WAIT_SECONDS + (plan.ssd.start_seconds if plan.ssd else 0.0)
+    has_holders = plan.pool.placement == "standalone" and not plan.emulated
+    memory_seconds = allocation_seconds(plan.pool.dram_bytes_per_provider) if has_holders else 0
+    return WAIT_SECONDS + memory_seconds + (plan.ssd.start_seconds if plan.ssd else 0.0)
 
 
 def after_wait(

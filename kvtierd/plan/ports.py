@@ -29,6 +29,10 @@ class PortPlan:
         """All claimed ports, in order."""
         return tuple(sorted(self._uses, key=lambda u: u.port))
 
+    def is_free(self, port: int) -> bool:
+        """Whether neither the plan nor another process uses the port."""
+        return port not in self._foreign and all(use.port != port for use in self._uses)
+
     def claim(
         self, port: int, unit: str, purpose: str, *, address: str = "127.0.0.1", setting: str = ""
     ) -> int:
@@ -63,8 +67,7 @@ class PortPlan:
         ``avoid`` are ports that others will claim later because the operator wrote them.
         """
         port = preferred
-        taken = {u.port for u in self._uses} | set(self._foreign) | avoid
-        while port in taken:
+        while port in avoid or not self.is_free(port):
             port += 1
         if port != preferred:
             self._remarks.note(

@@ -12,8 +12,8 @@ from kvtierd.settings import EngineSettings
 def engine_resources(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> Resources:
     """Resolves the engine's resource settings for this host.
 
-    ``cpus = "auto"`` selects the NUMA nodes of its cards, so that its threads and (by first touch) its memory are local
-    to them. No affinity is set if a card's node is unknown or the cards span all nodes.
+    ``cpus = "auto"`` sets no limit: engines bind their own workers, and use the NUMA nodes without cards too.
+    ``cpus = "numa"`` selects the NUMA nodes of the engine's cards, unless one is unknown or the engine has all cards.
     """
     return Resources(
         cpus=_cpus(engine, inventory, remarks), nice=engine.nice, memory_max_bytes=engine.memory_max
@@ -21,10 +21,10 @@ def engine_resources(engine: EngineSettings, inventory: Inventory, remarks: Rema
 
 
 def _cpus(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> str:
-    if engine.cpus == "all":
+    if engine.cpus in {"auto", "all"}:
         return ""
     lists = {n.node: n.cpus for n in inventory.numa_nodes if n.cpus}
-    if engine.cpus == "auto":
+    if engine.cpus == "numa":
         return _near_devices(engine.devices, inventory, lists)
     wanted = parse_cpu_list(engine.cpus)
     present = {cpu for text in lists.values() for cpu in parse_cpu_list(text)}
@@ -41,6 +41,6 @@ def _cpus(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> str
 def _near_devices(devices: tuple[int, ...], inventory: Inventory, lists: dict[int, str]) -> str:
     node_of = {npu.device: npu.numa_node for npu in inventory.npus}
     nodes = {node_of.get(device) for device in devices}
-    if not nodes or not all(node in lists for node in nodes) or nodes == set(lists):
+    if not nodes or not nodes < lists.keys() or node_of.keys() <= set(devices):
         return ""
     return format_cpu_list(cpu for node in nodes if node is not None for cpu in parse_cpu_list(lists[node]))

@@ -94,8 +94,8 @@ def _unsupported(node: NodeContext, pool: PoolPlan) -> Refusal | None:
         return Refusal(
             code="ssd.needs-holder",
             message="[pool] ssd needs a pool holder to own each disk, but here the engines hold the pool",
-            hint='write [pool] placement = "standalone"; or, to let the engines share the disks unchecked, replace'
-            " [pool] ssd by the keys for [meta] local_conf in ssd.md",
+            hint='write [pool] placement = "standalone", which vllm-ascend supports only on A3; or, to let the engines'
+            " share the disks unchecked, replace [pool] ssd by the keys for [meta] local_conf in ssd.md",
         )
     if node.settings.meta.endpoint == "direct":
         return Refusal(

@@ -24,6 +24,7 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.toolchain import Toolchain
+from kvtierd.quantities import GIB
 
 ENDPOINT_ID = "kvtier-endpoint-main"
 META_ID = "kvtier-meta-main"
@@ -43,7 +44,8 @@ STOP_SECONDS = 15.0
 CONTAINER_STOP_SECONDS = 12.0
 # With MemCache's own TLS a first message is lost now and then, and each further try begins 28 s later (1.3.0).
 TLS_JOIN_SECONDS = 180.0
-JOIN_SECONDS = 60.0  # run_pool.py's default
+EMULATED_JOIN_SECONDS = 60.0
+JOIN_SECONDS = 600.0  # what MemFabric itself allows for a join
 HUGEPAGE_FILES = "/dev/hugepages"
 SHARED_MEMORY = "/dev/shm"  # noqa: S108 - where MemCache keeps a pool's memory
 
@@ -140,6 +142,11 @@ def meta_unit(
     )
 
 
+def allocation_seconds(dram_bytes: int) -> int:
+    """The time allowed for taking a holder's memory: a second for each GiB, since one thread zeroes it page by page."""
+    return dram_bytes // GIB
+
+
 def pool_unit(
     toolchain: Toolchain,
     index: int,
@@ -149,6 +156,8 @@ def pool_unit(
     emulated: bool,
     hugepages: bool,
     after: tuple[str, ...],
+    dram_bytes: int = 0,
+    ready_within_seconds: float | None = None,
     tls: bool = False,
     name: str = "",
     ssd: SsdPlan | None = None,
@@ -162,8 +171,11 @@ def pool_unit(
     disks = ssd.owned_by(pool_id(name)) if ssd else ()
     paths = tuple(disk.path for disk in disks)
     ssd_seconds = ssd.start_seconds if ssd and disks else 0
-    join_seconds = (TLS_JOIN_SECONDS if tls else JOIN_SECONDS) + ssd_seconds
-    deadline_args = ("--init-deadline", f"{join_seconds:g}") if tls or disks else ()
+    join_seconds = JOIN_SECONDS + allocation_seconds(dram_bytes)
+    if emulated:
+        join_seconds = TLS_JOIN_SECONDS if tls else EMULATED_JOIN_SECONDS
+    join_seconds = ready_within_seconds or join_seconds + ssd_seconds
+    deadline_args = ("--init-deadline", f"{join_seconds:g}")
     # UBS IO never takes a failed disk back. This changes the digest, so that apply restarts a holder that outlived one.
     failures = sum((ssd_failures or {}).get(disk.name, 0) for disk in disks)
     marker = {"KVTIER_SSD_FAILURES": str(failures)} if failures else {}
@@ -192,8 +204,7 @@ def pool_unit(
         namespace=toolchain.namespace,
         readiness=Readiness(
             probes=(LogProbe(contains="kvtierd-pool ready"),),
-            # Reserving and registering hundreds of GiB takes its time on hardware.
-            deadline_seconds=max(60 if emulated else 300, TLS_JOIN_SECONDS + 30 if tls else 0) + ssd_seconds,
+            deadline_seconds=join_seconds + 30,  # the holder gives up first, and says why
         ),
         restart=RestartPolicy(
             first_seconds=0.5,

@@ -78,8 +78,8 @@ class EngineSettings(RunnerSettings):
     )
     cpus: str = Field(
         "auto",
-        description="CPU affinity: auto (the NUMA nodes of its devices), all, or a CPU list",
-        examples=["auto", "all", "0-23,96-119"],
+        description="CPU affinity: auto or all (no limit), numa (the NUMA nodes of its devices), or a CPU list",
+        examples=["auto", "numa", "0-23,96-119"],
     )
     nice: int = Field(
         0, ge=-20, le=19, description="scheduling priority: -20 is the highest, 19 the lowest", examples=[5]
@@ -122,6 +122,6 @@ class EngineSettings(RunnerSettings):
             raise ValueError(f"host {self.host!r} is not an IP address") from None
         if len(set(self.devices)) != len(self.devices):
             raise ValueError("devices names one device twice")
-        if self.cpus not in {"auto", "all"}:
+        if self.cpus not in {"auto", "all", "numa"}:
             parse_cpu_list(self.cpus)
         return self

@@ -30,6 +30,11 @@ class NodeSettings(Section):
         description="address other nodes reach this one at; default: found by route",
         examples=["10.0.0.1"],
     )
+    rdma_address: str | None = Field(
+        None,
+        description="IPv4 address of this host's RDMA interface, for host_rdma and host_urma; default: the node's address",
+        examples=["10.1.0.1"],
+    )
     nic: str | None = Field(
         None, description="network interface for engines that span hosts", examples=["enp1s0"]
     )
@@ -115,7 +120,9 @@ class PoolSettings(Section):
         examples=["auto", 133120],
     )
     hugepage_size: Size | None = Field(
-        None, description="size of a hugepage; default: the kernel's default", examples=["2MiB"]
+        None,
+        description="size of a hugepage: the kernel's default (if not set) or 1GiB; the pool takes no other",
+        examples=["1GiB"],
     )
     numa: Literal["kernel", "spread"] = Field(
         "kernel",
@@ -143,9 +150,16 @@ class PoolSettings(Section):
     )
     engine_wait: Duration | None = Field(
         None,
-        description="how long an engine waits for the pool before it starts without it; default: 2 minutes, and the"
-        " start time of an SSD's owner in addition",
+        description="how long an engine waits for the pool before it starts without it; default: 2 minutes, plus a second"
+        " for each GiB of a pool holder, plus the start time of an SSD's owner",
         examples=["5m"],
+    )
+    ready_within: Duration | None = Field(
+        None,
+        gt=0,
+        description="how long a pool holder may take to join the pool; default: 10 minutes, plus a second for each of"
+        " its GiB, plus the start time of its SSDs",
+        examples=["30min"],
     )
     purge_on_unclean: bool = Field(
         True, description="empty the pool after the MetaService died under load, before it is used again"
@@ -198,7 +212,9 @@ class MetaSettings(RunnerSettings):
         examples=[6001],
     )
     hcom_port: Port = Field(
-        7000, description="first port for connections between ranks (hcom_url)", examples=[7000]
+        7000,
+        description="first port for connections between ranks (hcom_url); each rank of the pool adds its number",
+        examples=[7000],
     )
     endpoint: Literal["relay", "direct"] = Field(
         "relay",

@@ -22,7 +22,10 @@ _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 _LOG_PREFIX: Final = re.compile(r"^(\(\w+ pid=\d+\) )?([A-Z]+ [\d-]+ [\d:]+ \[[^\]]*\] )?")
 _ERROR: Final = re.compile(r"\w(Error|Exception): |\b(error|fatal): |\[Errno \d+\]|^kvtierd[- ]\w+: ")
 _COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|already)\b", re.IGNORECASE)
-_HARMLESS: Final = re.compile(r"\b(DEBUG|INFO|WARN|WARNING)\b|Warning: ")
+# The first word that tells a line's level counts: the text behind it may name any other.
+_LEVEL: Final = re.compile(
+    r"(?P<harmless>\b(TRACE|DEBUG|INFO|WARN|WARNING)\b|Warning: |ERROR: ld\.so: .*: ignored)|\bERROR\b|[Ee]rror: "
+)
 _REFERS_BACK: Final = re.compile(r"\b[Ss]ee .{0,30}above|in the lines above|most recent call last")
 _BAD_OPTION: Final = re.compile(r"error: (argument |unrecognized arguments|the following arguments)")
 _REMEDIES: Final = (
@@ -53,9 +56,9 @@ def diagnose(spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_
     """Diagnoses an ended run. ``during_start``: it was never ready, so its output contains no text from clients."""
     lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
     killed = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested
-    serious = [line for line in lines if not _HARMLESS.search(line)]
-    recent = lines[-RECENT_LINES:]
-    for line in reversed([*(serious if during_start and not killed else ()), *recent]):
+    serious = list(filter(_is_serious, lines))
+    recent = list(filter(_is_serious, lines[-RECENT_LINES:]))
+    for line in reversed(serious if during_start and not killed else recent):
         for pattern in spec.restart.fatal_patterns:
             if pattern in line:
                 return Diagnosis(_excerpt(line, pattern), fatal=True)
@@ -64,8 +67,8 @@ def diagnose(spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_
     cause = _newest(_ERROR, serious)
     if end.requested:
         return Diagnosis(cause, fatal=False)
-    cause = cause or _newest(_COMPLAINT, [line for line in recent if line in serious])
-    if not cause and (last := informative_line(recent)):
+    cause = cause or _newest(_COMPLAINT, recent)
+    if not cause and (last := informative_line(lines[-RECENT_LINES:])):
         cause = f"last output: {last}"
     fatal = end.code in spec.restart.fatal_exit_codes or (during_start and _cannot_launch(spec, end, cause))
     return Diagnosis(cause, fatal)
@@ -87,6 +90,11 @@ def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:
         or (end.code == 77 and spec.namespace is not None)
         or (end.code == 78 and container_of(spec.argv) is not None)
     )
+
+
+def _is_serious(line: str) -> bool:
+    level = _LEVEL.search(line)
+    return level is None or not level["harmless"]
 
 
 def _prepared(output: Sequence[str]) -> list[str]:

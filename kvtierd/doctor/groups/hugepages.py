@@ -8,7 +8,7 @@ from typing import NamedTuple
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.host.memory import parse_meminfo
 from kvtierd.plan.inventory import HugepagePool, Inventory
-from kvtierd.plan.pool import HUGETLB_LIMIT
+from kvtierd.plan.pool import HUGETLB_LIMIT, UNUSED_PAGES
 from kvtierd.quantities import format_size
 
 GROUP = Group("hugepages")
@@ -153,12 +153,12 @@ async def numa(context: CheckContext) -> Outcome:
 @GROUP.check(
     "size",
     title="Default hugepage size",
-    why="vm.nr_hugepages counts pages of the default size: with default_hugepagesz=1G a number meant for 2 MiB pages asks for"
-    " 512 times as much memory, and the kernel gives a few pages.",
-    fix='take default_hugepagesz=1G off the kernel command line, or set [pool] hugepage_size = "2MiB"',
+    why="MemFabric takes hugepages of 1 GiB, or else of the kernel's default size. Pages of any other size stay idle,"
+    " and the pool fails or takes other memory.",
+    fix="remove [pool] hugepage_size",
 )
 async def size(context: CheckContext) -> Outcome:
-    """The default size is below 1 GiB, and no other size is allocated."""
+    """The planned pages are of a size that the pool takes."""
     inventory = await context.inventory()
     default = inventory.default_hugepage_size_bytes
     if default is None:
@@ -169,8 +169,9 @@ async def size(context: CheckContext) -> Outcome:
         detail += "; also reserved: " + ", ".join(
             f"{p.total_pages} x {format_size(p.page_size_bytes)}" for p in others
         )
-    if default >= 1024**3:
-        return warn(detail)
+    plan = await context.plan()
+    if unused := next((n for n in (plan.notes if plan else ()) if n.code == UNUSED_PAGES), None):
+        return warn(unused.message)
     return note(detail) if others else ok(detail)
 
 

@@ -41,9 +41,9 @@ def machine(context: CheckContext) -> Outcome:
 @GROUP.check(
     "page-size",
     title="Kernel page size",
-    why="Kernels with 64 KiB pages (some aarch64 builds of openEuler and RHEL) have hugepages of 512 MiB by default: a plan"
-    " in pages of 2 MiB does not fit them, and small pools round up to whole pages.",
-    fix='boot a kernel with 4 KiB pages, or set [pool] hugepage_size = "2MiB" where the kernel has that size',
+    why="Kernels with 64 KiB pages (some aarch64 builds of openEuler and RHEL) have hugepages of 512 MiB by default: a"
+    " host that has run for long may grant few of them.",
+    fix="let kvtierd-hugepages.service reserve them at boot, or boot a kernel with 4 KiB pages",
 )
 async def page_size(context: CheckContext) -> Outcome:
     """The kernel uses 4 KiB pages."""

@@ -43,7 +43,8 @@ def test_both_of_the_seed_s_two_hosts_come_from_one_file():
     first, second = (plan(settings, host("a2-8cards"), node=n) for n in ("host-a", "host-b"))
     assert first.refusals == second.refusals == ()
     assert [u.kind for u in first.units] == [u.kind for u in second.units] == ["endpoint", "meta"]
-    assert file(first, "mmc-local.conf") == file(second, "mmc-local.conf")
+    own_address = file(first, "mmc-local.conf").replace("10.20.0.10:7000", "10.20.0.11:7000")
+    assert own_address == file(second, "mmc-local.conf")
     assert first.pool.world_size == second.pool.world_size >= 16
 
 

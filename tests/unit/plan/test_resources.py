@@ -33,9 +33,14 @@ def unit(made):
         ((7, 7), ""),  # a node without CPUs
     ],
 )
-def test_auto_is_near_the_cards(cards, cpus):
-    made = plan(configured(engine=[engine()]), two_nodes(*cards))
+def test_numa_is_near_the_cards(cards, cpus):
+    made = plan(configured(engine=[engine(cpus="numa")]), two_nodes(*cards, 0))
     assert unit(made).resources == Resources(cpus=cpus)
+
+
+def test_no_limit_by_default_nor_for_an_engine_with_every_card():
+    assert unit(plan(configured(engine=[engine()]), two_nodes(0, 0, 1, 1))).resources == Resources()
+    assert unit(plan(configured(engine=[engine(cpus="numa")]), two_nodes(0, 0))).resources == Resources()
 
 
 def test_all_and_a_list():

@@ -43,8 +43,8 @@ def test_each_disk_has_one_owner_and_nobody_else_gets_its_keys():
     assert made.ssd.memory_bytes == 21 * GIB
     assert "ssd.holder-without-disk" in {note.code for note in made.notes}
     owner, added = made.unit("kvtier-pool-0"), made.unit("kvtier-pool-added-0")
-    assert owner.readiness.deadline_seconds == added.readiness.deadline_seconds + 120
-    assert owner.argv[-2:] == ("--init-deadline", "180")
+    assert (owner.readiness.deadline_seconds, added.readiness.deadline_seconds) == (630 + 128 + 120, 630 + 1)
+    assert owner.argv[-2:] == ("--init-deadline", "848")
 
 
 def test_a_disk_that_is_off_changes_only_its_owner():

@@ -78,3 +78,33 @@ def test_a_long_line_is_cut_around_the_cause():
 
 def test_the_advice_names_the_unit_as_kvtierctl_takes_it():
     assert resolve_unit(advice(SPEC, "exit 1").split()[-1], [SPEC.id]) == SPEC.id
+
+
+@pytest.mark.parametrize("during_start", [True, False])
+@pytest.mark.parametrize(
+    "line",
+    [
+        (
+            "2026-12-26 06:48:52.402754 INFO [7-8][HYBM dl_hal_api.cpp:98 LoadDcmiLibrary] Failed to open library"
+            " [libdcmi.so], error: libdcmi.so: cannot open shared object file: No such file or directory"
+        ),
+        (
+            "2026-12-26 06:48:52.403328 WARN [7-8][HYBM dl_hcom_api.cpp:113 LoadLibrary] Unable to open library"
+            " [libhcom.so], libhcom.so: cannot open shared object file: No such file or directory"
+        ),
+        (
+            "ERROR: ld.so: object 'libjemalloc.so.2' from LD_PRELOAD cannot be preloaded (cannot open shared object file):"
+            " ignored."
+        ),
+        "image.py:13: UserWarning: Failed to load: libjpeg.so.9: cannot open shared object file",
+    ],
+)
+def test_a_harmless_line_just_before_a_crash_does_not_make_it_permanent(line, during_start):
+    restart = RestartPolicy(fatal_patterns=("cannot open shared object file",))
+    crash = "RuntimeError: device busy"
+    assert judge([line, crash], during_start=during_start, restart=restart) == (crash, False)
+    assert judge([line, "ImportError: libatb.so: cannot open shared object file"], restart=restart).fatal
+
+
+def test_an_error_that_names_a_harmless_level_is_an_error():
+    assert judge(["serve: error: bad conf: choose from DEBUG, INFO"]).fatal

@@ -4,6 +4,7 @@ import pytest
 
 from kvtierd.host.memory import read_pools
 from kvtierd.host.view import HostView, RecordedRunner
+from kvtierd.plan.inventory import HugepagePool
 
 from ...plan import plan_lab
 from ..fake_host import GIB, examined, written
@@ -66,7 +67,25 @@ def test_a_cgroup_limit_below_the_pool(tmp_path, file, limit, too_low):
     assert (outcome.severity == "fail") == (file in outcome.found) == too_low
 
 
-@pytest.mark.parametrize(("kib", "named"), [(2048, False), (524288, True)])
+@pytest.mark.parametrize(("kib", "named"), [(2048, False), (524288, True), (1048576, False)])
 def test_the_plan_names_large_default_pages(tmp_path, kib, named):
     plan = plan_lab.plan(plan_lab.configured(), host_with_pages(tmp_path, kib))
     assert ("hugepages.large" in [note.code for note in plan.notes]) == named
+    assert not any("2MiB" in note.message for note in plan.notes)
+    assert (
+        examined("hugepages.size", tmp_path, inventory=host_with_pages(tmp_path, kib), plan=plan).severity
+        == "ok"
+    )
+
+
+@pytest.mark.parametrize(("size", "taken"), [("2MiB", False), ("512MiB", True), ("1GiB", True)])
+def test_pages_that_the_pool_never_takes_get_a_warning(tmp_path, size, taken):
+    pools = tuple(
+        HugepagePool(page_size_bytes=mib << 20, total_pages=0, free_pages=0) for mib in (2, 512, 1024)
+    )
+    inventory = plan_lab.host("a2-2cards", hugepages=pools, default_hugepage_size_bytes=512 << 20)
+    plan = plan_lab.plan(plan_lab.configured(pool={"dram": "64GiB", "hugepage_size": size}), inventory)
+    assert plan.refusals == ()
+    assert ("hugepages.unused-size" in [note.code for note in plan.notes]) != taken
+    outcome = examined("hugepages.size", tmp_path, inventory=inventory, plan=plan)
+    assert outcome.severity == ("ok" if taken else "warn")
