@@ -29,6 +29,8 @@ from kvtierd.doctor.run import examine
 from kvtierd.errors import KvtierError
 from kvtierd.http_get import http_get
 from kvtierd.openat import strict_opener
+from kvtierd.plan.homes import homes_directory
+from kvtierd.provision.homes import home_logs
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.secret_files import read_secret
 
@@ -251,12 +253,12 @@ class _Collector:
         settings = self._context.settings
         if settings is None:
             return []
+        state = settings.paths.state
         logs = sorted(_files(Path(settings.paths.logs), DEPTH), key=_age)[:LOG_FILES]
-        confs = [p for p in _files(Path(settings.paths.state), DEPTH) if p.suffix == ".conf"]
-        return [
-            *((p, f"logs/{p.relative_to(settings.paths.logs)}") for p in logs),
-            *((p, f"state/{p.relative_to(settings.paths.state)}") for p in confs),
-        ]
+        named = [(p, f"logs/{p.relative_to(settings.paths.logs)}") for p in logs]
+        named += [(p, f"logs/{p.relative_to(state)}") for p in sorted(home_logs(state), key=_age)[:LOG_FILES]]
+        confs = [(p, f"state/{p.relative_to(state)}") for p in _state_files(state) if p.suffix == ".conf"]
+        return [*sorted(named, key=lambda log: _age(log[0])), *confs]
 
 
 def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
@@ -296,13 +298,18 @@ async def _scrape(url: str) -> str:
     return answer.body.decode("utf-8", "replace")
 
 
-def _files(directory: Path, depth: int) -> Iterator[Path]:
+def _state_files(state_dir: str) -> Iterator[Path]:
+    """The files of the state directory, without what units keep in their homes."""
+    return _files(Path(state_dir), DEPTH, skip=homes_directory(state_dir))
+
+
+def _files(directory: Path, depth: int, skip: str = "") -> Iterator[Path]:
     try:
         entries = sorted(os.scandir(directory), key=lambda e: e.name)
     except OSError:
         return
     for entry in entries:
-        if entry.is_dir(follow_symlinks=False) and depth:
+        if entry.is_dir(follow_symlinks=False) and depth and entry.path != skip:
             yield from _files(Path(entry.path), depth - 1)
         elif entry.is_file(follow_symlinks=False):
             yield Path(entry.path)
@@ -328,7 +335,7 @@ def _known_secrets(context: CheckContext) -> set[str]:
     for name in filter(None, key_files):
         lines = (context.view.text(name) or "").splitlines()
         found |= {word for line in lines if not line.startswith("-----") for word in line.split()[-1:]}
-    for path in _files(Path(settings.paths.state), DEPTH):
+    for path in _state_files(settings.paths.state):
         if any(word in path.name.lower() for word in ("key", "secret", "token")):
             try:
                 found.add(read_secret(str(path)))

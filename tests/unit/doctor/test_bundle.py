@@ -86,6 +86,17 @@ def test_no_planted_secret_is_in_it_and_what_helps_is(host):
     assert not any("link.log" in name or "pipe.log" in name or "admin.key" in name for name in files)
 
 
+def test_of_a_unit_s_home_only_the_logs_are_in_it(host):
+    for name in ("e/ascend/log/debug/plog/plog-1.log", "e.memfabric/ptracer_1.dat", "e/.cache/other.conf"):
+        (host / "state/homes" / name).parent.mkdir(parents=True)
+        (host / "state/homes" / name).write_text(f"EZ9999 token={PLANTED}\n")
+    files = content(bundle_of(host).path)
+    assert {name: text for name, text in files.items() if "homes/" in name} == {
+        "logs/homes/e/ascend/log/debug/plog/plog-1.log": "EZ9999 token=***\n",
+        "logs/homes/e.memfabric/ptracer_1.dat": "EZ9999 token=***\n",
+    }
+
+
 def test_no_key_of_the_gateway_is_in_it(host):
     (host / "conf.d/20.toml").write_text(
         '[gateway]\napi_key_file = "/clients"\ntls_cert_file = "/c.pem"\ntls_key_file = "/k.pem"\n'
