@@ -1,99 +1,266 @@
-"""Runs ``docker run`` in the foreground for a unit: ``python -m kvtierd.engines.docker_run --name N -- run ...``.
+"""The main process of a container unit: ``python -m kvtierd.engines.docker_run --name N -- run OPTION... -- IMAGE ...``.
 
-What plain ``docker run`` does not do, and a supervisor needs: a container of the same name that an earlier run left
-behind is removed first; SIGTERM becomes ``docker stop``, repeated until it has worked; however this ends, the
-container ends with it; and the exit status is the container's. Standard library only, argument lists only.
+It does what ``docker run`` does, and what a supervisor needs beyond that. A container that an earlier run left behind is
+replaced, a foreign one is not. Nothing is pulled, and nothing is created on the host for a mount. SIGTERM becomes
+``docker stop``. It outlasts a restart of docker's daemon, and ends only when the container has, with its exit status.
+
+Plans of kvtierd up to 0.2.0 have no ``--`` before the image and no ``--owner``; their options are passed on as they are.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
-import shutil
+import re
 import signal
 import subprocess
 import sys
+import time
+from collections.abc import Mapping
 from pathlib import Path
 from types import FrameType
 
-EXIT_NO_DOCKER = 78  # trying again cannot help
-COMMAND_SECONDS = 15.0
-STOP_AGAIN_SECONDS = 2  # a stop that came before the container was there has stopped nothing
+from kvtierd.errors import HostError
+from kvtierd.host.docker_client import CHANGE_SECONDS, OWNER_LABEL, ContainerState, DockerClient
+
+EXIT_TRY_AGAIN = 69
+EXIT_FATAL = 78  # trying again cannot help
+EXIT_NOT_STARTED = 125
+EXIT_KILLED = 128 + signal.SIGKILL
+AGAIN_SECONDS = 1
+POLL_SECONDS = 0.2
+_FATAL = frozenset({"docker.no-client", "docker.denied", "docker.no-image", "docker.no-mount"})
+_NO_INIT = re.compile(r"docker-init|catatonit|container-init")
 
 
 def main() -> int:
     """Runs the container and returns its exit status."""
+    options = _parse_options()
+    try:
+        return _Run(options).run()
+    except HostError as error:
+        _report(f"{error.message}. {error.hint}".strip())
+        return EXIT_FATAL if error.stable_code in _FATAL else EXIT_TRY_AGAIN
+
+
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="kvtierd.engines.docker_run")
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--docker", help="the program; default: by PATH")
+    parser.add_argument("--name", help="of the container; without one it replaces none")
+    parser.add_argument("--owner", help="the runtime directory of the daemon")
+    parser.add_argument("--docker", default="docker", help="the client")
     parser.add_argument("--stop-seconds", type=float, default=20.0)
+    parser.add_argument("--deadline-seconds", type=float, help="stop the container after this time")
     parser.add_argument(
-        "--if-present",
-        action="append",
-        default=[],
-        metavar="PATH",
-        help="drop -v PATH:PATH:ro if PATH is missing",
+        "--preload-of", metavar="SHELL", help="set LD_PRELOAD as this shell of the image does"
+    )
+    parser.add_argument(
+        "--if-present", action="append", default=[], metavar="PATH", help="mount PATH only if the host has it"
     )
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
-    options = parser.parse_args()
-    arguments = options.arguments[1:] if options.arguments[:1] == ["--"] else options.arguments
-    docker = shutil.which(options.docker or "docker")
-    if docker is None:
-        missing = (
-            f"{options.docker} cannot be run" if options.docker else "docker is not installed, or not on PATH"
+    return parser.parse_args()
+
+
+class _Run:
+    """One container, from its creation to its removal."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._docker = DockerClient(options.docker)
+        self._id = ""
+        self._pid = 0
+        self._stop_requested = False
+        self._stopping: subprocess.Popen[bytes] | None = None
+
+    def run(self) -> int:
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGALRM):
+            signal.signal(number, self._stop)
+        signal.setitimer(signal.ITIMER_REAL, self._options.deadline_seconds or 0)
+        self._remove_leftover()
+        arguments = self._arguments()
+        try:
+            return self._create_and_attend(arguments)
+        except HostError as error:
+            if "--init" not in arguments or not _NO_INIT.search(error.message):
+                raise
+            _warn(
+                f"running without --init, so a program that is still starting may ignore a stop: {error.message}"
+            )
+            arguments.remove("--init")
+            return self._create_and_attend(arguments)
+
+    def _remove_leftover(self) -> None:
+        found = self._docker.container(self._options.name) if self._options.name else None
+        if found is None:
+            return
+        if not found.belongs_to(self._options.owner):
+            whose = f"belongs to the kvtierd of {found.owner}" if found.owner else "was not made by kvtierd"
+            raise HostError(
+                f"a container named {self._options.name} exists and {whose}",
+                hint=f"Stop that kvtierd's units, or remove or rename the container ({self._docker.program} rename).",
+                code="docker.foreign",
+            )
+        self._docker.remove(found.id)
+
+    def _arguments(self) -> list[str]:
+        """Those of ``docker create``."""
+        words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
+        words = _without_missing(words, self._options.if_present)
+        if self._options.owner is None:
+            return words
+        options, (image, *command) = words[: words.index("--")], words[words.index("--") + 1 :]
+        _, image_env = self._docker.image(image)
+        options = [_joined(word, image_env) for word in _strict_mounts(options)]
+        if self._options.preload_of:
+            options = [*self._shell_preload(image), *options]
+        return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
+
+    def _shell_preload(self, image: str) -> list[str]:
+        """The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads."""
+        shell = (
+            "run",
+            "--rm",
+            "--net=none",
+            "--env=ASCEND_VISIBLE_DEVICES=",
+            f"--entrypoint={self._options.preload_of}",
         )
-        print(f"kvtierd: {missing}", file=sys.stderr)
-        return EXIT_NO_DOCKER
-    arguments = _without_missing(arguments, options.if_present)
-    _quietly([docker, "rm", "--force", options.name])
-    stops: list[subprocess.Popen[bytes]] = []
+        try:
+            answer = self._docker.call(*shell, image, "-ic", "printenv LD_PRELOAD", seconds=CHANGE_SECONDS)
+        except HostError:  # no such shell, or it preloads nothing
+            return []
+        libraries = answer.stdout.strip().rpartition("\n")[2].strip(": ")
+        return [f"--env=LD_PRELOAD={libraries}"] if ".so" in libraries else []
 
-    def stop(_number: int, _frame: FrameType | None) -> None:
+    def _create_and_attend(self, arguments: list[str]) -> int:
+        created = self._docker.call("create", *arguments, seconds=CHANGE_SECONDS)
+        sys.stderr.write(created.stderr)
+        self._id = created.stdout.strip()
+        try:
+            return 128 + signal.SIGTERM if self._stop_requested else self._attend()
+        finally:
+            container_id, self._id = self._id, ""
+            with contextlib.suppress(HostError):  # it does not run, and the next start removes it
+                self._docker.remove(container_id)
+
+    def _attend(self) -> int:
+        """Starts the container and passes its output on until it has ended."""
+        client = self._spawn("start", "--attach", self._id)
+        while not self._pid and client.poll() is None:
+            time.sleep(POLL_SECONDS)
+            with contextlib.suppress(HostError):
+                self._inspect()
+        while True:
+            code, detached_at = client.wait(), time.time()
+            state = self._inspect_patiently()
+            if state is None:
+                return code if code >= 0 else 128 - code
+            if not state.pid:
+                return _exit_status(state)
+            _warn("docker's client has ended and the container still runs; attaching again")
+            time.sleep(AGAIN_SECONDS)
+            self._spawn("logs", f"--since={detached_at:.6f}", self._id).wait()
+            client = self._spawn("attach", "--no-stdin", "--sig-proxy=false", self._id)
+
+    def _inspect(self) -> ContainerState | None:
+        state = self._docker.container(self._id)
+        self._pid = self._pid or (state.pid if state else 0)
+        return state
+
+    def _inspect_patiently(self) -> ContainerState | None:
+        """Waits for docker's daemon as long as the container's process may live."""
+        while True:
+            try:
+                return self._inspect()
+            except HostError:
+                if self._pid and not Path(f"/proc/{self._pid}").exists():
+                    raise
+            time.sleep(AGAIN_SECONDS)
+
+    def _stop(self, _number: int, _frame: FrameType | None) -> None:
+        """Repeats itself, since a stop does nothing before the container runs or while docker's daemon is away."""
+        self._stop_requested = True
         # Do not repeat a pending stop: many programs exit uncleanly on a second SIGTERM.
-        if not stops or stops[-1].poll() is not None:
+        if self._id and (self._stopping is None or self._stopping.poll() is not None):
             # -t is the one spelling that every docker takes: 28.0 renamed the long option.
-            stops[:] = [subprocess.Popen(
-                [docker, "stop", "-t", str(int(options.stop_seconds)), options.name],
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            )]  # fmt: skip
-        signal.alarm(STOP_AGAIN_SECONDS)
+            seconds = str(int(self._options.stop_seconds))
+            self._stopping = self._spawn("stop", "-t", seconds, self._id, output=subprocess.DEVNULL)
+        signal.alarm(AGAIN_SECONDS)
 
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGALRM):
-        signal.signal(number, stop)
-    # A session of its own: our signals must not reach docker's client, which would pass them on and stop waiting.
-    process = subprocess.Popen([docker, *arguments], stdin=subprocess.DEVNULL, start_new_session=True)
-    try:
-        code = process.wait()
-    finally:
-        signal.alarm(0)
-        _quietly([docker, "rm", "--force", options.name])
-    return code if code >= 0 else 128 - code
+    def _spawn(self, *arguments: str, output: int | None = None) -> subprocess.Popen[bytes]:
+        # A session of its own: our signals must not reach docker's client, which would pass them on and stop waiting.
+        return subprocess.Popen(
+            [self._docker.program, *arguments], stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+            start_new_session=True,
+        )  # fmt: skip
+
+
+def _exit_status(state: ContainerState) -> int:
+    """That of a container that does not run, after saying what its own output cannot."""
+    if _NO_INIT.search(state.error):
+        raise HostError(state.error)
+    if state.error:
+        _report(f"the container cannot start: {state.error}")
+    elif state.out_of_memory and state.exit_code:
+        _report(
+            "the container ran out of memory, and the kernel sent SIGKILL; see memory_max and the host's memory"
+        )
+    elif state.exit_code == EXIT_KILLED:
+        _report("the container was killed by SIGKILL")
+    return state.exit_code or (0 if state.status in {"exited", "stopped", "removing"} else EXIT_NOT_STARTED)
 
 
 def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
-    """Docker would create a missing source as a directory on the host, and hide what the image has there."""
+    """Drops the first ``-v`` of each path that the host lacks."""
     kept = list(arguments)
     for path in paths:
         try:
             Path(path).stat()
         except (FileNotFoundError, NotADirectoryError):
-            at = kept.index(f"{path}:{path}:ro")
-            del kept[at - 1 : at + 1]
+            at = next(
+                at for at, word in enumerate(kept) if word == "-v" and kept[at + 1].startswith(f"{path}:")
+            )
+            del kept[at : at + 2]
             print(f"kvtierd: {path} is not on this host, so it is not mounted", file=sys.stderr)
         except OSError:
             continue  # docker's daemon may see what this user may not
     return kept
 
 
-def _quietly(argv: list[str]) -> None:
-    """Runs a command with a timeout, ignoring its output and exit status."""
-    try:
-        subprocess.run(
-            argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            timeout=COMMAND_SECONDS, check=False,
-        )  # fmt: skip
-    except (OSError, subprocess.TimeoutExpired):
-        print(f"kvtierd: {' '.join(argv[1:])} did not end", file=sys.stderr)
+def _strict_mounts(options: list[str]) -> list[str]:
+    """Each ``-v`` of a host's path as ``--mount``, with which docker refuses a missing source instead of creating it."""
+    result = list(options)
+    for at, word in enumerate(options[:-1]):
+        if word in {"-v", "--volume"} and (
+            match := re.fullmatch(r"(/[^:]*):(/[^:]*)(:ro)?", options[at + 1])
+        ):
+            fields = [
+                "type=bind",
+                f"source={match[1]}",
+                f"target={match[2]}",
+                *(["readonly"] if match[3] else []),
+            ]
+            quoted = ('"' + f.replace('"', '""') + '"' if re.search('[,"]', f) else f for f in fields)
+            result[at : at + 2] = "--mount", ",".join(quoted)
+    return result
+
+
+def _joined(option: str, image_env: Mapping[str, str]) -> str:
+    """An ``--env=NAME=VALUE`` for a search path gets the image's directories behind its own."""
+    match = re.fullmatch(r"--env=(PATH|LD_LIBRARY_PATH|PYTHONPATH)=(.*)", option)
+    if match is None:
+        return option
+    default = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" if match[1] == "PATH" else ""
+    entries = f"{match[2]}:{image_env.get(match[1], default)}".split(":")
+    return f"--env={match[1]}={':'.join(dict.fromkeys(filter(None, entries)))}"
+
+
+def _report(text: str) -> None:
+    """In the form in which the supervisor recognises the cause of a failure."""
+    print(f"kvtierd docker: {text}", file=sys.stderr)
+
+
+def _warn(text: str) -> None:
+    print(f"kvtierd: WARNING: {text}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -1,25 +1,65 @@
-"""Asks docker for a container's init process (which is not a child of the unit) and its hosts file."""
+"""Asks docker or podman about containers and images on behalf of the daemon and kvtierctl. Blocking: use a thread."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import subprocess
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kvtierd.accounts import runs_as
+import psutil
 
-INSPECT_TIMEOUT_SECONDS = 5.0
+from kvtierd.errors import HostError
+from kvtierd.host.docker_client import ContainerState, DockerClient
+from kvtierd.host.outside import run_outside
+from kvtierd.host.view import HostView
+
+# The first process of each container that was seen running, so that probes go on while docker's daemon is away.
+_first_processes: dict[tuple[str, str], psutil.Process] = {}
+
+
+def docker_client(program: str, user: str | None = None, view: HostView | None = None) -> DockerClient:
+    """A client that runs as a unit's does: as its user, and outside the daemon's sandbox, where podman cannot work."""
+
+    def run(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+        command = run_outside(view or HostView(), argv, timeout_seconds=seconds, user=user)
+        with ThreadPoolExecutor(1) as thread:  # the caller's own thread may run an event loop
+            result = thread.submit(asyncio.run, command).result()
+        if result.timed_out:
+            raise subprocess.TimeoutExpired(argv, seconds)
+        if result.code is None:
+            raise OSError(result.error)
+        return subprocess.CompletedProcess(argv, result.code, result.stdout, result.stderr)
+
+    return DockerClient(program, run, f"user {user}" if user else "this user")
+
+
+def inspect_container(name: str, docker: str, user: str | None = None) -> ContainerState | None:
+    """What docker says of a container now; ``None`` if there is none. Raises ``HostError`` if docker does not say."""
+    state = docker_client(docker, user).container(name)
+    if state is not None and state.pid:
+        with contextlib.suppress(psutil.Error):
+            _first_processes[name, docker] = psutil.Process(state.pid)
+    return state
+
+
+def remembered_pid(name: str, docker: str) -> int | None:
+    """The first process that docker last named for a container, if it still lives. Does not block."""
+    process = _first_processes.get((name, docker))
+    with contextlib.suppress(psutil.Error):
+        if process is not None and process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+            return process.pid
+    return None
 
 
 def container_pid(name: str, docker: str = "docker") -> int | None:
-    """Process id on this host of the first process of a running container; ``None`` when there is none to be found.
-
-    Args:
-        name: The container's name.
-        docker: The program to ask.
-    """
-    text = _inspect(name, docker, "{{.State.Pid}}")
-    # 0: the container exists and does not run.
-    return int(text) or None if text.isascii() and text.isdigit() else None
+    """The first process of a running container, which is no child of its unit; ``None`` if none can be found."""
+    if remembered_pid(name, docker) is None:
+        with contextlib.suppress(HostError):
+            inspect_container(name, docker)
+    return remembered_pid(name, docker)
 
 
 def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
@@ -28,19 +68,12 @@ def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
     Docker copies the host's when it makes the container, also with the host's network; later changes of the host's do not
     reach it. It is mounted as a file: whoever changes it must write in place.
     """
-    text = _inspect(name, docker, "{{.HostsPath}}")
-    return Path(text) if text.startswith("/") and text.isprintable() else None
+    with contextlib.suppress(HostError):
+        if (state := inspect_container(name, docker)) is not None and state.hosts_file.startswith("/"):
+            return Path(state.hosts_file)
+    return None
 
 
-def _inspect(name: str, docker: str, form: str) -> str:
-    """The output of ``docker inspect`` with this format; "" on failure."""
-    account = runs_as(docker)
-    try:
-        result = subprocess.run(
-            [docker, "inspect", "--type", "container", "--format", form, name],
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=INSPECT_TIMEOUT_SECONDS, check=False,
-            **(account.process if account else {}),
-        )  # fmt: skip
-    except (OSError, ValueError, subprocess.TimeoutExpired):
-        return ""
-    return result.stdout.strip() if result.returncode == 0 else ""
+def image_id(image: str, docker: str = "docker", user: str | None = None) -> str:
+    """The id of an image on this host. Raises ``HostError`` if it is missing or docker does not say."""
+    return docker_client(docker, user).image(image)[0]

@@ -1,4 +1,4 @@
-"""Builds the docker command line of a unit. No shell is used, and no environment value appears in argv.
+"""Builds the docker command line of a unit. No shell is used, and of the environment only paths appear in argv.
 
 The container is the one of the vLLM Ascend practice guide: host network, the cards' devices, the driver's tools and
 libraries from the host. The directory of MemCache's files is mounted as a directory, so that a file replaced in it is
@@ -7,38 +7,41 @@ seen inside; a single mounted file would keep its old content.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Final
 
 from kvtierd.plan.device_files import die_devices, shared_devices
 from kvtierd.plan.inventory import AscendInstall, Npu
 from kvtierd.plan.model import NO_RESOURCES, Resources
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.toolchain import UNIT_PATH, Toolchain
+from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
 
 DRIVER_MOUNTS = (
     "/usr/local/dcmi",
-    "/usr/local/Ascend/driver/tools/hccn_tool",
     "/usr/local/bin/npu-smi",
-    "/usr/local/Ascend/driver/lib64/",
-    "/usr/local/Ascend/driver/version.info",
+    "/usr/local/sbin/npu-smi",
     "/etc/ascend_install.info",
 )
+DRIVER_PARTS = ("driver/lib64", "driver/tools/hccn_tool", "driver/version.info")  # below the driver's home
 NETWORK_FILES = ("/etc/hccn.conf",)
-A5_NETWORK_FILES = (
-    "/etc/hccl_rootinfo.json",
-    "/etc/hixlep",
-    "/lib/route.conf",
-    "/usr/bin/urma_admin",
-    "/usr/local/Ascend/driver/topo",
-)
+A5_NETWORK_FILES = ("/etc/hccl_rootinfo.json", "/etc/hixlep", "/lib/route.conf", "/usr/bin/urma_admin")
+MEMFABRIC_LOGS: Final = "/var/log/memfabric_hybrid"  # whatever MemCache's log path is
 IMAGE_CANN_HOME: Final = "/usr/local/Ascend/ascend-toolkit/latest"  # in vllm-ascend's container images
-IMAGE_ASCEND: Final = AscendInstall(driver_home="/usr/local/Ascend", cann_home=IMAGE_CANN_HOME)
+IMAGE_DRIVER_HOME: Final = "/usr/local/Ascend"
+IMAGE_ASCEND: Final = AscendInstall(driver_home=IMAGE_DRIVER_HOME, cann_home=IMAGE_CANN_HOME)
 IMAGE_PYTHON: Final = "python3"  # by the image's own PATH
 
 _VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 _WRAPPER: Final = "kvtierd.engines.docker_run"
+# These would change how the wrapper or docker's client works on the host, so their values are passed in argv.
+_CONTAINER_ONLY: Final = re.compile(r"PATH|HOME|TMPDIR|PYTHONPATH|PYTHONHOME|LD_\w+|XDG_\w+")
+_QUERY_OPTIONS: Final = frozenset(
+    {"--entrypoint", "--user", "-u", "--security-opt", "--workdir", "-w", "--env", "-e", "--env-file"}
+)
 
 
 def docker_argv(
@@ -51,10 +54,12 @@ def docker_argv(
     devices: Iterable[int] = (),
     npus: Sequence[Npu] = (),
     series: str | None = None,
+    ascend: AscendInstall = IMAGE_ASCEND,
     disks: Iterable[str] = (),
     model: str = "",
     directories: Iterable[str] = (),
     read_only: Iterable[str] = (),
+    workdir: str | None = None,
     shm_size: str | None = None,
     stop_seconds: float = 20.0,
     stop_signal: str = "SIGTERM",
@@ -67,54 +72,142 @@ def docker_argv(
         settings: the image, and what the operator wants of the container.
         name: the container's name; the unit's id.
         command: what runs inside.
-        env: its environment. Only the names go into argv; docker takes the values from its own environment.
+        env: its environment. Give the unit ``client_env`` of it: docker takes most values from there.
         devices: logical NPU numbers.
         npus: the host's dies, for the device file of each number.
         series: the hardware, for the devices and files that all dies share.
+        ascend: where the host has its driver.
         disks: block devices that the unit owns.
         model: an engine's model; mounted read-only if it is a path of the host.
         directories: kvtierd's own directories that must be seen inside under the same path.
         read_only: the same, and the container may not write to them.
+        workdir: its working directory. MemFabric's logs are kept beside it, in WORKDIR.memfabric.
         shm_size: of the container's /dev/shm; ``None``: docker's default.
         stop_seconds: the timeout of ``docker stop``.
         stop_signal: what ``docker stop`` sends.
         resources: CPU and memory limits; docker cannot set a priority.
     """
-    program = ("--docker", toolchain.docker) if toolchain.docker else ()
-    cards = die_devices(devices, npus)
-    volumes = [f"{path}:{path}" for path in (*(DRIVER_MOUNTS if cards else ()), *directories)]
-    volumes = _overridden([*volumes, *(f"{path}:{path}:ro" for path in read_only)], settings.mounts)
-    network = (*NETWORK_FILES, *(A5_NETWORK_FILES if series == "A5" else ())) if cards else ()
-    optional = [
-        path
-        for path in (*network, *_model_paths(model))
-        if not any(PurePosixPath(path).is_relative_to(_target(volume)) for volume in volumes)
-    ]
-    conditions = [word for path in optional for word in ("--if-present", path)]
-    if settings.ipc == "host":
-        shm_size = None  # /dev/shm is the host's, and podman refuses a size for it
-    argv = [
-        toolchain.python, "-m", _WRAPPER, "--name", name, *program, "--stop-seconds", f"{stop_seconds:g}",
-        *conditions, "--",
-        "run", "--rm", "--name", name, *([f"--shm-size={shm_size}"] if shm_size else []), "--net=host",
-    ]  # fmt: skip
+    cards = () if toolchain.emulation else die_devices(devices, npus)
+    volumes = [*(f"{path}:{path}" for path in directories), *(f"{path}:{path}:ro" for path in read_only)]
+    volumes = _overridden(
+        [*volumes, *(toolchain.emulation.mounts if toolchain.emulation else ())], settings.mounts
+    )
+    optional = driver_mounts(ascend, series) if cards else []
+    optional += [f"{path}:{path}:ro" for path in _model_paths(model)]
+    if workdir:
+        optional.append(f"{workdir}.memfabric:{MEMFABRIC_LOGS}")
+    theirs = {option for option, _ in _by_option(operator_options(settings))}
+    own = ["--name", name, "--stop-seconds", f"{stop_seconds:g}"]
+    if cards and isinstance(settings, EngineSettings) and "LD_PRELOAD" not in env:
+        own += ["--preload-of", "bash"]
+    # As process 1 a program ignores SIGTERM until it has a handler. The timeout is for a stop by docker's daemon.
+    options = ["--name", name, "--init", f"--stop-timeout={int(stop_seconds)}"]
+    if shm_size and settings.ipc != "host":  # podman refuses a size for the host's /dev/shm
+        options.append(f"--shm-size={shm_size}")
+    if theirs.isdisjoint({"--net", "--network"}):
+        options.append("--net=host")
+    if "--log-driver" not in theirs:
+        options += ["--log-driver=json-file", "--log-opt=max-size=10m", "--log-opt=max-file=2"]
     if stop_signal != "SIGTERM":
-        argv.append(f"--stop-signal={stop_signal}")
+        options.append(f"--stop-signal={stop_signal}")
+    if workdir:
+        options.append(f"--workdir={workdir}")
     if cards:
         # Memory that is registered with a card is locked, and docker's daemon passes on a limit of 8 MiB.
-        argv += ["--ulimit", "memlock=-1"]
+        options += ["--ulimit", "memlock=-1"]
     files = [f"/dev/{file}" for file in (*cards, *(shared_devices(series) if cards else ()))]
     for device in _overridden(files, (*settings.extra_devices, *disks)):
-        argv += ["--device", device]
-    for volume in (*volumes, *(f"{path}:{path}:ro" for path in optional)):
-        argv += ["-v", volume]
+        options += ["--device", device]
     if resources.cpus:
-        argv.append(f"--cpuset-cpus={resources.cpus}")
+        options.append(f"--cpuset-cpus={resources.cpus}")
     if resources.memory_max_bytes is not None:
-        argv.append(f"--memory={resources.memory_max_bytes}b")
-    for variable in sorted(env):
-        argv += ["-e", variable]
-    return (*argv, *operator_options(settings), settings.image or "", *command)
+        options.append(f"--memory={resources.memory_max_bytes}b")
+    last = (*_env_options(env), *operator_options(settings), "--", settings.image or "", *command)
+    return (*_wrapped(toolchain, own, options, volumes, optional), *last)
+
+
+def query_argv(
+    toolchain: Toolchain,
+    settings: RunnerSettings,
+    *,
+    command: Sequence[str],
+    env: Mapping[str, str],
+    ascend: AscendInstall,
+    deadline_seconds: float,
+) -> tuple[str, ...]:
+    """The command line that runs a short ``command`` in a unit's image, with its entrypoint and the driver's libraries.
+
+    The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``client_env``.
+    """
+    own = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
+    options = ["--rm", "--init", "--net=none", *_env_options(env)]
+    options += [
+        word
+        for option, words in _by_option(settings.docker_args)
+        if option in _QUERY_OPTIONS
+        for word in words
+    ]
+    options.append("--env=ASCEND_VISIBLE_DEVICES=")  # Ascend's container runtime would hand out these cards
+    wrapped = _wrapped(toolchain, own, options, _overridden((), settings.mounts), driver_mounts(ascend))
+    return (*wrapped, "--", settings.image or "", *command)
+
+
+def _wrapped(
+    toolchain: Toolchain,
+    own: Sequence[str],
+    options: Sequence[str],
+    volumes: Sequence[str],
+    optional: Sequence[str],
+) -> list[str]:
+    """The wrapper with its ``own`` options, then ``run``. A volume replaces the optional mounts below it."""
+    uncovered = [m for m in optional if not any(_target(m).is_relative_to(_target(v)) for v in volumes)]
+    argv = [toolchain.python, "-P", "-m", _WRAPPER, *own, "--owner", toolchain.runtime_dir]
+    argv += ["--docker", toolchain.docker] if toolchain.docker else []
+    argv += [word for mount in uncovered for word in ("--if-present", mount.partition(":")[0])]
+    return [
+        *argv,
+        "--",
+        "run",
+        *options,
+        *(word for mount in (*uncovered, *volumes) for word in ("-v", mount)),
+    ]
+
+
+def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]:
+    """What a container needs of the host's driver, as ``source:target:ro``. Hosts differ in which of them they have.
+
+    A driver in another place than the default appears in both: images look in the default one, and
+    /etc/ascend_install.info names the other.
+    """
+    home = ascend.driver_home or IMAGE_DRIVER_HOME
+    parts = (*DRIVER_PARTS, *(["driver/topo"] if series == "A5" else []))
+    files = (*DRIVER_MOUNTS, *NETWORK_FILES, *(A5_NETWORK_FILES if series == "A5" else ()))
+    homes = dict.fromkeys((home, IMAGE_DRIVER_HOME))
+    mounts = [f"{home}/{part}:{inside}/{part}:ro" for inside in homes for part in parts]
+    return [*mounts, *(f"{path}:{path}:ro" for path in files)]
+
+
+def client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str, str]:
+    """The environment of the wrapper and of docker's client, which passes the container's variables on by name."""
+    return toolchain.base_env | {name: env[name] for name in env if not _CONTAINER_ONLY.fullmatch(name)}
+
+
+def _env_options(env: Mapping[str, str]) -> list[str]:
+    """The wrapper adds the image's search paths behind ours, so the system's directories must not hide its python."""
+    options = []
+    for name, value in sorted(env.items()):
+        if name == "PATH":
+            own = ":".join(entry for entry in value.split(":") if entry not in UNIT_PATH.split(":"))
+            options += [f"--env=PATH={own}"] if own else []
+        else:
+            options += [f"--env={name}={value}"] if _CONTAINER_ONLY.fullmatch(name) else ["-e", name]
+    return options
+
+
+def _by_option(words: Sequence[str]) -> list[tuple[str, Sequence[str]]]:
+    """Splits arguments of ``docker run`` into the name of each option and its one or two words."""
+    starts = [at for at, word in enumerate(words) if word.startswith("-")]
+    return [(words[at].partition("=")[0], words[at:end]) for at, end in pairwise([*starts, len(words)])]
 
 
 def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
@@ -177,12 +270,15 @@ def exec_argv(
     return (*argv, name, *command)
 
 
+def wrapper_options(argv: Sequence[str]) -> dict[str, str]:
+    """The options of the wrapper in a unit's command, also in one of an older release; empty if it has none."""
+    words = list(argv)
+    own = words[words.index(_WRAPPER) + 1 :] if _WRAPPER in words else []
+    own = own[: own.index("--")] if "--" in own else own
+    return dict(zip(own[::2], own[1::2], strict=False))
+
+
 def container_of(argv: Sequence[str]) -> tuple[str, str] | None:
     """The container that a unit's command runs in: its name and the docker program; ``None``: it runs in none."""
-    words = list(argv)
-    if _WRAPPER not in words:
-        return None
-    own = words[words.index(_WRAPPER) + 1 :]
-    own = own[: own.index("--")] if "--" in own else own
-    options = dict(zip(own[::2], own[1::2], strict=False))
+    options = wrapper_options(argv)
     return (options["--name"], options.get("--docker", "docker")) if "--name" in options else None

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.foreign import describe_exception
-from kvtierd.plan.docker import container_env, docker_argv, renumbers_dies
+from kvtierd.plan.docker import client_env, container_env, docker_argv, renumbers_dies
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plan.environment import merge_env
@@ -35,6 +35,7 @@ def _command(
     engine, launch = planned.settings, planned.launch
     if engine.runner == "host":
         return launch.argv
+    conf_dir = planned.context.local_conf_path.rpartition("/")[0]
     return docker_argv(
         toolchain,
         engine,
@@ -44,8 +45,10 @@ def _command(
         devices=engine.devices,
         npus=planned.context.inventory.npus,
         series=planned.context.series,
+        ascend=planned.context.inventory.ascend,
         model=engine.model,
-        directories=directories,
+        directories=(path for path in directories if path != conf_dir),
+        read_only=(path for path in directories if path == conf_dir),
         shm_size=engine.shm_size,
         stop_seconds=launch.stop.timeout_seconds,
         stop_signal=launch.stop.signal,
@@ -201,7 +204,7 @@ def find_driver(
 def _env(planned: PlannedEngine, toolchain: Toolchain) -> dict[str, str]:
     launch = planned.launch
     if planned.settings.runner == "docker":
-        return merge_env(toolchain.base_env, launch.env)
+        return client_env(toolchain, launch.env)
     if toolchain.emulation is not None and not launch.clients:
         # Without the pool it has no use for MemCache's environment, but the emulation's launcher wants its own.
         return merge_env(toolchain.emulation.env, launch.env)

@@ -6,9 +6,9 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
-from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON, docker_argv, renumbers_dies
+from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON, client_env, docker_argv, renumbers_dies
 from kvtierd.plan.environment import memcache_env, merge_env
-from kvtierd.plan.inventory import Inventory, MemcacheInstall, Npu
+from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.model import Series
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import MetaSettings
@@ -20,16 +20,16 @@ class Container:
 
     Attributes:
         settings: The image, which has MemCache, and what the operator wants of the container.
-        directories: Mounted under the same path: MemCache's files and its logs.
-        scripts: The directory of our start scripts, mounted read-only.
-        npus: The host's dies.
+        directories: Mounted under the same path: MemCache's logs.
+        read_only: The same, read-only: MemCache's files and our start scripts.
+        inventory: The host, for its dies and its driver.
         series: The hardware.
     """
 
     settings: MetaSettings
     directories: tuple[str, ...]
-    scripts: str
-    npus: tuple[Npu, ...]
+    read_only: tuple[str, ...]
+    inventory: Inventory
     series: Series
 
     @property
@@ -73,13 +73,13 @@ class MemcacheLauncher:
         devices: tuple[int, ...] = (),
         disks: tuple[str, ...] = (),
         directories: tuple[str, ...] = (),
+        workdir: str | None = None,
         stop_seconds: float,
     ) -> tuple[tuple[str, ...], dict[str, str]]:
         """The argv and complete environment of a unit that runs ``command`` with ``env``."""
         if self.container is None:
             return (*toolchain.prefix, *command), merge_env(toolchain.base_env, env)
-        # The image's own PATH finds its interpreter; ours is for docker's client alone.
-        inner = merge_env({k: v for k, v in toolchain.base_env.items() if k != "PATH"}, env)
+        inner = merge_env(toolchain.base_env, env)
         argv = docker_argv(
             toolchain,
             self.container.settings,
@@ -87,14 +87,16 @@ class MemcacheLauncher:
             command=command,
             env=inner,
             devices=devices,
-            npus=self.container.npus,
+            npus=self.container.inventory.npus,
+            ascend=self.container.inventory.ascend,
             series=self.container.series,
             disks=disks,
             directories=(*self.container.directories, *directories),
-            read_only=(self.container.scripts,),
+            read_only=self.container.read_only,
+            workdir=workdir,
             stop_seconds=stop_seconds,
         )
-        return (*toolchain.prefix, *argv), merge_env(toolchain.base_env, inner)
+        return (*toolchain.prefix, *argv), client_env(toolchain, inner)
 
 
 def memcache_launcher(
@@ -106,7 +108,7 @@ def memcache_launcher(
     protocol: str,
     install: MemcacheInstall | None,
     python: str,
-    directories: tuple[str, ...],
+    directories: tuple[str, str],
 ) -> MemcacheLauncher:
     """Builds the launcher that the settings ask for.
 
@@ -118,7 +120,7 @@ def memcache_launcher(
         protocol: MemCache's transport.
         install: the MemCache of the host, for ``runner`` "host".
         python: the host's interpreter, likewise.
-        directories: mounted into a container: MemCache's files and logs.
+        directories: of MemCache's files and of its logs; a container gets them as mounts.
     """
     home_program = f"{meta.home}/{inventory.machine}-linux/bin/mmc_meta_service"
     if meta.runner == "host":
@@ -126,6 +128,7 @@ def memcache_launcher(
         binary = meta.runtime == "binary"
         program = ((install.executable if install else None) or home_program) if binary else None
         return MemcacheLauncher(python, program, env, env, user=meta.user)
+    conf_dir, log_dir = directories
     # An image has its own CANN and wheel, at the paths of the vLLM Ascend images.
     image_inventory = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
     libraries = tuple(f"{home}/{inventory.machine}-linux/lib64" for home in (meta.home, meta.fabric_home))
@@ -143,9 +146,9 @@ def memcache_launcher(
         pool_env=pool_env,
         container=Container(
             settings=meta,
-            directories=directories,
-            scripts=str(PurePosixPath(toolchain.run_meta_script).parent),
-            npus=inventory.npus,
+            directories=(log_dir,),
+            read_only=(conf_dir, str(PurePosixPath(toolchain.run_meta_script).parent)),
+            inventory=inventory,
             series=series,
         ),
         user=meta.user,

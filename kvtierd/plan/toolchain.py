@@ -15,6 +15,7 @@ class Emulation(Record):
     root: str
     prefix: tuple[str, ...]
     env: dict[str, str] = Field(default_factory=dict)
+    mounts: tuple[str, ...] = ()  # what a container needs in place of the prefix, as source:target[:ro]
 
 
 class Toolchain(Record):
@@ -25,6 +26,7 @@ class Toolchain(Record):
     run_pool_script: str
     emulation: Emulation | None = None
     docker: str | None = None  # where docker is, when a unit's PATH would not find the same one
+    runtime_dir: str = "/run/kvtierd"  # marks containers as this daemon's
     base_env: dict[str, str] = Field(
         default_factory=lambda: {
             "PATH": UNIT_PATH,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import platformdirs
 
 from kvtierd.emulator.build import ensure_driver, locate_driver
-from kvtierd.emulator.launch import prepare
+from kvtierd.emulator.launch import prepare, shm_dir_for
 from kvtierd.errors import KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.docker import IMAGE_PYTHON
@@ -56,11 +56,16 @@ def make_toolchain(settings: Settings) -> Toolchain:
     scripts = resources.files("kvtierd.memcache")
     emulation = None
     if settings.node.series == "emulated":
-        root = emulation_root(settings)
+        root, driver = emulation_root(settings), locate_driver(cache_directory())
         emulation = Emulation(
             root=str(root),
             prefix=(sys.executable, "-m", "kvtierd.emulator.launch", "--root", str(root), "--"),
-            env=locate_driver(cache_directory()).env(),
+            env=driver.env(),
+            mounts=(
+                f"{driver.home}:{driver.home}:ro",
+                f"{root}/ascend_install.info:/etc/ascend_install.info:ro",
+                f"{shm_dir_for(root)}:/dev/shm",
+            ),
         )
     return Toolchain(
         python=sys.executable,
@@ -68,6 +73,7 @@ def make_toolchain(settings: Settings) -> Toolchain:
         run_pool_script=str(scripts.joinpath("run_pool.py")),
         emulation=emulation,
         docker=_docker_override(settings),
+        runtime_dir=settings.paths.runtime,
     )
 
 

@@ -1,73 +1,45 @@
-from __future__ import annotations
+"""What docker's answers mean. tests/host/test_containers.py asks the real one."""
 
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
-from waiting import wait_for
+from stand_in_docker import StandInDocker
 
-from kvtierd.host.containers import container_hosts_file, container_pid
-from kvtierd.host.hosts_file import address_of, point_alias
+from kvtierd.errors import HostError
+from kvtierd.host.containers import container_pid, image_id
+
+SOCKET = "unix:///var/run/docker.sock"
 
 
 @pytest.mark.parametrize(
-    ("script", "pid"),
+    ("said", "code"),
     [
-        ("echo 4711", 4711),
-        ("echo 0", None),  # it exists and does not run
-        ("echo; exit 1", None),
-        ("echo 12; exit 1", None),
-        ("echo nonsense", None),
+        (f"Cannot connect to the Docker daemon at {SOCKET}. Is the docker daemon running?", "docker.down"),
+        (f"failed to connect to the docker API at {SOCKET}; check if the path is correct", "docker.down"),
+        (f"permission denied while trying to connect to the docker API at {SOCKET}", "docker.denied"),
+        ("Error response from daemon: No such image: img:1", "docker.no-image"),
+        ("Error: inspecting object: img:1: image not known", "docker.no-image"),
+        ("something new\nRun 'docker image --help' for more information", "docker.failed"),
     ],
 )
-def test_the_first_process_of_a_container(tmp_path, script, pid):
-    program = tmp_path / "docker"
-    program.write_text(f'#!/bin/sh\necho "$@" > {tmp_path}/asked\n{script}\n')
-    program.chmod(0o755)
-    assert container_pid("kvtier-meta-main", str(program)) == pid
-    asked = (tmp_path / "asked").read_text().strip()
-    assert asked == "inspect --type container --format {{.State.Pid}} kvtier-meta-main"
+def test_the_complaints_of_other_versions(tmp_path, said, code):
+    docker = StandInDocker(tmp_path)
+    docker.complain("image", said)
+    with pytest.raises(HostError) as caught:
+        image_id("img:1", str(docker.path))
+    assert caught.value.stable_code == code
+    assert "--help" not in str(caught.value)
 
 
 def test_no_docker_is_no_container(tmp_path):
     assert container_pid("x", str(tmp_path / "docker")) is None
 
 
-@pytest.mark.parametrize(
-    ("script", "file"),
-    [
-        ("echo /var/lib/docker/containers/4f/hosts", "/var/lib/docker/containers/4f/hosts"),
-        ("echo", None),
-        ("echo nonsense", None),
-        ("echo /x; exit 1", None),
-    ],
-)
-def test_the_hosts_file_of_a_container(tmp_path, script, file):
-    program = tmp_path / "docker"
-    program.write_text(f'#!/bin/sh\necho "$@" > {tmp_path}/asked\n{script}\n')
-    program.chmod(0o755)
-    assert container_hosts_file("kvtier-engine-e", str(program)) == (Path(file) if file else None)
-    asked = (tmp_path / "asked").read_text().strip()
-    assert asked == "inspect --type container --format {{.HostsPath}} kvtier-engine-e"
-
-
-def test_a_container_s_hosts_file_is_found_and_changed_where_the_container_sees_it(tmp_path):
-    """With the stand-in docker: the file that it gives a container, by inode, is the one that is written."""
-    program = tmp_path / "docker"
-    program.write_text(f"#!{sys.executable}\n" + Path("tests/e2e/stand_in_docker.py").read_text())
-    program.chmod(0o755)
-    run = subprocess.Popen(
-        [program, "run", "--rm", "--name", "kvtier-engine-e", "--net=host", "image", sys.executable, "-c",
-         "import sys, time; time.sleep(30)"],
-    )  # fmt: skip
-    try:
-        file = wait_for(lambda: container_hosts_file("kvtier-engine-e", str(program)))
-        before, inode = file.read_bytes(), file.stat().st_ino
-        point_alias("kvtierd-meta.prod-1", "10.0.0.7", path=file, in_place=True)
-        assert file.stat().st_ino == inode
-        assert file.read_bytes().startswith(before.rstrip(b"\n"))
-        assert address_of(file.read_bytes(), "kvtierd-meta.prod-1") == "10.0.0.7"
-    finally:
-        subprocess.run([program, "rm", "--force", "kvtier-engine-e"], check=False)
-        run.wait(10)
+async def test_a_container_s_process_is_known_without_docker_for_as_long_as_it_lives(tmp_path):
+    docker = StandInDocker(tmp_path)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as inside:
+        docker.container("c", inside.pid)
+        assert container_pid("c", str(docker.path)) == inside.pid
+        docker.complain("", "Cannot connect to the Docker daemon")
+        assert container_pid("c", str(docker.path)) == inside.pid
+    assert container_pid("c", str(docker.path)) is None

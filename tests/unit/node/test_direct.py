@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import socket
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 from mentions import InOrder
+from stand_in_docker import StandInDocker
 
 from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.leadership import PoolRank
@@ -115,31 +115,21 @@ async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_pa
 
 
 async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> None:
-    docker = tmp_path / "docker"
-    shutil.copy(Path("tests/e2e/stand_in_docker.py"), docker)
-    docker.chmod(0o755)
-    tools = Toolchain(python=sys.executable, run_meta_script="x", run_pool_script="y", docker=str(docker))
-    argv = docker_argv(
-        tools, RunnerSettings(runner="docker", image="i"), name="kvtier-engine-e", env={}, stop_seconds=1,
-        command=(sys.executable, "-c", "import time; time.sleep(30)"),
-    )  # fmt: skip
-    node = direct_node(tmp_path, argv=argv)
-    clients = clients_of(node)
-    run = subprocess.Popen(argv)
-    try:
-        node.supervisor.show("kvtier-engine-e", pid=run.pid)
-        file = tmp_path / "kvtier-engine-e.hosts"
-        for _ in range(200):
-            if (tmp_path / "kvtier-engine-e.json").exists():
-                break
-            await asyncio.sleep(0.05)  # real time: polls a real process
-        inode = file.stat().st_ino
-        await clients.point(4, "c")
-        assert address_of(file.read_bytes(), NAME) == "127.0.21.3"
-        assert file.stat().st_ino == inode, "the container sees this file by its inode"
-    finally:
-        run.terminate()
-        run.wait(20)
+    docker, file = StandInDocker(tmp_path), tmp_path / "container-hosts"
+    file.write_text("127.0.0.1 localhost\n")
+    inode = file.stat().st_ino
+    docker.container("kvtier-engine-e", hosts=file)
+    tools = Toolchain(
+        python=sys.executable, run_meta_script="x", run_pool_script="y", docker=str(docker.path)
+    )
+    settings = RunnerSettings(runner="docker", image="i")
+    node = direct_node(
+        tmp_path, argv=docker_argv(tools, settings, name="kvtier-engine-e", env={}, command=())
+    )
+    node.supervisor.show("kvtier-engine-e", pid=4711)
+    await clients_of(node).point(4, "c")
+    assert address_of(file.read_bytes(), NAME) == "127.0.21.3"
+    assert file.stat().st_ino == inode, "the container sees this file by its inode"
 
 
 def test_nobody_starts_towards_another_master_or_before_the_survivors(tmp_path: Path) -> None:

@@ -1,19 +1,14 @@
 """What a container gets: devices, mounts and environment."""
 
 import asyncio
-import json
-import shutil
-import subprocess
-import sys
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 from plan_lab import TOOLS, FakeDriver, configured, engine, host, plan
 
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
-from kvtierd.plan.docker import IMAGE_CANN_HOME, container_of, docker_argv
+from kvtierd.plan.docker import IMAGE_CANN_HOME, container_of, query_argv
 from kvtierd.plan.inventory import AscendInstall
 from kvtierd.settings.section import RunnerSettings
 
@@ -75,7 +70,9 @@ def test_dies_count_from_zero_inside(devices, inside):
 def test_the_model_is_mounted_and_the_operators_mounts_win(model, mounted):
     mounts = ["/w:/root/.cache", "/mine:/etc/hccn.conf", "/dcmi:/usr/local/dcmi/"]
     argv = unit(model=model, mounts=mounts).argv
-    assert values(argv, "--if-present") == mounted
+    assert [
+        path for path in values(argv, "--if-present") if not path.startswith(("/usr", "/etc", "/var"))
+    ] == mounted
     assert {v for v in values(argv, "-v") if "hccn.conf" in v or "dcmi" in v} == set(mounts[1:])
 
 
@@ -88,7 +85,7 @@ def test_a_privileged_container_keeps_the_hosts_numbers():
 
 def test_the_operators_options_come_last():
     argv = unit(ipc="host", container_runtime="ascend", docker_args=["--ulimit", "memlock=5"]).argv
-    assert argv[: argv.index("img:1")][-4:] == ("--ipc=host", "--runtime=ascend", "--ulimit", "memlock=5")
+    assert argv[: argv.index("img:1") - 1][-4:] == ("--ipc=host", "--runtime=ascend", "--ulimit", "memlock=5")
     assert not any(word.startswith("--shm-size") for word in argv)
 
 
@@ -126,24 +123,37 @@ def test_extra_devices_need_a_container():
         configured(engine=[engine(extra_devices=["/dev/x"])])
 
 
-@pytest.mark.parametrize("present", [True, False])
-def test_only_a_model_that_the_host_has_reaches_docker(tmp_path, present):
-    docker, model = tmp_path / "docker", tmp_path / "model"
-    shutil.copy(Path(__file__).parents[2] / "e2e/stand_in_docker.py", docker)
-    docker.chmod(0o755)
-    if present:
-        model.mkdir()
-    tools = TOOLS.model_copy(update={"python": sys.executable, "docker": str(docker)})
-    argv = docker_argv(
-        tools,
-        RunnerSettings(runner="docker", image="i"),
-        name="n",
-        command=("true",),
-        env={},
-        devices=[0],
-        model=str(model),
-    )
-    subprocess.run(argv, check=True, timeout=30)
-    calls = map(json.loads, (tmp_path / "calls").read_text().splitlines())
-    run = next(call for call in calls if call[0] == "run")
-    assert (f"{model}:{model}:ro" in values(run, "-v")) == present
+def test_the_driver_is_mounted_read_only_from_where_it_is_and_only_if_present():
+    argv = unit(host("a2-2cards", ascend=AscendInstall(driver_home="/opt/npu"))).argv
+    mounts = values(argv, "-v")
+    assert "/opt/npu/driver/lib64:/opt/npu/driver/lib64:ro" in mounts
+    assert "/opt/npu/driver/lib64:/usr/local/Ascend/driver/lib64:ro" in mounts
+    for mount in mounts:
+        if not mount.startswith("/var/lib/kvtierd/"):
+            assert mount.endswith(":ro")
+            assert mount.partition(":")[0] in values(argv, "--if-present")
+
+
+def test_paths_reach_only_the_container_and_secrets_stay_out_of_argv():
+    made = unit(drivers={"fake": FakeDriver(env={"LD_PRELOAD": "/a.so", "HOME": "/h", "API_KEY": "secret"})})
+    assert {"--env=LD_PRELOAD=/a.so", "--env=HOME=/h", "API_KEY"} <= set(made.argv)
+    assert made.env.keys().isdisjoint({"LD_PRELOAD", "HOME", "LD_LIBRARY_PATH"})
+    assert made.env["API_KEY"] == "secret"
+    assert "secret" not in str(made.argv)
+    assert "--preload-of" not in made.argv, "the operator's LD_PRELOAD wins"
+
+
+def test_the_operators_network_and_log_driver_replace_ours():
+    argv = unit(docker_args=["--network", "host", "--log-driver=journald"]).argv
+    assert [word for word in argv if word.startswith(("--net", "--log"))] == [
+        "--network",
+        "--log-driver=journald",
+    ]
+
+
+def test_a_query_gets_no_cards():
+    words = ["--device", "/dev/davinci0", "-u", "7", "--entrypoint=/e"]
+    settings = RunnerSettings(runner="docker", image="i", privileged=True, docker_args=words)
+    argv = query_argv(TOOLS, settings, command=("true",), env={}, ascend=AscendInstall(), deadline_seconds=5)
+    assert {"-u", "7", "--entrypoint=/e", "--env=ASCEND_VISIBLE_DEVICES="} <= set(argv)
+    assert {"--device", "/dev/davinci0", "--privileged"}.isdisjoint(argv)

@@ -7,17 +7,14 @@ import os
 import socket
 
 import pytest
+from stand_in_docker import StandInDocker
 
 from kvtierd.tier.meta_check import check_meta
 
 
 @pytest.fixture
 def docker(tmp_path):
-    """A docker that says what ``answer`` holds."""
-    program = tmp_path / "docker"
-    program.write_text(f"#!/bin/sh\ncat {tmp_path}/answer\n")
-    program.chmod(0o755)
-    return program
+    return StandInDocker(tmp_path)
 
 
 def check(address, pid, container):
@@ -26,13 +23,12 @@ def check(address, pid, container):
 
 def test_the_container_s_process_is_looked_at_not_docker_s_client(docker):
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        (docker.parent / "answer").write_text(str(os.getpid()))
-        problem = check(listening.getsockname(), 1, ("kvtier-meta-main", str(docker)))
+        docker.container("kvtier-meta-main", os.getpid())
+        problem = check(listening.getsockname(), 1, ("kvtier-meta-main", str(docker.path)))
     assert "does not listen" not in problem
     assert "/health" in problem
 
 
 def test_a_container_that_docker_does_not_know_is_said(docker):
-    (docker.parent / "answer").write_text("")
-    problem = check(("127.0.0.1", 1), os.getpid(), ("kvtier-meta-main", str(docker)))
+    problem = check(("127.0.0.1", 1), os.getpid(), ("kvtier-meta-main", str(docker.path)))
     assert "the container kvtier-meta-main" in problem

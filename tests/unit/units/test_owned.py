@@ -3,12 +3,8 @@ import os
 import subprocess
 import sys
 
-import psutil
-from waiting import wait_for
+from stand_in_docker import StandInDocker
 
-from kvtierd.plan.docker import docker_argv
-from kvtierd.plan.toolchain import Toolchain
-from kvtierd.settings.section import RunnerSettings
 from kvtierd.units import procfs
 from kvtierd.units.owned import pids_under_shims
 
@@ -36,24 +32,16 @@ def test_running_units_and_their_children_are_ours(tmp_path):
 
 
 def test_the_processes_of_a_unit_s_container_are_ours_too(tmp_path):
-    inside = subprocess.Popen(["sleep", "30"])
-    docker = tmp_path / "docker"
-    docker.write_text(f"#!/bin/sh\n[ $1 = inspect ] && echo {inside.pid} || sleep 30\n")
-    docker.chmod(0o755)
-    tools = Toolchain(python=sys.executable, run_meta_script="m", run_pool_script="p", docker=str(docker))
-    client = subprocess.Popen(
-        docker_argv(tools, RunnerSettings(runner="docker", image="IMAGE"), name="n", command=("x",), env={})
-    )
-    try:
+    docker = StandInDocker(tmp_path)
+    wrapper = ["kvtierd.engines.docker_run", "--name", "n", "--docker", docker.path]
+    waits = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    with (
+        subprocess.Popen(waits, stdin=subprocess.PIPE) as inside,
+        subprocess.Popen([*waits, *wrapper], stdin=subprocess.PIPE) as client,
+    ):
+        docker.container("n", inside.pid)
         record(tmp_path / "units" / "u", client.pid)
-        wait_for(lambda: inside.pid in pids_under_shims(tmp_path / "units"))
-        assert {client.pid, inside.pid} <= pids_under_shims(tmp_path / "units")
-    finally:
-        for child in psutil.Process(client.pid).children(recursive=True):
-            child.kill()
-        for process in (client, inside):
-            process.kill()
-            process.wait()
+        assert pids_under_shims(tmp_path / "units") == {client.pid, inside.pid}
 
 
 def test_a_reused_number_another_boot_and_an_ended_run_are_not_ours(tmp_path):

@@ -1,6 +1,5 @@
 """docker run lines as guides print them, and as kvtierd builds them."""
 
-from types import SimpleNamespace
 
 import pytest
 from mentions import Mentions
@@ -10,6 +9,7 @@ from kvtierd.doctor.engine_lines import read_line
 from kvtierd.doctor.groups.docker import GROUP
 from kvtierd.doctor.shell_words import command_words
 from kvtierd.plan.docker import docker_argv
+from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
 
@@ -81,7 +81,7 @@ def test_the_advice_works_before_the_image_only(tmp_path, check):
 @pytest.mark.parametrize("series", ["800I-A2", "A3", "A5"])
 def test_kvtierds_own_command_passes(tmp_path, check, series):
     argv = docker_argv(
-        SimpleNamespace(python="python3", docker=None),
+        Toolchain(python="python3", run_meta_script="m", run_pool_script="p"),
         RunnerSettings(runner="docker", image="i"), name="e", command=SERVE, env={"A": "1"},
         devices=[0], npus=npus(1), series=series, shm_size=EngineSettings.model_fields["shm_size"].default,
     )  # fmt: skip

@@ -1,0 +1,165 @@
+"""Calls the client of docker (18.09 or later) or podman, and turns its complaints into errors with a remedy.
+
+Blocking. It imports little, since the wrapper of every container holds it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from kvtierd.errors import HostError
+
+OWNER_LABEL = "kvtierd.owner"  # the runtime directory of the daemon whose unit the container is
+ASK_SECONDS = 5.0
+CHANGE_SECONDS = 60.0  # to create or remove a container
+
+Run = Callable[[Sequence[str], float], subprocess.CompletedProcess[str]]
+
+# What the client says, the error's code, its message ("": the client's own words) and the remedy.
+_COMPLAINTS = (
+    (
+        r"permission denied.*\.sock|\.sock.*permission denied", "docker.denied", "{who} may not use docker's socket",
+        "Add that user to the group docker (usermod -aG docker USER), or leave out user in the settings.",
+    ),
+    (
+        r"cannot connect to|failed to connect to|error during connect", "docker.down", "docker's daemon does not run",
+        "Start it: systemctl enable --now docker.",
+    ),
+    (r"no such container", "docker.no-container", "", ""),
+    (
+        r"no such image|image not known", "docker.no-image", "the image {last} is not on this host",
+        "Fetch it ({client} pull {last}, or {client} load), or correct image in the settings.",
+    ),
+    (
+        r"bind (mount )?source path does not exist|statfs .*no such file", "docker.no-mount", "",
+        "Create it, or correct mounts in the settings.",
+    ),
+)  # fmt: skip
+
+
+class ContainerState(NamedTuple):
+    """What ``docker inspect`` says of a container.
+
+    Attributes:
+        pid: Of its first process, on docker's host; 0 if it does not run.
+        error: Why it could not be started.
+        owner: The value of ``OWNER_LABEL``; ``None`` without that label.
+        host_config: The options in force, without those that docker has discarded.
+    """
+
+    id: str
+    pid: int
+    status: str
+    exit_code: int
+    error: str
+    out_of_memory: bool
+    owner: str | None
+    hosts_file: str
+    host_config: dict[str, Any]
+
+    def belongs_to(self, owner: str | None) -> bool:
+        """Whether the daemon with this runtime directory may remove it. Up to 0.2.0 kvtierd set ``--rm`` and no label."""
+        return bool(self.host_config.get("AutoRemove")) if self.owner is None else self.owner == owner
+
+
+def _run_here(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=seconds,
+        check=False, start_new_session=True,
+    )  # fmt: skip
+
+
+class DockerClient:
+    """Every method raises ``HostError`` with a code that begins with ``docker.``.
+
+    Args:
+        program: The client's name or path.
+        run: Runs a command within so many seconds; raises as ``subprocess.run`` does.
+        who: Who runs it, for messages.
+    """
+
+    def __init__(self, program: str, run: Run = _run_here, who: str = "this user") -> None:
+        self.program = program
+        self._run = run
+        self._who = who
+
+    def call(self, *arguments: str, seconds: float = ASK_SECONDS) -> subprocess.CompletedProcess[str]:
+        """Runs a command that must succeed."""
+        try:
+            result = self._run([self.program, *arguments], seconds)
+        except subprocess.TimeoutExpired:
+            raise HostError(
+                f"{self.program} does not answer within {seconds:g} s",
+                hint="See journalctl -u docker; restarting its daemon ends all containers unless live-restore is on.",
+                code="docker.hung",
+            ) from None
+        except OSError:
+            raise HostError(
+                f"{self.program} is not installed, or cannot be run",
+                hint="Install it, or name another client in [node] container_client.",
+                code="docker.no-client",
+            ) from None
+        if result.returncode != 0:
+            raise self._error(arguments, result)
+        return result
+
+    def container(self, name: str) -> ContainerState | None:
+        """The container with this name or id; ``None`` if there is none."""
+        try:
+            found = self._inspect("container", name)
+        except HostError as error:
+            if error.stable_code == "docker.no-container":
+                return None
+            raise
+        state = found["State"]
+        return ContainerState(
+            id=found["Id"],
+            pid=state["Pid"] if state["Running"] else 0,
+            status=state["Status"],
+            exit_code=state["ExitCode"],
+            error=state.get("Error", ""),
+            out_of_memory=state.get("OOMKilled", False),
+            owner=(found["Config"].get("Labels") or {}).get(OWNER_LABEL),
+            hosts_file=found.get("HostsPath", ""),
+            host_config=found["HostConfig"],
+        )
+
+    def image(self, name: str) -> tuple[str, dict[str, str]]:
+        """The id and the environment of an image that is on this host."""
+        found = self._inspect("image", name)
+        entries = (entry.partition("=") for entry in (found.get("Config") or {}).get("Env") or ())
+        return found["Id"], {variable: value for variable, _, value in entries}
+
+    def remove(self, container_id: str) -> None:
+        """Kills and removes a container with its anonymous volumes. It is gone afterwards."""
+        try:
+            self.call("rm", "--force", "--volumes", container_id, seconds=CHANGE_SECONDS)
+        except HostError:
+            if self.container(container_id) is not None:
+                raise
+
+    def _inspect(self, kind: str, name: str) -> dict[str, Any]:
+        output = self.call(kind, "inspect", name).stdout
+        try:
+            found: dict[str, Any] = json.loads(output)[0]
+        except (ValueError, LookupError):
+            raise HostError(
+                f"{self.program} {kind} inspect does not answer as docker does",
+                hint="Name docker or podman in [node] container_client.",
+                code="docker.failed",
+            ) from None
+        return found
+
+    def _error(self, arguments: Sequence[str], result: subprocess.CompletedProcess[str]) -> HostError:
+        lines = [line for line in result.stderr.splitlines() if line.strip() and "--help'" not in line]
+        said = lines[-1][:500] if lines else f"exit {result.returncode}"
+        own_words = f"{self.program} {arguments[0]} failed: {said}"
+        names = {"who": self._who, "client": self.program, "last": arguments[-1]}
+        for pattern, code, message, hint in _COMPLAINTS:
+            if re.search(pattern, result.stderr, re.IGNORECASE):
+                return HostError(message.format(**names) or own_words, hint=hint.format(**names), code=code)
+        return HostError(own_words, code="docker.failed")
