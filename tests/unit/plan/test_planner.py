@@ -432,9 +432,9 @@ def test_an_engine_in_a_container_is_wrapped_and_its_conf_directory_mounted():
         host("a2-2cards"),
     )
     argv = made.unit("kvtier-engine-e").argv
-    assert argv[:3] == ("/opt/kvtierd/bin/python", "-m", "kvtierd.engines.docker_run")
+    assert argv[:4] == ("/opt/kvtierd/bin/python", "-P", "-m", "kvtierd.engines.docker_run")
     assert argv[-3:] == ("img:1", "engine", "8113")
-    assert "/var/lib/kvtierd/conf:/var/lib/kvtierd/conf" in argv
+    assert "/var/lib/kvtierd/conf:/var/lib/kvtierd/conf:ro" in argv
     assert "/w:/root/.cache:ro" in argv
     assert "/dev/davinci1" in argv
 
@@ -461,11 +461,12 @@ def test_a_meta_service_in_a_container_sees_its_files_logs_and_our_scripts_and_h
     meta = made.unit("kvtier-meta-main")
     conf, logs = "/var/lib/kvtierd/conf", "/var/log/kvtierd/memcache"
     assert meta.argv == (
-        "/opt/kvtierd/bin/python", "-m", "kvtierd.engines.docker_run", "--name", "kvtier-meta-main",
-        "--stop-seconds", "12", "--", "run", "--rm", "--name", "kvtier-meta-main", "--net=host",
-        "-v", f"{conf}:{conf}", "-v", f"{logs}:{logs}", "-v", "/opt/kvtierd:/opt/kvtierd:ro", "-v", "/ca:/ca:ro",
+        "/opt/kvtierd/bin/python", "-P", "-m", "kvtierd.engines.docker_run", "--name", "kvtier-meta-main",
+        "--stop-seconds", "12", "--owner", "/run/kvtierd", "--", "run", "--name", "kvtier-meta-main", "--init",
+        "--stop-timeout=12", "--net=host", "--log-driver=json-file", "--log-opt=max-size=10m", "--log-opt=max-file=2",
+        "-v", f"{logs}:{logs}", "-v", f"{conf}:{conf}:ro", "-v", "/opt/kvtierd:/opt/kvtierd:ro", "-v", "/ca:/ca:ro",
         "-e", "LANG", "-e", "MMC_META_CONFIG_PATH", "-e", "PYTHONUNBUFFERED",
-        "img:1", "python3", "/opt/kvtierd/run_meta.py",
+        "--", "img:1", "python3", "/opt/kvtierd/run_meta.py",
     )  # fmt: skip
     assert meta.env["MMC_META_CONFIG_PATH"] == f"{conf}/mmc-meta.conf"
     assert "PATH" in meta.env, "docker's client needs one, which the image must not get"
@@ -487,7 +488,7 @@ def test_a_pool_holder_in_a_container_has_its_card_the_driver_and_the_host_s_sha
         assert part in argv
     env = made.unit("kvtier-pool-1").env
     assert env["ASCEND_HOME_PATH"] == "/usr/local/Ascend/ascend-toolkit/latest", "the image's CANN"
-    assert "site-packages" not in env["LD_LIBRARY_PATH"], "the host's wheel is not in the image"
+    assert "site-packages" not in argv, "the host's wheel is not in the image"
     assert made.unit("kvtier-pool-1").devices == (1,)
     assert "memcache.image-cann" in codes(made.notes)
 
@@ -509,7 +510,7 @@ def test_the_run_package_in_an_image():
     made = plan(configured(meta=meta, engine=[engine()]), host("a2-2cards"))
     unit = made.unit("kvtier-meta-main")
     assert unit.argv[-2:] == ("img:1", "/opt/mmc/aarch64-linux/bin/mmc_meta_service")
-    assert unit.env["LD_LIBRARY_PATH"] == "/opt/mmc/aarch64-linux/lib64:/opt/mf/aarch64-linux/lib64"
+    assert "--env=LD_LIBRARY_PATH=/opt/mmc/aarch64-linux/lib64:/opt/mf/aarch64-linux/lib64" in unit.argv
 
 
 def test_the_version_in_an_image_must_be_written():
