@@ -91,6 +91,7 @@ class NodeDaemon:
         self._verbs = NodeVerbs(node, self._reload, self._applier.preview)
         self._start_checks = make_start_checks(node)
         self._gates = Gates(node, self._start_checks)
+        node.start_problems = lambda: self._gates.cards.problems() + self._start_checks.problems()
         self._ssd = SsdMonitor(node, self._applier)
         self._tier = TierMonitor(node)
         self._engines = EngineMonitor(node, self._scrape_pool)
@@ -247,6 +248,7 @@ class NodeDaemon:
         await node.gateway.close()
         await node.mastership.close()
         await self._start_checks.close()
+        await self._gates.cards.close()
         self._sources.hangs.cancel()
         await self._proof.close()
         await self._engines.close()
@@ -287,6 +289,7 @@ class NodeDaemon:
             return
         await self.node.mastership.round()
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
+        self._gates.cards.observe(self._sources.observer.npus)
         self._ssd.round()
         self.node.gateway.round()
         await self._tier.round(steady=self._is_steady())
@@ -337,6 +340,8 @@ class NodeDaemon:
 
     def _unit_event(self, event: UnitEvent) -> None:
         self.node.events.add(event.severity, event.kind, event.message, unit=event.unit_id)
+        if event.kind == "ready":
+            self._gates.cards.became_ready(event.unit_id)
 
 
 async def _run(

@@ -21,7 +21,7 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.assembly import inventory_of_this_host, plan_for
-from kvtierd.provision.host_plan import owned_pids_and_pages
+from kvtierd.provision.host_plan import beside_last_plan, owned_pids_and_pages
 from kvtierd.settings import check_settings
 
 
@@ -81,9 +81,10 @@ def build_context(
                 KvtierError
             ):  # only root can read the ledger; without it our own pages count as foreign
                 pids, pages = await owned_pids_and_pages(settings, found)
-        return await asyncio.to_thread(
+        made = await asyncio.to_thread(
             lambda: plan_for(settings, found, plugins, owned_pids=pids, owned_pages=pages)
         )
+        return beside_last_plan(made, settings, found) if here else made
 
     return CheckContext(
         view,

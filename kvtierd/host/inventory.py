@@ -12,11 +12,12 @@ from typing import TypeVar
 
 from kvtierd.host import npu_smi
 from kvtierd.host.ascend import AscendFindings, find_ascend
+from kvtierd.host.card_owners import with_owners
 from kvtierd.host.interpreters import DEFAULT_BINARY_HOME, probe_interpreter, probe_run_package
 from kvtierd.host.memory import read_memory
 from kvtierd.host.network import read_nics, read_ports
 from kvtierd.host.outside import run_outside
-from kvtierd.host.view import HostView
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import (
     AscendInstall,
     Disk,
@@ -27,10 +28,16 @@ from kvtierd.plan.inventory import (
     NpuProcess,
     PortOwner,
 )
+from kvtierd.plan.series import chip_family
 
 NPU_SMI_TIMEOUT_SECONDS = 10.0
 FILES_TIMEOUT_SECONDS = 5.0
 _NPU_SMI_HOME = "/usr/local/bin/npu-smi"  # where the driver package puts it, for services with a short PATH
+_CARD_OWNED = "-8020"  # DCMI's "resource occupied"
+_PCI = "/sys/bus/pci/devices"
+_HUAWEI = "0x19e5"
+_ACCELERATOR_CLASS = "0x1200"  # without the programming interface
+_CHIPS = {"0xd802": "910B", "0xd803": "910_93", "0xd806": "950"}
 
 T = TypeVar("T")
 
@@ -130,44 +137,66 @@ async def take_inventory(
 async def read_npus(
     view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS
 ) -> tuple[tuple[Npu, ...], tuple[str, ...], tuple[NpuProcess, ...]]:
-    """Returns (dies, problems, processes) from ``npu-smi info``, ``-m`` and, as a fallback, ``-l``.
-
-    All three run at once, so that a driver that hangs costs one time limit and not three.
-    """
+    """Returns (dies, problems, processes) from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev."""
     program = "npu-smi"
     if view.live and shutil.which(program) is None:
         program = _NPU_SMI_HOME
-    info, mapping, listing = await asyncio.gather(
-        *(
-            run_outside(view, [program, *words], timeout_seconds=timeout_seconds)
-            for words in (["info"], ["info", "-m"], ["info", "-l"])
-        )
-    )
-    if info.error:
-        return (), (f"no NPU is listed: {info.describe()}",), ()
+
+    async def ask(*words: str) -> CommandResult:
+        return await run_outside(view, [program, "info", *words], timeout_seconds=timeout_seconds)
+
+    info, mapping = await asyncio.gather(ask(), ask("-m"))  # a driver that hangs costs one time limit
     report = npu_smi.parse_info(info.stdout)
-    problems = [] if info.ok else [info.describe()]
+    problems = list(report.problems) if info.ok or report.npus else []
+    if not info.ok:
+        problems.insert(0, f"no NPU is listed: {info.describe()}" if info.error else info.describe())
     chips = npu_smi.parse_mapping(mapping.stdout) if mapping.ok else ()
-    if report.npus:
-        npus = npu_smi.apply_mapping(report.npus, chips)
-        problems += report.problems
-    else:
-        problems += report.problems if info.ok else ()
-        npus = npu_smi.from_mapping(chips)
-        if not npus and listing.ok:
-            cards = npu_smi.parse_list(listing.stdout)
-            npus = tuple(Npu(device=index, card=card) for index, card in enumerate(cards))
-        if npus:
-            problems.append(
-                "names, health and memory of the NPUs may be unknown: only npu-smi -m or -l answered"
-            )
-    npus = _with_physical_ids(view, npus)
-    return tuple(_with_numa_node(view, npu) for npu in npus), tuple(problems), report.processes
+    npus = npu_smi.apply_mapping(report.npus, chips) or npu_smi.from_mapping(chips)
+    if not npus and info.code is not None and (listing := await ask("-l")).ok:
+        cards = npu_smi.parse_list(listing.stdout)
+        npus = tuple(Npu(device=index, card=card) for index, card in enumerate(cards))
+    npus = _with_physical_ids(view, npus) or _from_device_files(view)
+    if _CARD_OWNED in info.stdout + info.stderr and not report.npus:
+        problems.append(
+            f"npu-smi ends with {_CARD_OWNED} when another container or mount namespace owns one of the cards:"
+            " stop that one (/proc/uda/namespace_node names it), or run on the host"
+        )
+    if npus and not report.npus:
+        problems.append(
+            "units start without a check of the NPUs' health and memory until npu-smi info works again"
+        )
+    npus = tuple(_with_numa_node(view, npu) for npu in with_owners(view, npus))
+    return npus, tuple(problems), report.processes
+
+
+def accelerators(view: HostView) -> dict[str, str]:
+    """Huawei's accelerators on the PCI bus: address -> device id."""
+    return {
+        name.lower(): view.text(f"{_PCI}/{name}/device") or ""
+        for name in view.names(_PCI)
+        if view.text(f"{_PCI}/{name}/vendor") == _HUAWEI
+        and (view.text(f"{_PCI}/{name}/class") or "").startswith(_ACCELERATOR_CLASS)
+    }
+
+
+def _device_numbers(view: HostView) -> list[int]:
+    return sorted(int(m[1]) for name in view.names("/dev") if (m := re.fullmatch(r"davinci(\d+)", name)))
+
+
+def _from_device_files(view: HostView) -> tuple[Npu, ...]:
+    """The dies in /dev. They are named after the PCI bus only if all are there, since the series depends on their number."""
+    numbers, on_bus = _device_numbers(view), list(accelerators(view).values())
+    name = _CHIPS.get(on_bus[0], "") if on_bus and len(on_bus) == len(numbers) else ""
+    dies = 2 if chip_family(name) == "A3" else 1
+    return tuple(
+        Npu(device=index, card=number // dies, chip=number % dies, physical_id=number, name=name)
+        for index, number in enumerate(numbers)
+    )
 
 
 def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
     """Where npu-smi prints no physical ids, they are taken from /dev: logical ids count the dies in physical order."""
-    numbers = sorted(int(m[1]) for name in view.names("/dev") if (m := re.fullmatch(r"davinci(\d+)", name)))
+    numbers = _device_numbers(view)
     if len(numbers) != len(npus) or any(npu.physical_id is not None for npu in npus):
         return npus
     physical = dict(zip(sorted(npu.device for npu in npus), numbers, strict=True))
@@ -177,7 +206,7 @@ def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]
 def _with_numa_node(view: HostView, npu: Npu) -> Npu:
     if npu.bus_id is None:
         return npu
-    node = view.integer(f"/sys/bus/pci/devices/{npu.bus_id.lower()}/numa_node")
+    node = view.integer(f"{_PCI}/{npu.bus_id.lower()}/numa_node")
     # -1 is the kernel's "not known".
     return npu if node is None or node < 0 else npu.model_copy(update={"numa_node": node})
 

@@ -63,9 +63,8 @@ class _Candidate:
 
     @property
     def gaps(self) -> int:
-        """How many things could not be found out, or keep a unit from starting. Emulated hosts always lack a driver."""
-        unknown = 0 if self.plan.emulated else len(self.inventory.problems)
-        return unknown + sum(bool(unit.blocked) for unit in self.plan.units)
+        """How many things could not be found out. Emulated hosts always lack a driver."""
+        return 0 if self.plan.emulated else len(self.inventory.problems)
 
 
 class SettingsApplier:

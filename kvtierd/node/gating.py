@@ -9,6 +9,7 @@ from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
 from kvtierd.doctor.registry import blocking_checks
 from kvtierd.doctor.starting import StartChecks
 from kvtierd.host.view import HostView
+from kvtierd.node.cards import Cards
 from kvtierd.node.pool_wait import PoolWait
 from kvtierd.node.rank_release import RankRelease
 from kvtierd.node.state import Node
@@ -26,11 +27,13 @@ class Gates:
 
     Attributes:
         start_checks: The checks of doctor that block a start.
+        cards: The condition of the cards.
     """
 
     def __init__(self, node: Node, start_checks: StartChecks | None = None) -> None:
         self._node = node
         self.start_checks = start_checks
+        self.cards = Cards(node)
         self.pool_wait = PoolWait(node, self._why_no_pool)
         self._rank_release = RankRelease(node)
         self._meta_verified: str | None = None
@@ -41,14 +44,14 @@ class Gates:
         # Last, so that a unit that waits anyway triggers no run of the checks.
         if why is None and self.start_checks is not None:
             why = self.start_checks.why_not(spec.kind)
+        if self._node.planned:
+            why = self.cards.why_wait(spec, views.get(spec.id), due=why is None) or why
         return why or self._rank_release.why_wait(spec, views)
 
     def _why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         node = self._node
         if not node.planned:
             return "waits until the settings are planned"
-        if spec.blocked:
-            return spec.blocked
         if spec.kind == "gateway":
             return node.gateway.local.why_not_start()
         if spec.kind == "meta" and not node.mastership.may_run_meta:
@@ -113,6 +116,4 @@ def make_start_checks(node: Node) -> StartChecks:
             now_unix=time.time(),
         )
 
-    checks = StartChecks(blocking_checks(node.plugins), context, node.events.add)
-    node.start_problems = checks.problems
-    return checks
+    return StartChecks(blocking_checks(node.plugins), context, node.events.add)

@@ -116,6 +116,8 @@ class NpuWatch:
             npus, problems = (), (f"cannot run npu-smi: {type(error).__name__}: {error}",)
         absent = any("is not installed" in problem for problem in problems)
         self.problem = "" if absent else "; ".join(problems)[:500]
+        if problems and not any(npu.health for npu in npus):
+            npus = ()  # they are from /dev, or have no figures
         if npus:
             self.at_seconds = now_seconds
             self.npus = tuple(

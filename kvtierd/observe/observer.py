@@ -112,7 +112,7 @@ class Observer:
         self._meta = _MetaScraper()
         self._gateway = GatewayScraper()
         self._log = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
-        self._npus = NpuWatch(self._view)
+        self.npus = NpuWatch(self._view)
         self._disks: DiskWatch | None = None
         self._host: HostSnapshot | None = None
         self._state: tuple[PoolState | None, float | None] = (None, None)
@@ -148,7 +148,7 @@ class Observer:
             started += self._polls["disk counters"].start_if_due(
                 now, lambda: self._disk_watch().poll(disks, now)
             )
-        self._npus.step(now)
+        self.npus.step(now)
         if started:
             await asyncio.wait(started, timeout=WAIT_SECONDS)
         self._collect_faults()
@@ -184,7 +184,7 @@ class Observer:
         """Cancels running polls and saves the log positions."""
         for poll in self._polls.values():
             await poll.close()
-        await self._npus.close()
+        await self.npus.close()
         self._log.close()
 
     def _read_source(self, what: str, source: Callable[[], _T], default: _T) -> _T:
@@ -248,9 +248,9 @@ class Observer:
         seen = dataclasses.replace(
             host,
             holders=self._read_source("holders", self._sources.holders, ()),
-            npus=self._npus.npus,
-            npus_at_seconds=self._npus.at_seconds,
-            npu_problem=self._npus.problem,
+            npus=self.npus.npus,
+            npus_at_seconds=self.npus.at_seconds,
+            npu_problem=self.npus.problem,
         )
         room = self._read_source("room", lambda: self._sources.room_bytes(seen), None)
         return dataclasses.replace(seen, room_bytes=room)

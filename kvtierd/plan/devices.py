@@ -1,13 +1,28 @@
-"""Checks that each engine's devices exist, are not shared and are not held by another process."""
+"""Checks the dies of units: that they exist, that no two units collide on one, and that they are fit for a start.
+
+The driver gives a die to the first unprivileged container that opens it, until that container ends; any other gets EBUSY.
+Processes of the host and privileged containers are exempt, and so are dies with device-share on.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
+from typing import Final
 
-from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.device_files import driver_number
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.inventory import Inventory, Npu, NpuOwner, NpuProcess
+from kvtierd.plan.model import NodePlan, Note, Refusal, UnitSpec
 from kvtierd.plan.remarks import Remarks
-from kvtierd.settings import EngineSettings
+from kvtierd.quantities import GIB
+from kvtierd.settings import EngineSettings, Settings
+
+BAD_HEALTH: Final = frozenset({"alarm", "critical"})
+# On an idle die the driver itself uses 3 to 4 GiB.
+_IDLE_BYTES: Final = 6 * GIB
+_IDLE_SHARE: Final = 0.10
+_DAEMON: Final = "kvtierd"
 
 
 def check_devices(
@@ -25,19 +40,174 @@ def check_devices(
         remarks.refuse(
             "engine.no-device",
             f"device {absent[0]} does not exist on this host (it has {_span(known)})",
-            "correct the engine's devices",
+            "correct the engine's devices"
+            if known
+            else "run npu-smi info and kvtierctl doctor --only ascend",
         )
 
 
-def held_card(engine: EngineSettings, inventory: Inventory, owned_pids: AbstractSet[int]) -> str | None:
-    """Describes a foreign process on the engine's devices, which would make it run out of memory minutes later."""
-    places = {(n.card, n.chip): n.device for n in inventory.npus if n.device in engine.devices}
-    for process in inventory.npu_processes:
-        device = places.get((process.card, process.chip))
-        if device is not None and process.pid not in owned_pids:
-            who = f"{process.name or 'a process'} (pid {process.pid})"
-            return f"device {device} is held by {who}; end it, then kvtierctl reload"
-    return None
+def with_card_remarks(
+    plan: NodePlan, settings: Settings, inventory: Inventory, owned_pids: AbstractSet[int]
+) -> NodePlan:
+    """Adds what is wrong with the cards now, and refuses containers that would collide on a die."""
+    if plan.emulated:
+        return plan
+    npus, units = inventory.npus, []
+    notes = [Note(code="card.unknown", message=text) for text in inventory.problems if "npu-smi" in text]
+    for unit in plan.units:
+        faults = start_faults(unit, settings, npus, inventory.npu_processes, owned_pids, owned_pids)
+        waits = waits_for_cards(unit, settings)
+        outcome = "waits" if waits else "starts all the same (wait_for_cards = false)"
+        notes += [Note(code="card.unfit", message=f"{unit.id} {outcome}: {fault}") for fault in faults]
+        units.append(unit.model_copy(update={"blocked": "; ".join(faults)}) if faults and waits else unit)
+    for npu in npus:
+        for fault in (health_fault(npu), owner_fault(npu, owned_pids)):
+            if fault and not any(fault in note.message for note in notes):
+                notes.append(Note(code="card.unfit", message=fault))
+    refusals = [] if settings.node.device_share else _collisions(plan.units, npus)
+    return plan.model_copy(
+        update={
+            "units": tuple(units),
+            "notes": (*plan.notes, *notes),
+            "refusals": (*plan.refusals, *refusals),
+        }
+    )
+
+
+def accept_known_collisions(plan: NodePlan, in_force: NodePlan | None, npus: Sequence[Npu]) -> NodePlan:
+    """Only notes a collision that the plan in force has too: a refusal would keep that node from every other change."""
+    known = [one for one in _collisions(in_force.units if in_force else (), npus) if one in plan.refusals]
+    notes = (Note(code=one.code, message=f"{one.message}; {one.hint}") for one in known)
+    refusals = tuple(one for one in plan.refusals if one not in known)
+    return plan.model_copy(update={"notes": (*plan.notes, *notes), "refusals": refusals})
+
+
+def waits_for_cards(unit: UnitSpec, settings: Settings) -> bool:
+    """Whether faults of its dies keep the unit from starting."""
+    if unit.kind != "engine":
+        return settings.meta.wait_for_cards
+    return all(engine.wait_for_cards for engine in settings.engine if engine.name == unit.name)
+
+
+def start_faults(
+    unit: UnitSpec,
+    settings: Settings,
+    npus: Sequence[Npu],
+    processes: Sequence[NpuProcess],
+    owned_pids: AbstractSet[int],
+    unit_pids: AbstractSet[int],
+) -> list[str]:
+    """Why a start of the unit would fail on these dies, each reason with its remedy. What is not known is no fault.
+
+    Args:
+        unit: An engine or a pool holder; the latter needs next to no HBM.
+        settings: The node's.
+        npus, processes: As ``read_npus`` returns them.
+        owned_pids: Processes that may use the unit's dies beside it.
+        unit_pids: Processes whose container may own them.
+    """
+    faults = []
+    for npu in npus:
+        if _claims(unit, npu):
+            faults.append(owner_fault(npu, unit_pids))
+        if npu.device in unit.devices:
+            faults.append(health_fault(npu))
+            shared = settings.node.device_share if npu.shared is None else npu.shared
+            if unit.kind == "engine" and not shared:
+                faults.append(_memory_fault(npu, processes, owned_pids))
+    return [fault for fault in faults if fault]
+
+
+def health_fault(npu: Npu) -> str | None:
+    """Describes a die in Alarm or Critical."""
+    if (npu.health or "").lower() not in BAD_HEALTH:
+        return None
+    return (
+        f"device {npu.device} has health {npu.health} (npu-smi info -t health -i {npu.card} names the error)"
+    )
+
+
+def owner_fault(npu: Npu, allowed_pids: AbstractSet[int]) -> str | None:
+    """Describes another container that has the die to itself."""
+    owner = npu.owner
+    if owner is None or npu.shared or owner.is_caller or owner.pid in allowed_pids:
+        return None
+    return f"device {npu.device} is owned by {describe_owner(owner)}, and no other container can open it (stop that one)"
+
+
+def describe_owner(owner: NpuOwner) -> str:
+    """The owner of a die, in words by which an operator finds it."""
+    process = f"{owner.name or 'a process'} (pid {owner.pid})"
+    return (
+        f"container {owner.container} with {process}"
+        if owner.container
+        else f"the mount namespace of {process}"
+    )
+
+
+def idle_limit_bytes(npu: Npu) -> float:
+    """More HBM than this is not in use on a die without processes."""
+    return max(_IDLE_BYTES, (npu.hbm_total_bytes or 0) * _IDLE_SHARE)
+
+
+def _memory_fault(npu: Npu, processes: Sequence[NpuProcess], owned_pids: AbstractSet[int]) -> str | None:
+    """Describes a foreign process or leftover HBM, which would make an engine run out of memory minutes later."""
+    listed = [p for p in processes if (p.card, p.chip) == (npu.card, npu.chip)]
+    inside = npu.owner is not None and npu.owner.is_caller
+    for process in listed:
+        if process.pid not in owned_pids and not (inside and process.pid_in_container in owned_pids):
+            return f"device {npu.device} is held by {process.name or 'a process'} (pid {process.pid}); end it"
+    ours_bytes = sum(process.memory_bytes or 0 for process in listed)
+    # npu-smi does not list every process of a container, nor count all memory of a running engine.
+    if (npu.owner is not None and npu.owner.pid in owned_pids) or ours_bytes > idle_limit_bytes(npu):
+        return None
+    if (left_bytes := (npu.hbm_used_bytes or 0) - ours_bytes) <= idle_limit_bytes(npu):
+        return None
+    # In whole GiB, since each change of a reason is an event.
+    return (
+        f"device {npu.device} has {left_bytes // GIB} GiB of HBM in use by no listed process"
+        f" (look with fuser -v /dev/davinci*; npu-smi set -t reset -i {npu.card} -c {npu.chip} resets the card)"
+    )
+
+
+def _claims(unit: UnitSpec, npu: Npu) -> bool:
+    """Whether the unit runs in an unprivileged container that has this die, by ``devices`` or ``extra_devices``."""
+    if container_of(unit.argv) is None or "--privileged" in unit.argv:
+        return False
+    sources = {word.removeprefix("--device=").partition(":")[0] for word in unit.argv}
+    return f"/dev/davinci{driver_number(npu)}" in sources
+
+
+def _collisions(units: Sequence[UnitSpec], npus: Iterable[Npu]) -> list[Refusal]:
+    """One for each pair of containers that would open the same die."""
+    pairs: dict[tuple[str, str], Npu] = {}
+    for npu in npus:
+        users = [_DAEMON] if npu.owner is not None and npu.owner.is_caller else []
+        users += [unit.id for unit in units if _claims(unit, npu)]
+        for other in () if npu.shared else users[1:]:
+            pairs.setdefault((users[0], other), npu)
+    return [
+        Refusal(
+            code="card.two-containers",
+            message=f"the containers of {first} and {second} would both open device {npu.device}, and the driver lets"
+            " only the first one have it",
+            hint=_ways_out(first, npu),
+        )
+        for (first, second), npu in pairs.items()
+    ]
+
+
+def _ways_out(first: str, npu: Npu) -> str:
+    if first == _DAEMON:
+        move = "run kvtierd on the host or in a privileged container"
+    elif first.startswith("kvtier-pool-"):
+        move = 'run the holder on the host ([meta] runner = "host")'
+    else:
+        move = "give the device to one of them"
+    return (
+        f"{move}; or write privileged = true for a unit; or run npu-smi set -t device-share -i {npu.card} -c {npu.chip} -d 1"
+        " after each boot, before they start (where kvtierd cannot see that, write [node] device_share = true)"
+    )
 
 
 def _span(devices: set[int]) -> str:

@@ -37,6 +37,15 @@ class NumaNode(Record):
     hugepages_free: dict[int, int] = Field(default_factory=dict)
 
 
+class NpuOwner(Record):
+    """The unprivileged container, or other mount namespace, to which the driver has given a die."""
+
+    pid: int  # of its first process, as the host counts
+    name: str = ""
+    container: str | None = None  # the short id
+    is_caller: bool = False  # the inventory was taken inside it
+
+
 class Npu(Record):
     """One die (an A2 card has one, an A3 card has two). ``device`` is what ASCEND_RT_VISIBLE_DEVICES counts."""
 
@@ -50,6 +59,9 @@ class Npu(Record):
     hbm_used_bytes: int | None = None
     numa_node: int | None = None
     physical_id: int | None = None  # unlike ``device``, it stays the same when another card is missing
+    owner: NpuOwner | None = Field(default=None, exclude_if=lambda value: value is None)
+    # Whether device-share is on, so that several containers may open it.
+    shared: bool | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class NpuProcess(Record):

@@ -10,7 +10,7 @@ from kvtierd.errors import PlanError
 from kvtierd.plan.addresses import plan_addresses, plan_links
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders
 from kvtierd.plan.cluster_check import check_cluster
-from kvtierd.plan.devices import check_devices, held_card
+from kvtierd.plan.devices import check_devices, with_card_remarks
 from kvtierd.plan.digest import with_files_digest
 from kvtierd.plan.direct import (
     alias_name,
@@ -104,9 +104,10 @@ def make_plan(
         if pool is not None:
             plan, _ = _plan(context(master), ranks, pool)
         plan = plan.model_copy(update={"notes": (*plan.notes, *notes)})
-    return _with_failover_plans(
+    plan = _with_failover_plans(
         plan, lambda other: _plan(context(other), ranks, pool, plan.left_out.keys())[0]
     )
+    return with_card_remarks(plan, settings, inventory, owned_pids)
 
 
 def _plan(
@@ -370,6 +371,5 @@ def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> Un
         node.toolchain,
         holders or _client_dependencies(node),
         directories=(*([node.conf_dir] if node.settings.has_pool else []), engine.context.work_dir),
-        blocked=held_card(engine.settings, node.inventory, node.owned_pids),
         resources=engine_resources(engine.settings, node.inventory, node.remarks),
     )

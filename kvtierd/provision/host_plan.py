@@ -7,11 +7,12 @@ from pathlib import Path
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
 from kvtierd.plan.adjustments import Adjustments
+from kvtierd.plan.devices import accept_known_collisions
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.assembly import inventory_of_this_host, plan_for
-from kvtierd.provision.carry_out import owned_pages
+from kvtierd.provision.carry_out import last_plan, owned_pages
 from kvtierd.settings import Settings
 from kvtierd.units.owned import owned_pids
 
@@ -51,7 +52,14 @@ async def plan_this_host(
             resize=resize,
         )
     )
-    return plan, inventory
+    return await asyncio.to_thread(beside_last_plan, plan, settings, inventory), inventory
+
+
+def beside_last_plan(plan: NodePlan, settings: Settings, inventory: Inventory) -> NodePlan:
+    """Withdraws the refusals of what this host runs already."""
+    if not plan.refusals:
+        return plan
+    return accept_known_collisions(plan, last_plan(settings, lambda _: None), inventory.npus)
 
 
 async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:

@@ -47,6 +47,12 @@ class NodeSettings(Section):
         description="program that runs containers (runner = docker): a name or an absolute path",
         examples=["podman"],
     )
+    device_share: bool = Field(
+        False,
+        description="states that npu-smi's device-share is on when units start, so that containers may share a card;"
+        " default: the driver is asked",
+        examples=[True],
+    )
 
 
 class PathsSettings(Section):

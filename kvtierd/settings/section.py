@@ -99,6 +99,12 @@ class RunnerSettings(Section):
         description="further arguments of docker run, one word each; they come after kvtierd's own (runner = docker)",
         examples=[["--security-opt", "label=disable"]],
     )
+    wait_for_cards: bool = Field(
+        True,
+        description="delay the start of the engine or pool holder while one of its cards is in Alarm or Critical,"
+        " full or taken; false: start all the same, as on a card that is shared on purpose",
+        examples=[False],
+    )
 
     @model_validator(mode="after")
     def _container(self) -> Self:

@@ -1,4 +1,4 @@
-"""Under a real systemd, a unit's user can open the unit's own disk and no other."""
+"""Under a real systemd, a unit's user can open the unit's own disk and no other, from the host's mount namespace."""
 
 import os
 import sys
@@ -14,17 +14,18 @@ from private_dev import private_dev
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 WRITE_AS_UNIT = """
-import asyncio, pathlib, sys
+import asyncio, os, pathlib, sys
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.systemd.backend import SystemdBackend
 
 async def main(own, other):
     backend = SystemdBackend(pathlib.Path("/run/ssd-test"))
     for name, (target, disks) in enumerate([(own, [own]), (other, [own]), (own, [])]):
-        argv = ["/bin/dd", "if=/dev/zero", f"of={target}", "count=1"]
+        script = '[ "$(readlink /proc/self/ns/mnt)" = "$1" ] || exit 9; dd if=/dev/zero "of=$0" count=1'
+        argv = ["/bin/sh", "-c", script, target, os.readlink("/proc/1/ns/mnt")]
         await backend.start(UnitSpec(id=f"kvtier-pool-{name}", kind="pool", name="x", argv=argv, user="nobody", disks=disks))
-    while any(p.running for p in await backend.list()):
-        await asyncio.sleep(0.1)
+        while any(p.running for p in await backend.list()):
+            await asyncio.sleep(0.1)
     print(*(p.exit.code for p in sorted(await backend.list(), key=lambda p: p.unit_id)))
     await backend.close()
 

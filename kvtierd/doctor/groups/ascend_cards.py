@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvtierd.checks import (
@@ -21,7 +21,9 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.groups.ascend import GROUP, no_npus
 from kvtierd.doctor.host_files import container_mark
+from kvtierd.host.inventory import accelerators
 from kvtierd.plan.device_files import UB_DEVICES, die_devices, shared_devices
+from kvtierd.plan.devices import describe_owner, idle_limit_bytes, owner_fault
 from kvtierd.plan.inventory import Inventory, Npu
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.series import detect_series
@@ -29,10 +31,6 @@ from kvtierd.quantities import format_size
 
 __all__ = ["GROUP"]
 
-HUAWEI: Final = "0x19e5"
-ACCELERATOR: Final = "0x1200"  # PCI class, without the programming interface
-# A card without any process shows 3 to 5 % of its HBM in use: the driver's own.
-IDLE_SHARE: Final = 0.10
 _OF_NPUS: Final = re.compile(r"npu-smi|NPU")
 
 
@@ -48,15 +46,22 @@ async def npu_smi(context: CheckContext) -> Outcome:
     """npu-smi answers in time and lists at least one die."""
     inventory = await context.inventory()
     problems = [p for p in inventory.problems if _OF_NPUS.search(p)]
-    if inventory.npus:
-        cards = len({npu.card for npu in inventory.npus})
-        detail = f"{len(inventory.npus)} dies on {cards} cards ({_names(inventory.npus)})"
-        return warn(f"{detail}; {'; '.join(problems)}") if problems else ok(detail)
     text = "; ".join(problems) or "npu-smi lists no NPU"
+    if "-8020" in text:
+        owners = sorted(
+            {describe_owner(npu.owner) for npu in inventory.npus if npu.owner and not npu.owner.is_caller}
+        )
+        return warn(
+            text, f"stop {', '.join(owners) or 'the container that owns the card'}, or run on the host"
+        )
     if "no answer within" in text:
         return unknown(text)
-    hint = "in a container: mount /usr/local/bin/npu-smi, /usr/local/Ascend/driver and /dev/davinci*"
-    return warn(text, hint)
+    if "is not installed" in text or not inventory.npus:
+        hint = "in a container: mount /usr/local/bin/npu-smi, /usr/local/Ascend/driver and /dev/davinci*"
+        return warn(text, hint)
+    cards = len({npu.card for npu in inventory.npus})
+    detail = f"{len(inventory.npus)} dies on {cards} cards ({_names(inventory.npus)})"
+    return warn(f"{detail}; {text}") if problems else ok(detail)
 
 
 @GROUP.check(
@@ -79,7 +84,7 @@ async def health(context: CheckContext) -> Outcome:
     silent = sum(npu.health is None for npu in inventory.npus)
     if silent == len(inventory.npus):
         return unknown("npu-smi reports no health status")
-    return worst(found, f"{len(inventory.npus) - silent} dies OK")
+    return _all_of(found, f"{len(inventory.npus) - silent} dies OK")
 
 
 @GROUP.check(
@@ -106,7 +111,7 @@ async def hbm(context: CheckContext) -> Outcome:
         busy += bool(held)
         if npu.hbm_used_bytes is None or not npu.hbm_total_bytes or held:
             continue
-        if npu.hbm_used_bytes > npu.hbm_total_bytes * IDLE_SHARE:
+        if npu.hbm_used_bytes > idle_limit_bytes(npu):
             busy += 1
             detail = (
                 f"device {npu.device}: {format_size(npu.hbm_used_bytes)} of {format_size(npu.hbm_total_bytes)} are in use"
@@ -114,27 +119,38 @@ async def hbm(context: CheckContext) -> Outcome:
             )
             found.append(fail(detail) if npu.device in planned else warn(detail))
     if all(npu.hbm_used_bytes is None for npu in inventory.npus) and not found:
-        return absent("these cards list no HBM")
-    return worst(found, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist")
+        listed = any(npu.health for npu in inventory.npus)
+        return absent("these cards list no HBM") if listed else unknown("npu-smi reports no memory")
+    return _all_of(found, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist")
 
 
 @GROUP.check(
     "held",
     title="Availability of planned cards",
-    why="kvtierd does not start an engine on a card that another process holds: it would run out of memory minutes"
-    " later.",
-    fix="stop the listed process, then run kvtierctl reload",
+    why="A unit waits while one of its cards is in Alarm or Critical, full or held by another process: it would fail"
+    " minutes later. A container owns every card that it has opened until it ends, even if it is idle.",
+    fix="stop the listed process or container; the unit then starts by itself",
     unless=no_npus,
 )
 async def held(context: CheckContext) -> Outcome:
-    """No process outside kvtierd's units holds a planned card."""
-    engines = [unit for unit in await _engines(context) if unit.devices]
-    if not engines:
+    """No unit has to wait for a card, and no other container owns one."""
+    try:
+        plan = await context.plan()
+    except CannotTellError:  # reported by the check settings.plan
+        plan = None
+    if plan is None:
+        owners = (owner_fault(npu, frozenset()) for npu in (await context.inventory()).npus)
+        return _all_of([note(fault) for fault in owners if fault], "does not apply: no engine is planned")
+    units = [unit for unit in plan.units if unit.devices]
+    found = [fail(f"{unit.name}: {unit.blocked}") for unit in units if unit.blocked]
+    waiting = tuple(f"{unit.id} " for unit in units if unit.blocked)
+    found += [
+        note(n.message) for n in plan.notes if n.code == "card.unfit" and not n.message.startswith(waiting)
+    ]
+    engines = [unit for unit in units if unit.kind == "engine"]
+    if not engines and not found:
         return absent("no engine is planned")
-    return worst(
-        (fail(f"{unit.name}: {unit.blocked}") for unit in engines if unit.blocked),
-        f"{sum(len(unit.devices) for unit in engines)} devices of {len(engines)} engines",
-    )
+    return _all_of(found, f"{sum(len(unit.devices) for unit in engines)} devices of {len(engines)} engines")
 
 
 @GROUP.check(
@@ -149,7 +165,7 @@ async def cards(context: CheckContext) -> Outcome:
     """The PCI bus, ``/dev/davinci*`` and the plan agree with npu-smi."""
     inventory = await _with_npus(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
-    on_bus = _accelerators(context)
+    on_bus = set(accelerators(context.view))
     found = []
     if lost := sorted(on_bus - listed) if listed else []:
         found.append(warn(f"on the PCI bus and not in npu-smi: {', '.join(lost)}"))
@@ -252,19 +268,13 @@ async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
+def _all_of(found: Sequence[Outcome], good: str) -> Outcome:
+    """Like ``worst``, but names every card, also those that are less bad."""
+    return worst(found, good)._replace(found="; ".join(one.found for one in found) or good)
+
+
 def _names(npus: Iterable[Npu]) -> str:
     return ", ".join(sorted({npu.name or "unnamed" for npu in npus}))
-
-
-def _accelerators(context: CheckContext) -> set[str]:
-    """Huawei's accelerators on the PCI bus, by address."""
-    view, base = context.view, "/sys/bus/pci/devices"
-    return {
-        name.lower()
-        for name in view.names(base)
-        if view.text(f"{base}/{name}/vendor") == HUAWEI
-        and (view.text(f"{base}/{name}/class") or "").startswith(ACCELERATOR)
-    }
 
 
 def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | None:

@@ -22,7 +22,7 @@ HUGEPAGE_PATHS: Final = ("/sys/kernel/mm/hugepages", "/proc/sys/vm")
 # Sandboxing options that block access which the daemon needs, each with its consequence.
 SWITCHES: Final = {
     "ProtectKernelTunables": "makes /proc/sys and /sys read-only: hugepages cannot be reserved (EROFS)",
-    "PrivateDevices": "hides /dev/davinci* and /dev/hisi_hdc: npu-smi finds no card",
+    "PrivateDevices": "hides /dev/davinci* and the disks",
     "PrivateNetwork": "cuts it off from engines, the MetaService and other nodes",
     "PrivateUsers": "hides the owners of processes and files",
     "MemoryDenyWriteExecute": "breaks programs that generate code at run time, such as interpreters of engines",
@@ -32,9 +32,12 @@ VALUES: Final = {
     "ProtectProc": ({"invisible", "noaccess"}, "hides who holds a card or a port"),
     "ProcSubset": ({"pid"}, "hides /proc/meminfo and /proc/sys"),
     "ProtectHome": ({"yes", "true", "tmpfs", "1", "on"}, "hides interpreters and models in /root and /home"),
-    "DevicePolicy": ({"strict"}, "closes the driver's devices, unless each is allowed"),
+    "DevicePolicy": ({"strict"}, "closes /dev/null and /dev/urandom, unless each is allowed"),
 }
 UNIT_SWITCHES: Final = ("PrivateDevices", "PrivateNetwork", "MemoryDenyWriteExecute", "PrivateUsers")
+UNIT_NAMESPACES: Final = (
+    "ProtectSystem", "ProtectHome", "PrivateMounts", "ReadOnlyPaths", "InaccessiblePaths", "BindPaths", "BindReadOnlyPaths",
+)  # fmt: skip
 
 
 @GROUP.check(
@@ -80,8 +83,9 @@ def unit_file(context: CheckContext) -> Outcome:
 @GROUP.check(
     "sandbox",
     title="Daemon sandbox",
-    why="kvtierd reserves hugepages, runs npu-smi, inspects other users' processes and connects to engines. Common"
-    " hardening options block these, with misleading errors.",
+    why="kvtierd reserves hugepages, inspects other users' processes and connects to engines. Common hardening"
+    " options block these, with misleading errors. But the cards must stay closed: the driver gives a sandbox"
+    " every card that is opened in it.",
     fix="remove the line from the drop-in it is in (systemctl cat kvtierd), then systemctl daemon-reload and restart kvtierd",
 )
 def sandbox(context: CheckContext) -> Outcome:
@@ -106,6 +110,11 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
         assignment = unit.last(key)
         if assignment is not None and assignment.value.lower() in bad:
             found.append(fail(_describe(assignment, harm)))
+    found += [
+        warn(_describe(allowed, "lets a plugin or probe take the cards away from containers"))
+        for allowed in unit.all("DeviceAllow")
+        if allowed.value.startswith(("char-*", "char-devdrv", "/dev/davinci"))
+    ]
     user = unit.last("User")
     if user is not None and user.value not in {"root", "0"}:
         found.append(fail(_describe(user, "cannot reserve hugepages or start units: that needs root")))
@@ -235,6 +244,11 @@ def engine_sandbox(context: CheckContext) -> Outcome:
         found.append(
             warn(_describe(private, "hides the sockets and lock in /tmp that MetaService and engines share"))
         )
+    found += [
+        warn(_describe(a, "gives a unit a mount namespace, which takes all cards away from containers"))
+        for key in UNIT_NAMESPACES
+        if (a := unit.last(key)) and a.value.lower() not in {"", "no", "false", "off", "0"}
+    ]
     return worst(found, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
 
 

@@ -9,6 +9,7 @@ import dataclasses
 import os
 import re
 import shutil
+import sys
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -174,24 +175,18 @@ def transient_properties(
 
 
 def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
-    """Mounts a copy of each disk's device file, owned by the user, over the original in the unit's namespace.
+    """Gives the user an entry in the access control list of each disk while the unit runs.
 
-    The group ``disk`` would open all disks where DeviceAllow is not enforced, and udev may undo a chown of the original.
+    The group ``disk`` would open all disks, and udev may undo a chown. A bind mount would give the unit a mount namespace,
+    which the Ascend driver takes for a container that owns every card.
     """
     from dbus_fast.signature import Variant
 
-    copies = {disk: f"/dev/{spec.id}.{Path(disk).name}" for disk in spec.disks}
-    remove = ["/bin/rm", "-f", *copies.values()]
-    create = [
-        remove,
-        *(["/bin/cp", "-a", disk, copy] for disk, copy in copies.items()),
-        ["/bin/chown", "--", user, *copies.values()],
-    ]
+    script = [os.path.realpath(sys.executable), "-I", str(Path(__file__).with_name("disk_access.py"))]
     return [
         ("PermissionsStartOnly", Variant("b", True)),  # these commands run as root
-        ("ExecStartPre", _commands(create)),
-        ("ExecStopPost", _commands([remove])),
-        ("BindPaths", Variant("a(ssbt)", [[copy, disk, True, 0] for disk, copy in copies.items()])),
+        ("ExecStartPre", _commands([[*script, "grant", user, *spec.disks]])),
+        ("ExecStopPost", _commands([[*script, "revoke", user, *spec.disks]])),
     ]
 
 

@@ -169,11 +169,6 @@ def the_journal_of_a_unit_can_be_followed() -> None:
 
 
 @probe
-def devices_of_a_driver_can_be_opened() -> None:
-    os.close(os.open("/dev/davinci0", os.O_RDWR))
-
-
-@probe
 def other_users_open_files_can_be_seen() -> None:
     service = subprocess.run(
         ["systemctl", "show", "-P", "MainPID", TALKER], capture_output=True, text=True, check=True, timeout=20
@@ -222,6 +217,12 @@ def nothing_else_of_the_system_can_be_written() -> None:
         refused(lambda path=path: Path(path).write_text("x"))
     refused(lambda: rewrite("/proc/sys/kernel/printk"))
     refused(lambda: Path("/sys/fs/cgroup/probe").mkdir())
+
+
+@probe
+def a_card_is_listed_but_cannot_be_opened() -> None:
+    assert "davinci0" in os.listdir("/dev")
+    refused(lambda: os.open("/dev/davinci0", os.O_RDWR))
 
 
 @probe

@@ -73,7 +73,7 @@ async def test_mapping_and_list_step_in(tmp_path: Path) -> None:
     view = HostView(tmp_path, recorded(broken, (["npu-smi", "info", "-m"], smi("mapping-910b"))))
     npus, problems, _ = await read_npus(view)
     assert [npu.card for npu in npus] == [1, 2, 5, 7]
-    assert len(problems) == 2
+    assert problems == (Mentions("no table"), Mentions("without a check"))
     view = HostView(tmp_path, recorded(broken, (["npu-smi", "info", "-l"], smi("list"))))
     npus, *_ = await read_npus(view)
     assert [(npu.device, npu.card) for npu in npus] == [(0, 3), (1, 5)]
@@ -92,7 +92,12 @@ async def test_a_hung_npu_smi_costs_one_time_limit(tmp_path: Path) -> None:
 
     class Redirect:
         async def run(
-            self, argv: Sequence[str], *, timeout_seconds: float, env: Mapping[str, str] | None = None
+            self,
+            argv: Sequence[str],
+            *,
+            timeout_seconds: float,
+            env: Mapping[str, str] | None = None,
+            user=None,
         ) -> CommandResult:
             words = [str(tool), *argv[1:]] if argv[0] == "npu-smi" else argv
             return await HostView().runner.run(words, timeout_seconds=timeout_seconds, env=env)

@@ -49,7 +49,6 @@ def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
     ("spec", "what", "word"),
     [
         (unit("meta"), {"planned": False}, "settings are planned"),
-        (unit("engine", blocked="device 3 is held by x"), {}, "device 3 is held"),
         (unit("pool"), {"hugepages": HugepageState(problem="too few\nmore")}, "too few (kvtierctl reload"),
         (unit("engine", after=("kvtier-pool-0",)), {}, "waits for kvtier-pool-0 (not there)"),
         (unit("engine"), {"keeper": SimpleNamespace(view=TierView(state="pool_ready", phase="serving", reasons=("x",)))},
@@ -105,5 +104,5 @@ def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise(node: Node
     checks = StubChecks("doctor ascend.driver: none")
     gates.start_checks = checks  # type: ignore[assignment]
     assert gates.why_not(unit("engine"), {}) == "doctor ascend.driver: none"
-    assert gates.why_not(unit("engine", blocked="device 3 is held"), {}) == "device 3 is held"
+    assert gates.why_not(unit("pool", after=("x",)), {}) == "waits for x (not there)"
     assert checks.asked == ["engine"]

@@ -94,6 +94,13 @@ def test_what_the_sandbox_must_leave_open(service):
     assert "CAP_SYS_PTRACE" in service["CapabilityBoundingSet"][0].split()
 
 
+@pytest.mark.parametrize("service", [SERVICE, HUGEPAGES["Service"]], ids=["kvtierd", "hugepages"])
+def test_the_sandbox_closes_the_cards(service):
+    assert (service["DevicePolicy"], service["DeviceAllow"]) == (["closed"], ["block-* r"])
+    closed = " ".join(service["InaccessiblePaths"]).split()
+    assert closed == [f"-/dev/davinci{name}" for name in ("_manager", *range(16))]
+
+
 def test_every_directive_left_out_has_its_reason():
     """What systemd-analyze finds missing altogether is named in a comment."""
     analysis = analyze("kvtierd.service")

@@ -45,6 +45,8 @@ def test_the_shipped_drop_in_for_the_emulation_breaks_nothing(host):
         ("systemd.sandbox", "ProtectProc=invisible", "fail"),
         ("systemd.sandbox", "ProtectHome=read-only", "ok"),
         ("systemd.sandbox", "User=root", "ok"),
+        ("systemd.sandbox", "DeviceAllow=char-* rw", "warn"),
+        ("systemd.sandbox", "DeviceAllow=/dev/davinci0", "warn"),
         ("systemd.sandbox", "IPAddressDeny=any", "warn"),
         ("systemd.sandbox", "# PrivateDevices=yes", "ok"),
         ("systemd.kill-mode", "KillMode=mixed", "warn"),

@@ -1,0 +1,179 @@
+"""Reads the cards before each start of an engine or pool holder, and makes the unit wait while one of its dies is unfit.
+
+Also reports cards in bad health, and an npu-smi that fails. It stops nothing that runs, and resets no card.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from kvtierd.host.inventory import read_npus
+from kvtierd.host.view import HostView
+from kvtierd.node.state import Node
+from kvtierd.observe.host import NpuWatch
+from kvtierd.plan.devices import health_fault, start_faults, waits_for_cards
+from kvtierd.plan.inventory import Npu, NpuProcess
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units import procfs
+from kvtierd.units.owned import owned_pids
+from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.views import UnitView
+
+FRESH_SECONDS = 5.0  # a reading serves starts for this long; a unit that waits gets a new one then
+FAILED_FRESH_SECONDS = 60.0  # a hung npu-smi leaves processes that cannot be killed
+AHEAD_SECONDS = 3.0  # before the end of a backoff, so that reading costs a restart no time
+PATIENCE_SECONDS = 2.0  # for npu-smi's answer; after it, the last reading decides
+FIRST_PATIENCE_SECONDS = 5.0
+FREEING_SECONDS = 120.0  # how long the driver may take to free the HBM of an engine that has ended
+_READING = "waits for npu-smi"
+_THEN = "it starts by itself when that is over, or with wait_for_cards = false"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Reading:
+    """``unit_pids``: of each unit's container, which its next start replaces. ``gone_pids``: listed, but ended."""
+
+    began_unix_seconds: float
+    ended_unix_seconds: float
+    npus: tuple[Npu, ...]
+    processes: tuple[NpuProcess, ...]
+    owned_pids: frozenset[int]
+    unit_pids: dict[str, frozenset[int]]
+    gone_pids: frozenset[int]
+
+    def is_fresh(self, now_unix_seconds: float) -> bool:
+        limit_seconds = FRESH_SECONDS if any(npu.health for npu in self.npus) else FAILED_FRESH_SECONDS
+        return 0 <= now_unix_seconds - self.ended_unix_seconds < limit_seconds
+
+
+class Cards:
+    """The start gate for cards. All units share one reading at a time."""
+
+    def __init__(
+        self, node: Node, view: HostView | None = None, now: Callable[[], float] = time.time
+    ) -> None:
+        self._node, self._view, self._now = node, view or HostView(), now
+        self._reading: _Reading | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._asked_at: dict[str, tuple[str | None, float]] = {}  # unit -> its last run, and when
+        self._waiting: dict[str, str] = {}
+        self._has_served: dict[str, str | None] = {}  # unit -> its last run that became ready
+        self._unhealthy: dict[int, str] = {}
+        self._npu_smi_problem = ""
+        self._observed_at: float | None = None
+        self._observed_problem = ""
+
+    def why_wait(self, spec: UnitSpec, view: UnitView | None, *, due: bool) -> str | None:
+        """Why the unit may not start. ``due``: nothing else holds it back, so it needs a fresh reading."""
+        settings, plan = self._node.settings, self._node.plan
+        self._waiting.pop(spec.id, None)
+        if (
+            plan is None
+            or plan.emulated
+            or view is None
+            or not (spec.devices and waits_for_cards(spec, settings))
+        ):
+            return None
+        if view.state == "failed" or (view.next_try_in_seconds or 0.0) > AHEAD_SECONDS:
+            return _READING  # counts only if an operator starts it in this very pass
+        now, reading = self._now(), self._reading
+        ended_at = view.last_exit.at_unix_seconds if view.last_exit else 0.0
+        if view.state not in {"planned", "backoff", "stopped"}:  # the view is from before its end
+            ended_at = now
+        known = reading is not None and reading.began_unix_seconds >= ended_at
+        fresh = known and reading is not None and reading.is_fresh(now)
+        # For one try only: if the HBM stays in use, that run does not become ready, and the next one waits.
+        freeing = self._has_served.get(spec.id, "") == view.instance and now - ended_at < FREEING_SECONDS
+        faults = self._faults(spec, reading, freeing=freeing or not known) if reading else []
+        if not fresh and (due or faults or not known):
+            self._begin_reading(plan.units)
+        if due and not fresh and not faults:
+            return _READING if self._is_patient(view, now) else None
+        self._asked_at.pop(spec.id, None)
+        if faults:
+            self._waiting[spec.id] = f"{'; '.join(faults)}; {_THEN}"
+        return self._waiting.get(spec.id)
+
+    def became_ready(self, unit_id: str) -> None:
+        """Notes that the unit's current run has got its memory."""
+        self._has_served[unit_id] = self._node.supervisor.instance(unit_id)
+
+    def observe(self, watch: NpuWatch) -> None:
+        """Takes the observer's last listing, which also covers the cards of units that run."""
+        if watch.at_seconds != self._observed_at:
+            self._observed_at = watch.at_seconds
+            self._report_health(Npu(device=n.device, card=n.card, health=n.health) for n in watch.npus)
+        if watch.problem != self._observed_problem:
+            self._observed_problem = self._npu_smi_problem = watch.problem
+
+    def problems(self) -> list[str]:
+        """Lines for the status."""
+        waiting = {
+            v.id: v.reason for v in self._node.supervisor.views() if v.reason == self._waiting.get(v.id)
+        }
+        lines = [f"{unit} cannot start: {reason}" for unit, reason in waiting.items()]
+        lines += [fault for fault in self._unhealthy.values() if not any(fault in line for line in lines)]
+        plan = self._node.plan
+        return lines + (
+            [self._npu_smi_problem] if self._npu_smi_problem and plan and not plan.emulated else []
+        )
+
+    async def close(self) -> None:
+        """Cancels a reading in progress."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    def _is_patient(self, view: UnitView, now: float) -> bool:
+        if view.id not in self._asked_at or self._asked_at[view.id][0] != view.instance:
+            self._asked_at[view.id] = view.instance, now
+        limit_seconds = PATIENCE_SECONDS if view.instance else FIRST_PATIENCE_SECONDS
+        return 0 <= now - self._asked_at[view.id][1] < limit_seconds
+
+    def _faults(self, spec: UnitSpec, reading: _Reading, *, freeing: bool) -> list[str]:
+        npus, own = reading.npus, reading.unit_pids.get(spec.id, frozenset())
+        ours = reading.owned_pids | own
+        if freeing:
+            npus = tuple(npu.model_copy(update={"hbm_used_bytes": None}) for npu in npus)
+            ours |= reading.gone_pids
+        return start_faults(spec, self._node.settings, npus, reading.processes, ours, own | reading.gone_pids)
+
+    def _begin_reading(self, units: Sequence[UnitSpec]) -> None:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._read(units), name="cards before starts")
+
+    async def _read(self, units: Sequence[UnitSpec]) -> None:
+        began = self._now()
+        npus, problems, processes = await read_npus(self._view)
+        ours: frozenset[int] = frozenset()
+        unit_pids = {}
+        if processes or any(npu.owner for npu in npus):  # finding ours may take a call of docker
+            ours, unit_pids = await asyncio.to_thread(self._our_pids, units)
+        listed = [*(process.pid for process in processes), *(npu.owner.pid for npu in npus if npu.owner)]
+        gone = frozenset(pid for pid in listed if not self._view.exists(f"/proc/{pid}"))
+        self._reading = _Reading(began, self._now(), npus, processes, ours, unit_pids, gone)
+        self._report_health(npus)
+        self._npu_smi_problem = "; ".join(problems)
+        self._node.supervisor.wake()
+
+    def _our_pids(self, units: Sequence[UnitSpec]) -> tuple[frozenset[int], dict[str, frozenset[int]]]:
+        table = procfs.process_table()
+        return owned_pids(self._node.runtime), {
+            unit.id: frozenset(unit_processes(unit.id, root_pid(unit.argv, None), table))
+            for unit in units
+            if unit.devices
+        }
+
+    def _report_health(self, npus: Iterable[Npu]) -> None:
+        for npu in npus:
+            fault = health_fault(npu)
+            if fault and fault != self._unhealthy.get(npu.device):
+                self._unhealthy[npu.device] = fault
+                self._node.events.add("error", "card.unhealthy", fault)
+            elif not fault and npu.health and self._unhealthy.pop(npu.device, None):
+                self._node.events.add(
+                    "info", "card.healthy", f"device {npu.device} has health {npu.health} again"
+                )
