@@ -35,7 +35,7 @@ PACKAGES = (
 IMAGE_VERSION = 1  # one more when PACKAGES change
 # For tests of the packages: all of Python, as the .deb asks for it; rpm and dnf, which only know what they installed.
 INSTALLING = ("installing", "python3,rpm,dnf")
-BOOT_SECONDS = 60.0
+BOOT_SECONDS = 180.0
 OFF_SECONDS = 20.0
 # Run inside: hugepages of the host's kernel can be written from then on. Whoever does it puts their number back.
 # systemd-nspawn shows a boot id of its own, which a service with a fresh /proc does not see; with one kernel, one id.

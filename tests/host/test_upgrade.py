@@ -1,0 +1,64 @@
+"""From each release's .deb to this one, with MetaService and engine in containers."""
+
+from __future__ import annotations
+
+import pytest
+from engine_image import PYTHON
+from npu_host import META, MODEL, POOL, engine
+from packages import RELEASED_COMMITS, released
+
+ENGINE, METASERVICE = "kvtier-engine-qwen3", "kvtier-meta-main"
+# The first release neither mounts the model nor takes the engine's interpreter from [meta].
+SETTINGS = (POOL + META) + engine(
+    more=f'python = "{PYTHON}"\nmounts = ["{MODEL}:{MODEL}:ro"]\nenv = {{ VLLM_SERVER_DEV_MODE = "1" }}'
+)
+
+
+def share_cards(host, shared):
+    for die in range(8):
+        host.cards.set(die, shared=shared)
+
+
+def processes(host):
+    """The pids of the units, once they are ready, and of their containers."""
+    units = {name: unit["pid"] for name, unit in host.until_ready().items()}
+    return units, {name: container["State"]["Pid"] for name, container in host.containers().items()}
+
+
+@pytest.mark.parametrize("commit", RELEASED_COMMITS)
+def test_an_upgrade_restarts_no_container(boot, dist, commit):
+    host = boot(dist=released(commit))
+    share_cards(host, True)  # the released daemons claim every card, and no engine would get one
+    host.start(SETTINGS)
+    before = _, containers = processes(host)
+    assert containers.keys() == {ENGINE, METASERVICE}
+    old_daemon = host.run("systemctl", "show", "-P", "MainPID", "kvtierd")
+
+    host.install(dist)
+    host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
+    assert host.run("systemctl", "show", "-P", "MainPID", "kvtierd") != old_daemon
+    share_cards(host, False)
+    assert host.cards.owners() == {0: [containers[ENGINE]]}
+    assert processes(host) == before
+
+    host.run("kvtierctl", "apply")
+    assert "emptied: from L3" in host.run("kvtierctl", "verify", "qwen3", "--yes")
+    host.run("kvtierctl", "purge", "--yes")
+    host.run("systemctl", "restart", "kvtierd")
+    host.until_ready()
+    host.run("kvtierctl", "apply")
+    assert processes(host) == before
+    assert host.json("status")["problems"] == []
+
+    assert not host.containers()[ENGINE]["HostConfig"].get("Init")
+    host.run("kvtierctl", "stop", "qwen3")
+    assert host.containers().keys() == {METASERVICE}
+    host.run("kvtierctl", "start", "qwen3")
+    units, now = processes(host)
+    assert host.containers()[ENGINE]["HostConfig"]["Init"], "the next start has today's form"
+    assert now[METASERVICE] == containers[METASERVICE]
+    assert "emptied: from L3" in host.run("kvtierctl", "verify", "qwen3", "--yes")
+
+    # The release's own wrapper cannot remove its container when it is killed.
+    host.shell(f"kill -KILL {units[METASERVICE]}; kvtierctl stop --all")
+    assert host.containers() == {}
