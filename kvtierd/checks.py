@@ -38,6 +38,17 @@ class Outcome(NamedTuple):
     fix: str = ""
 
 
+class UnitFailure(Outcome):
+    """A failure that blocks the start of only these units. A subclass, since plugins unpack an ``Outcome`` in three."""
+
+    units: frozenset[str]
+
+
+def units_at_fault(outcome: Outcome) -> frozenset[str]:
+    """The ids of the units that a failure is limited to; empty if it concerns all."""
+    return outcome.units if isinstance(outcome, UnitFailure) else frozenset()
+
+
 def ok(found: str) -> Outcome:
     """The check passed, with these findings."""
     return Outcome("ok", found)
@@ -53,9 +64,11 @@ def warn(found: str, fix: str = "") -> Outcome:
     return Outcome("warn", found, fix)
 
 
-def fail(found: str, fix: str = "") -> Outcome:
-    """It does not work, or gives wrong results."""
-    return Outcome("fail", found, fix)
+def fail(found: str, fix: str = "", *, units: Iterable[str] = ()) -> Outcome:
+    """It does not work, or gives wrong results. With ``units``, the ids of those at fault, it blocks no others."""
+    failure = UnitFailure("fail", found, fix)
+    failure.units = frozenset(units)
+    return failure
 
 
 def unknown(found: str, fix: str = "") -> Outcome:
@@ -75,7 +88,12 @@ def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
         return ok(good)
     severity = max((o.severity for o in found), key=SEVERITIES.index)
     chosen = [o for o in found if o.severity == severity]
-    return Outcome(severity, "; ".join(o.found for o in chosen), next((o.fix for o in chosen if o.fix), ""))
+    combined = Outcome(
+        severity, "; ".join(o.found for o in chosen), next((o.fix for o in chosen if o.fix), "")
+    )
+    if all(units := [units_at_fault(o) for o in chosen]):
+        return fail(combined.found, combined.fix, units=frozenset().union(*units))
+    return combined
 
 
 class CannotTellError(Exception):

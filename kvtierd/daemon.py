@@ -296,6 +296,7 @@ class NodeDaemon:
         self._sources.hangs.round(plan)
         self._engines.round(plan)
         self._clients.round(plan)
+        self._gates.pool_memory.round(plan)
         self._run_policy()
         self._restarter.round(self._controller)
         self.node.gateway.round()  # a restart may have asked for its turn

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 
-from kvtierd.checks import Check, CheckContext
+from kvtierd.checks import Check, CheckContext, units_at_fault
 from kvtierd.doctor.run import CheckResult, examine
 
 FRESH_SECONDS: Final = 60.0
@@ -62,11 +62,15 @@ class StartChecks:
         """One status line for each failed check."""
         return [f"doctor {one.check.id}: {one.outcome.found}" for one in self._failed]
 
-    def why_not(self, kind: str) -> str | None:
-        """Why a unit of this kind may not start now; asks for a new run when the last one is old."""
+    def why_not(self, kind: str, unit_id: str = "") -> str | None:
+        """Why this unit may not start now; asks for a new run when the last one is old."""
         if kind not in self._kinds:
             return None
-        blocking = [one for one in self._failed if kind in one.check.blocks]
+        blocking = [
+            one
+            for one in self._failed
+            if kind in one.check.blocks and unit_id in (units_at_fault(one.outcome) or {unit_id})
+        ]
         self._refresh(AGAIN_SECONDS if blocking else FRESH_SECONDS)
         if blocking:
             first = blocking[0]
@@ -97,7 +101,7 @@ class StartChecks:
         for one in failed:
             if one.check.id not in before:
                 fix = one.outcome.fix or one.check.fix
-                kinds = ", ".join(sorted(one.check.blocks))
+                kinds = ", ".join(sorted(units_at_fault(one.outcome) or one.check.blocks))
                 self._emit(
                     "error",
                     "doctor.failed",

@@ -10,6 +10,7 @@ from kvtierd.doctor.registry import blocking_checks
 from kvtierd.doctor.starting import StartChecks
 from kvtierd.host.view import HostView
 from kvtierd.node.cards import Cards
+from kvtierd.node.pool_memory import PoolMemory
 from kvtierd.node.pool_wait import PoolWait
 from kvtierd.node.rank_release import RankRelease
 from kvtierd.node.state import Node
@@ -34,6 +35,7 @@ class Gates:
         self._node = node
         self.start_checks = start_checks
         self.cards = Cards(node)
+        self.pool_memory = PoolMemory(node)
         self.pool_wait = PoolWait(node, self._why_no_pool)
         self._rank_release = RankRelease(node)
         self._meta_verified: str | None = None
@@ -43,10 +45,10 @@ class Gates:
         why = self._why_wait(spec, views)
         # Last, so that a unit that waits anyway triggers no run of the checks.
         if why is None and self.start_checks is not None:
-            why = self.start_checks.why_not(spec.kind)
+            why = self.start_checks.why_not(spec.kind, spec.id)
         if self._node.planned:
             why = self.cards.why_wait(spec, views.get(spec.id), due=why is None) or why
-        return why or self._rank_release.why_wait(spec, views)
+        return why or self.pool_memory.why_wait(spec, views) or self._rank_release.why_wait(spec, views)
 
     def _why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         node = self._node

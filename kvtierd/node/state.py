@@ -59,6 +59,7 @@ class Node:
         cluster: Role, master and epoch as this node sees them.
         master_tier: The tier state published by the master; ``None`` on the master itself.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
+        unused_hugepages: Says that the running pool is not in its hugepages, or "".
         start_problems: What doctor's checks before a start have found.
     """
 
@@ -92,6 +93,7 @@ class Node:
     mastership: Mastership = dataclasses.field(init=False)
     gateway: GatewayMembership = dataclasses.field(init=False)
     recovery: ClientRecovery = dataclasses.field(default_factory=ClientRecovery)
+    unused_hugepages: str = ""
     start_problems: Callable[[], list[str]] = list
     current_snapshot: Callable[[], Snapshot] = lambda: Snapshot(0.0, "")
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
@@ -169,6 +171,8 @@ class Node:
         found += self.start_problems()
         if self.hugepages.problem:
             found.append(self.hugepages.problem.splitlines()[0])
+        if self.unused_hugepages:
+            found.append(self.unused_hugepages)
         found += self.cluster_problems
         found += self.gateway.problems()
         if self.exporter_problem:

@@ -37,6 +37,7 @@ __all__ = [
     "EngineObservation",
     "EngineProfile",
     "HttpCall",
+    "PrefillEngine",
     "ProfileSource",
     "Remarks",
     "Sample",
@@ -57,6 +58,15 @@ ENGINE_BASE_ENV: Final[Mapping[str, str]] = {
     "PYTHONUNBUFFERED": "1",
 }
 """The minimal environment of a Python engine; a launch's ``env`` inherits nothing."""
+
+
+class PrefillEngine(Record):
+    """The first prefill engine of a plugin in the settings, with its first node, that node's address and its ``env``."""
+
+    name: str
+    node: str
+    address: str = "127.0.0.1"
+    env: dict[str, str] = Field(default_factory=dict)
 
 
 class EngineContext(Record):
@@ -109,6 +119,8 @@ class EngineContext(Record):
     runner: Literal["host", "docker"] = "host"
     l3_switch: bool = False
     profile: EngineProfile = EngineProfile()
+    first_prefill: PrefillEngine | None = None  # for what all prefill and decode engines must share
+    ready_within_seconds: float | None = None  # the operator's, which replaces the launch's deadline
 
     @property
     def url(self) -> str:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, unknown, warn, worst
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.doctor.engine_lines import STORES, EngineLine, engine_lines, running_lines
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
@@ -201,21 +201,24 @@ def _describe_versions(line: EngineLine) -> str:
 @GROUP.check(
     "pipeline",
     title="Pipeline parallelism",
-    why="vllm-ascend's memcache back end counts ranks without pipeline stages: stages overwrite each other's blocks or the engine"
-    " exits during initialisation (vllm-ascend issue 13418).",
-    fix="use tensor or data parallelism: --pipeline-parallel-size 1",
-    blocks=("engine",),
+    why="In older versions, vllm-ascend's memcache back end counts ranks without pipeline stages: stages overwrite each"
+    " other's blocks or the engine exits during initialisation (vllm-ascend issue 13418).",
+    fix="use tensor or data parallelism (--pipeline-parallel-size 1), or a newer vllm-ascend",
 )
 async def pipeline(context: CheckContext) -> Outcome:
-    """A vLLM that uses MemCache has one pipeline stage."""
-    lines = [line for line in await engine_lines(context) if line.kind == "vllm" and line.uses_memcache]
-    if not lines:
-        return absent("no vLLM uses MemCache")
-    sizes = [(line, line.number("pipeline-parallel-size", 1)) for line in lines]
-    return worst(
-        (fail(f"{line.who}: {size} pipeline stages") for line, size in sizes if size > 1),
-        f"one stage ({', '.join(line.who for line in lines)})",
-    )
+    """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache."""
+    lines = await engine_lines(context)
+    line = next((line for line in lines if line.source == "given" and line.store is not None), None)
+    if line is None:
+        return absent("no vLLM that uses MemCache was given; the plan checks its own engines")
+    stages, version = line.number("pipeline-parallel-size", 1), line.versions.get("vllm-ascend")
+    if stages <= 1:
+        return ok(f"one stage ({line.who})")
+    allowed = getattr(load_plugins().drivers.get("vllm-ascend"), "allows_pipeline_with_pool", None)
+    if allowed is None:
+        return unknown(f"{line.who}: {stages} pipeline stages, and the plugin for vLLM is not installed")
+    found = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
+    return ok(found) if allowed(version) else fail(found)
 
 
 @GROUP.check(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.doctor.engine_lines import EngineLine, engine_lines, planned_engines
 from kvtierd.doctor.groups.engine import GROUP
@@ -31,15 +33,18 @@ async def hash_seed(context: CheckContext) -> Outcome:
     ]
     if not lines:
         return absent("no engine uses the pool")
-    found = [outcome for line in lines if (outcome := _seed_of(line)) is not None]
-    seeds = {line.env[SEED] for line in lines if SEED in line.env}
+    ids = {who: unit.id for who, unit in units.items()}
+    found = [outcome for line in lines if (outcome := _seed_of(line, ids.get(line.who))) is not None]
+    seeds = Counter(line.env[SEED] for line in lines if SEED in line.env)
     if len(seeds) > 1:
         detail = ", ".join(f"{line.who}: {line.env.get(SEED, 'none')}" for line in lines)
-        found.append(fail(f"different seeds: {detail}"))
+        usual = max(seeds, key=lambda seed: (is_hash_seed(seed), seeds[seed], seed == "0"))
+        others = [ids[line.who] for line in lines if line.who in ids and line.env.get(SEED, usual) != usual]
+        found.append(fail(f"different seeds: {detail}", units=others))
     return worst(found, f"{', '.join(sorted(seeds)) or 'not needed'} ({len(lines)} engines)")
 
 
-def _seed_of(line: EngineLine) -> Outcome | None:
+def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
     seed = line.env.get(SEED)
     if seed is None:
         # A shell's export is not in the command line: the processes show it.
@@ -47,7 +52,8 @@ def _seed_of(line: EngineLine) -> Outcome | None:
         return None if line.kind != "vllm" else note(detail) if line.source == "given" else warn(detail)
     if not is_hash_seed(seed):
         return fail(
-            f"{line.who}: {SEED} is {seed!r}, which Python takes as random for each process or refuses"
+            f"{line.who}: {SEED} is {seed!r}, which Python takes as random for each process or refuses",
+            units=[unit_id] if unit_id else [],
         )
     return None
 

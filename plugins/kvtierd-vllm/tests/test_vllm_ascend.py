@@ -468,3 +468,10 @@ def test_flushing_needs_the_developer_endpoints_and_never_claims_l3() -> None:
         DRIVER.flush(on, frozenset({"L1", "L3"}))
     with pytest.raises(ValueError, match="L2"):
         DRIVER.flush(on, frozenset({"L2"}))
+
+
+def test_vllm_waits_for_a_slow_start_as_long_as_kvtierd() -> None:
+    name = "VLLM_ENGINE_READY_TIMEOUT_S"
+    assert int(launch().env[name]) == launch().readiness.longest_seconds == 7200
+    assert launch(ready_within_seconds=3600).env[name] == "14400"
+    assert launch(ready_within_seconds=3600, env={name: "900"}).env[name] == "900"

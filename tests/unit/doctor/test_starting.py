@@ -2,9 +2,10 @@
 
 import asyncio
 
+import pytest
 from mentions import Mentions
 
-from kvtierd.checks import Check, CheckContext, fail, ok, unknown
+from kvtierd.checks import Check, CheckContext, fail, ok, unknown, worst
 from kvtierd.doctor.recorded import DirectoryRunner
 from kvtierd.doctor.starting import AGAIN_SECONDS, FIRST_SECONDS, FRESH_SECONDS, StartChecks
 from kvtierd.host.view import HostView
@@ -94,3 +95,12 @@ async def test_a_run_that_was_begun_early_answers_the_first_start_at_once(tmp_pa
     await lab.settle()
     assert lab.checks.why_not("meta") is None
     assert lab.runs == 1
+
+
+@pytest.mark.parametrize(("more", "blocks_all"), [(ok("fine"), False), (fail("no driver"), True)])
+async def test_a_failure_of_one_engine_blocks_no_other(tmp_path, more, blocks_all):
+    lab = Lab(tmp_path, lambda _: worst([fail("a is wrong", units=["kvtier-engine-a"]), more], "fine"))
+    lab.checks.begin()
+    await lab.settle()
+    assert lab.checks.why_not("engine", "kvtier-engine-a") == Mentions("a is wrong")
+    assert (lab.checks.why_not("engine", "kvtier-engine-b") is not None) == blocks_all

@@ -94,8 +94,8 @@ class StubChecks:
     def __init__(self, answer: str | None) -> None:
         self.answer, self.asked = answer, []  # type: ignore[var-annotated]
 
-    def why_not(self, kind: str) -> str | None:
-        self.asked.append(kind)
+    def why_not(self, kind: str, unit_id: str) -> str | None:
+        self.asked.append((kind, unit_id))
         return self.answer
 
 
@@ -105,4 +105,4 @@ def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise(node: Node
     gates.start_checks = checks  # type: ignore[assignment]
     assert gates.why_not(unit("engine"), {}) == "doctor ascend.driver: none"
     assert gates.why_not(unit("pool", after=("x",)), {}) == "waits for x (not there)"
-    assert checks.asked == ["engine"]
+    assert checks.asked == [("engine", "kvtier-engine-x")]

@@ -34,6 +34,7 @@ from kvtierd_vllm.serving import (
     graceful_stop,
     program_beside,
     quiet_access_log,
+    ready_timeout_env,
     restart_policy,
 )
 from kvtierd_vllm.transfer import (
@@ -76,6 +77,11 @@ class VllmAscendDriver(VllmServer):
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
         return ProfileSource(start=("vllm", "serve"), tables=TABLES, recorded=recorded)
+
+    @staticmethod
+    def allows_pipeline_with_pool(version: str | None) -> bool:
+        """Whether this version's memcache back end works with several pipeline stages. Doctor asks too."""
+        return form_of(version, Remarks()).new
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
@@ -184,7 +190,7 @@ def _wants_hybrid_cache(context: EngineContext, named: Mapping[str, Any], form: 
 def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, remarks: Remarks) -> None:
     """Refuses settings that this version cannot combine with the pool."""
     pipeline = count_of(named, _PIPELINE, Remarks())
-    if pipeline > 1 and not form.new:
+    if pipeline > 1 and not VllmAscendDriver.allows_pipeline_with_pool(context.version):
         remarks.refuse(
             "engine.pipeline-parallel",
             f"{_PIPELINE} is {pipeline}: the memcache back end of vllm-ascend {form.name} does not work with it",
@@ -244,6 +250,7 @@ def _env(context: EngineContext, form: Form, placement: Placement, remarks: Rema
         "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True",
         "PYTHONHASHSEED": DEFAULT_HASH_SEED,
         "HCCL_BUFFSIZE": "1024",
+        **ready_timeout_env(context, READY_SECONDS),
         **({"VLLM_USE_V1": "1"} if form.old else {}),
         **(card_links(context) if form.new else {}),
         **placement.env,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -39,7 +40,7 @@ FATAL_PATTERNS: Final = (
     "is not a valid model identifier",
     "does not appear to have a file named config.json",
     "ModuleNotFoundError: No module named",
-    "cannot open shared object file",
+    "cannot open shared object file: No such file",  # without the reason it is ld.so, which skips a preload
 )
 FATAL_EXIT_CODES: Final = (2, 126, 127)  # argparse: wrong usage; the program cannot be run; it is not there
 
@@ -186,6 +187,12 @@ def read_text(text: str) -> EngineObservation | None:
         failed_loads=failed,
         fatal=fatal,
     )
+
+
+def ready_timeout_env(context: EngineContext, default_seconds: float) -> dict[str, str]:
+    """vLLM gives up a start after 600 s by itself. This lets it wait as long as kvtierd does at most."""
+    readiness = Readiness(deadline_seconds=context.ready_within_seconds or default_seconds)
+    return {"VLLM_ENGINE_READY_TIMEOUT_S": str(math.ceil(readiness.longest_seconds))}
 
 
 def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCall, ...]:

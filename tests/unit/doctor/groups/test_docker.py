@@ -1,6 +1,5 @@
 """docker run lines as guides print them, and as kvtierd builds them."""
 
-
 import pytest
 from mentions import Mentions
 

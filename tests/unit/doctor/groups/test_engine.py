@@ -6,6 +6,7 @@ import os
 import pytest
 from mentions import Mentions
 
+from kvtierd.checks import units_at_fault
 from kvtierd.host import interpreters
 from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import PortUse
@@ -147,6 +148,32 @@ def test_the_advisories_floor(tmp_path, version, severity):
 )
 def test_pipeline_parallelism(tmp_path, options, severity):
     assert look("pipeline", tmp_path, vllm(*options)).severity == severity
+
+
+@pytest.mark.parametrize(("version", "severity"), [("0.23.0", "fail"), ("0.35.0rc1", "ok")])
+def test_the_plugin_decides_which_version_takes_pipeline_stages(tmp_path, version, severity):
+    inventory = installed(**{"vllm-ascend": version})
+    assert look("pipeline", tmp_path, vllm("-pp", "2"), inventory=inventory).severity == severity
+
+
+def test_pipeline_stages_that_the_plan_allows_are_no_failure(tmp_path):
+    plan = planned(engine(argv=vllm("-pp", "2")))
+    assert look("pipeline", tmp_path, (), plan=plan).severity == "ok"
+
+
+@pytest.mark.parametrize(
+    ("seeds", "at_fault"), [(("7", "0"), "a"), (("7", "7", "0"), "c"), (("random", "random", "7"), "ab")]
+)
+def test_a_wrong_seed_is_the_fault_of_its_engine_alone(tmp_path, seeds, at_fault):
+    units = [
+        engine(name, argv=vllm(), env={"PYTHONHASHSEED": seed})
+        for name, seed in zip("abc", seeds, strict=False)
+    ]
+    outcome = look("hash-seed", tmp_path, (), plan=planned(*units))
+    assert (outcome.severity, units_at_fault(outcome)) == (
+        "fail",
+        {f"kvtier-engine-{name}" for name in at_fault},
+    )
 
 
 def multi(outer=None, inner=None):
