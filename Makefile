@@ -20,12 +20,12 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
 
 help:  ## show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
 	@printf '\nWhat to install first (apt-get install ...); tests that lack a tool are skipped and say so:\n'
-	@printf '%-17s%s\n' \
+	@printf '%-24s%s\n' \
 	  'every suite' 'python3-venv gcc libc6-dev git' \
 	  test-cluster 'nftables iproute2 (as root); for etcd 3.4 run: $(BIN)/python tests/etcd/etcd_lab.py' \
 	  test-endurance 'nftables iproute2 (as root)' \
@@ -83,6 +83,10 @@ test-gateway: setup  ## the real SMG under replacements and faults; failed reque
 
 test-ssd: setup  ## the SSD tier of the real MemCache on loop devices: hit rates, faults and purges as a table (root, 12 GB of memory, minutes)
 	$(BIN)/pytest -rs tests/ssd $(PYTEST_ARGS)
+
+test-memcache-versions: setup  ## the daemon on the real MemCache 1.0 to 1.3, as a table; installs them into a cache; RECORD=1 renews the answers that make test replays (minutes)
+	$(BIN)/python tests/versions/wheels.py
+	RECORD=$(RECORD) $(BIN)/pytest -rs tests/versions $(PYTEST_ARGS)
 
 test-conf: setup  ## conf check against the real MemCache; SEED=S generates other files, RECORD=1 renews the verdicts that make test replays (root, minutes)
 	SEED=$(SEED) RECORD=$(RECORD) $(BIN)/pytest -rs $(CONF) $(PYTEST_ARGS)

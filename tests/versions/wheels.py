@@ -1,0 +1,35 @@
+"""Installs the MemCache releases that are tested into the user's cache directory. Run by ``make test-memcache-versions``."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+# memcache-hybrid -> memfabric-hybrid
+RELEASES = {"1.0.0": "1.0.0", "1.0.4": "1.0.8", "1.1.6": "1.1.6", "1.2.1": "1.2.1", "1.3.0": "1.3.0"}
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "memcache"
+
+
+def directory_of(version: str) -> Path:
+    return CACHE / f"{version}-{RELEASES[version]}-{sys.implementation.cache_tag}"
+
+
+def install(version: str) -> None:
+    """A directory appears whole or not at all, so an interrupted download is made again."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=CACHE) as partial:
+        target = Path(partial) / "packages"
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
+        wheels = [f"memcache-hybrid=={version}", f"memfabric-hybrid=={RELEASES[version]}"]
+        subprocess.run([*pip, "--only-binary", ":all:", "--target", target, *wheels], check=True, timeout=600)
+        target.rename(directory_of(version))
+
+
+if __name__ == "__main__":
+    for release in RELEASES:
+        if not directory_of(release).is_dir():
+            print(f"installing MemCache {release} into {directory_of(release)}", flush=True)
+            install(release)
