@@ -41,7 +41,7 @@ class Outcome(NamedTuple):
 class UnitFailure(Outcome):
     """A failure that blocks the start of only these units. A subclass, since plugins unpack an ``Outcome`` in three."""
 
-    units: frozenset[str]
+    units: frozenset[str] = frozenset()
 
 
 def units_at_fault(outcome: Outcome) -> frozenset[str]:

@@ -17,6 +17,8 @@ from kvtierd.checks import (
     Outcome,
     Severity,
     absent,
+    fail,
+    units_at_fault,
     unknown,
 )
 from kvtierd.doctor.registry import built_in
@@ -73,10 +75,12 @@ async def examine(
     deadline = asyncio.get_running_loop().time() + all_seconds
     tasks = [asyncio.create_task(_one(context, check, calls, deadline)) for check in chosen]
     outcomes = await asyncio.gather(*tasks)
-    return tuple(
-        CheckResult(check, o._replace(found=redact(o.found), fix=redact(o.fix)))
-        for check, o in zip(chosen, outcomes, strict=True)
-    )
+    return tuple(CheckResult(check, _redacted(o)) for check, o in zip(chosen, outcomes, strict=True))
+
+
+def _redacted(outcome: Outcome) -> Outcome:
+    found, fix, units = redact(outcome.found), redact(outcome.fix), units_at_fault(outcome)
+    return fail(found, fix, units=units) if units else Outcome(outcome.severity, found, fix)
 
 
 async def _one(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:

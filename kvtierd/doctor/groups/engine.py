@@ -207,10 +207,12 @@ def _describe_versions(line: EngineLine) -> str:
 )
 async def pipeline(context: CheckContext) -> Outcome:
     """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache."""
-    lines = await engine_lines(context)
-    line = next((line for line in lines if line.source == "given" and line.store is not None), None)
+    lines = [line for line in await engine_lines(context) if line.store is not None]
+    if not lines:
+        return absent("no vLLM uses MemCache")
+    line = next((line for line in lines if line.source == "given"), None)
     if line is None:
-        return absent("no vLLM that uses MemCache was given; the plan checks its own engines")
+        return ok("the plan checks its own engines")
     stages, version = line.number("pipeline-parallel-size", 1), line.versions.get("vllm-ascend")
     if stages <= 1:
         return ok(f"one stage ({line.who})")
