@@ -11,6 +11,7 @@
  * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's.
  */
 #define _GNU_SOURCE
+#include <netinet/in.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -400,6 +401,47 @@ API int halHostRegister(void *host, uint64_t size, uint32_t flag, uint32_t devic
 API int drvMemGetAttribute(uint64_t address, void *attributes) { TRACE(); (void)address, (void)attributes; return OK; }
 
 /*
+ * ---- The NPU's network card ---------------------------------------------------------------------
+ * It has an address and carries nothing. That is enough for a pool of one rank with device_rdma.
+ */
+struct interface { /* only the start of the caller's structure */
+    int family, scope;
+    struct in_addr address;
+    char rest_of_address[12], mask[4], name[16];
+};
+
+struct card {
+    uint32_t device;
+    int family;
+    struct in6_addr address;
+};
+
+API int RaSocketInit(int mode, struct card card, void **socket)
+{
+    TRACE();
+    (void)mode, (void)card;
+    *socket = &the_context;
+    return OK;
+}
+
+API int RaRdevGetHandle(uint32_t device, void **card) { TRACE(); (void)device; *card = &the_context; return OK; }
+API int RaGetIfnum(const void *which, uint32_t *count) { TRACE(); (void)which; *count = 1; return OK; }
+
+API int RaGetIfaddrs(const uint32_t *device, struct interface *first, uint32_t *count)
+{
+    TRACE();
+    *first = (struct interface){.family = AF_INET, .address = {htonl(INADDR_LOOPBACK)}};
+    snprintf(first->name, sizeof first->name, "eth%u", *device);
+    *count = 1;
+    return OK;
+}
+
+API int ra_rdev_get_handle(uint32_t, void **) __attribute__((alias("RaRdevGetHandle")));
+API int ra_socket_init(int, struct card, void **) __attribute__((alias("RaSocketInit")));
+API int ra_get_ifnum(const void *, uint32_t *) __attribute__((alias("RaGetIfnum")));
+API int ra_get_ifaddrs(const uint32_t *, struct interface *, uint32_t *) __attribute__((alias("RaGetIfaddrs")));
+
+/*
  * ---- Entry points that only have to exist -------------------------------------------------------
  * MemFabric refuses a library that lacks any of them, and either calls none of them with protocol
  * host_shm or is content with success. They take no parameters here: the callee never reads them.
@@ -492,8 +534,6 @@ SUCCEEDS(TsdOpen)
 #define SUCCEEDS_TWICE(camel, snake) SUCCEEDS(camel) SUCCEEDS(snake)
 SUCCEEDS_TWICE(RaAiQpCreate, ra_ai_qp_create)
 SUCCEEDS_TWICE(RaDeregisterMr, ra_deregister_mr)
-SUCCEEDS_TWICE(RaGetIfaddrs, ra_get_ifaddrs)
-SUCCEEDS_TWICE(RaGetIfnum, ra_get_ifnum)
 SUCCEEDS_TWICE(RaGetNotifyBaseAddr, ra_get_notify_base_addr)
 SUCCEEDS_TWICE(RaGetNotifyMrInfo, ra_get_notify_mr_info)
 SUCCEEDS_TWICE(RaGetQpStatus, ra_get_qp_status)
@@ -503,7 +543,6 @@ SUCCEEDS_TWICE(RaQpConnectAsync, ra_qp_connect_async)
 SUCCEEDS_TWICE(RaQpCreate, ra_qp_create)
 SUCCEEDS_TWICE(RaQpCreateWithAttrs, ra_qp_create_with_attrs)
 SUCCEEDS_TWICE(RaQpDestroy, ra_qp_destroy)
-SUCCEEDS_TWICE(RaRdevGetHandle, ra_rdev_get_handle)
 SUCCEEDS_TWICE(RaRdevInitV2, ra_rdev_init_v2)
 SUCCEEDS_TWICE(RaRegisterMr, ra_register_mr)
 SUCCEEDS_TWICE(RaSendWr, ra_send_wr)
@@ -512,7 +551,6 @@ SUCCEEDS_TWICE(RaSetQpAttrQos, ra_set_qp_attr_qos)
 SUCCEEDS_TWICE(RaSocketBatchClose, ra_socket_batch_close)
 SUCCEEDS_TWICE(RaSocketBatchConnect, ra_socket_batch_connect)
 SUCCEEDS_TWICE(RaSocketDeinit, ra_socket_deinit)
-SUCCEEDS_TWICE(RaSocketInit, ra_socket_init)
 SUCCEEDS_TWICE(RaSocketListenStart, ra_socket_listen_start)
 SUCCEEDS_TWICE(RaSocketListenStop, ra_socket_listen_stop)
 SUCCEEDS_TWICE(RaSocketWhiteListAdd, ra_socket_white_list_add)

@@ -1,15 +1,16 @@
 """PURE: models and parsers for the MetaService's REST responses.
 
-The formats are those of memcache_hybrid 1.3.0, recorded in tests/fixtures/memcache. Unknown fields are ignored for
-forward compatibility; a missing or ill-typed field is an error.
+The formats are those of memcache_hybrid 1.0 to 1.3, recorded in tests/fixtures/memcache. Unknown fields are ignored
+for forward compatibility; a missing or ill-typed field is an error.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Annotated, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, RootModel, ValidationError
 
 from kvtierd.errors import MemcacheError
 
@@ -96,6 +97,7 @@ class ClusterStatus(RestReply):
     """/api/v1/mf/cluster_status: who is in the pool, in which role.
 
     ``alive`` are the ranks with a live connection. ``world_size`` is ``None`` until the first rank has joined.
+    ``providers_only``: the MetaService has no such route (before 1.3), so ranks without memory are not known.
     """
 
     ranks: tuple[Rank, ...] = ()
@@ -104,6 +106,7 @@ class ClusterStatus(RestReply):
     world_size: int | None = None
     listen: tuple[str, ...] = ()
     state: str = ""
+    providers_only: bool = False
 
     def rank(self, number: int) -> Rank | None:
         """The member with this rank, if it is there."""
@@ -121,6 +124,17 @@ class _Failure(RestReply):
 
 class _SegmentList(RestReply):
     segments: tuple[Segment, ...]
+
+
+class _Allocator(RestReply):
+    rank: Count
+    medium: str
+    total_bytes: Count = Field(alias="capacity")
+    used_bytes: Count = Field(alias="allocatedSize")
+
+
+class _AllocatorList(RootModel[tuple[_Allocator, ...]]):
+    model_config = ConfigDict(defer_build=True)
 
 
 class _Group(RestReply):
@@ -149,11 +163,13 @@ class _ClusterReply(RestReply):
     stores: tuple[_Store, ...] = Field(alias="mf_cluster")
 
 
-_Reply = TypeVar("_Reply", bound=RestReply)
+_Reply = TypeVar("_Reply", bound=BaseModel)
 
 
 def parse_health(body: bytes) -> MetaHealth:
     """Reads /health. Raises ``MemcacheError`` on anything else."""
+    if body == b"OK":  # 1.0 says no more
+        return MetaHealth(status="ok", service_ready=True)
     return _parse(MetaHealth, body, "/health")
 
 
@@ -166,6 +182,42 @@ def parse_segments(body: bytes) -> tuple[Segment, ...]:
     """Reads /api/v1/capacity/segment_remaining, by name. Raises ``MemcacheError`` on anything else."""
     found = _parse(_SegmentList, body, "/api/v1/capacity/segment_remaining").segments
     return tuple(sorted(found, key=lambda segment: segment.name))
+
+
+def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
+    """Reads /get_all_segments of 1.0, by name. Raises ``MemcacheError`` on anything else."""
+    found = (
+        Segment(
+            segment_name=f"rank-{entry.rank}-{entry.medium.lower()}",
+            medium=entry.medium,
+            total_bytes=entry.total_bytes,
+            used_bytes=entry.used_bytes,
+            remaining_bytes=max(0, entry.total_bytes - entry.used_bytes),
+        )
+        for entry in _parse(_AllocatorList, body, "/get_all_segments").root
+    )
+    return tuple(sorted(found, key=lambda segment: segment.name))
+
+
+def capacity_of(segments: Sequence[Segment]) -> Capacity:
+    """The sums of the segments, for a MetaService that does not report its capacity."""
+
+    def usage(medium: str) -> MediumUsage:
+        own = [segment for segment in segments if segment.medium == medium]
+        return MediumUsage(
+            total_bytes=sum(segment.total_bytes for segment in own),
+            used_bytes=sum(segment.used_bytes for segment in own),
+            free_bytes=sum(segment.remaining_bytes for segment in own),
+        )
+
+    return Capacity(cpu=usage("DRAM"), npu=usage("HBM"))
+
+
+def providers_of(segments: Sequence[Segment]) -> ClusterStatus:
+    """The ranks that own the segments, for a MetaService that does not list its ranks."""
+    numbers = sorted({s.rank for s in segments if s.rank is not None and s.total_bytes})
+    ranks = tuple(Rank(rank=number, role=PROVIDER, state=ACTIVE) for number in numbers)
+    return ClusterStatus(ranks=ranks, alive=frozenset(numbers), providers_only=True)
 
 
 def parse_cluster_status(body: bytes) -> ClusterStatus:

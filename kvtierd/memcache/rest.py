@@ -2,9 +2,12 @@
 
 Quirks of memcache_hybrid 1.3.0: errors are answered with 200 and ``success: false``, HEAD with 405, and there is no
 authentication, so that the service must listen on loopback only. See ``http_get`` for those of the transport.
+Older releases answer 404 for routes that they lack; what those would tell is worked out from the segments.
 """
 
 from __future__ import annotations
+
+from http import HTTPStatus
 
 from kvtierd.errors import MemcacheError
 from kvtierd.http_get import HttpError, TlsFiles, http_get, keep_connections
@@ -13,11 +16,14 @@ from kvtierd.memcache.answers import (
     ClusterStatus,
     MetaHealth,
     Segment,
+    capacity_of,
+    parse_all_segments,
     parse_capacity,
     parse_cluster_status,
     parse_health,
     parse_keys,
     parse_segments,
+    providers_of,
 )
 from kvtierd.memcache.health import PoolState
 
@@ -54,15 +60,20 @@ class MetaClient:
 
     async def capacity(self) -> Capacity:
         """The pool's size and use by medium, in bytes."""
-        return parse_capacity(await self.get("/api/v1/capacity/usage"))
+        body = await self._get_if_offered("/api/v1/capacity/usage")
+        return capacity_of(await self.segments()) if body is None else parse_capacity(body)
 
     async def segments(self) -> tuple[Segment, ...]:
         """The capacity and usage of each rank's memory."""
-        return parse_segments(await self.get("/api/v1/capacity/segment_remaining"))
+        body = await self._get_if_offered("/api/v1/capacity/segment_remaining")
+        return (
+            parse_all_segments(await self.get("/get_all_segments")) if body is None else parse_segments(body)
+        )
 
     async def cluster_status(self) -> ClusterStatus:
         """Which ranks are in the pool, in which role."""
-        return parse_cluster_status(await self.get("/api/v1/mf/cluster_status"))
+        body = await self._get_if_offered("/api/v1/mf/cluster_status")
+        return providers_of(await self.segments()) if body is None else parse_cluster_status(body)
 
     async def pool_state(self) -> PoolState:
         """Capacity, segments and ranks, asked one after another (the service has no snapshot of all)."""
@@ -82,6 +93,13 @@ class MetaClient:
 
     async def get(self, path: str) -> bytes:
         """The body of one GET. Raises ``MemcacheError``."""
+        body = await self._get_if_offered(path)
+        if body is None:
+            raise self._status_error(path, HTTPStatus.NOT_FOUND)
+        return body
+
+    async def _get_if_offered(self, path: str) -> bytes | None:
+        """The body of one GET; ``None`` if the MetaService has no such route."""
         try:
             answer = await http_get(
                 self.base_url + path, timeout_seconds=self._timeout_seconds, tls=self._tls
@@ -93,10 +111,15 @@ class MetaClient:
                 hint=_HINTS.get(error.stable_code, ""),
                 code=error.stable_code.replace("http.", "memcache."),
             ) from error
-        if answer.status != 200:
-            raise MemcacheError(
-                f"{self.base_url} answered {path} with status {answer.status}",
-                hint=_HINTS["http.answer"],
-                code="memcache.answer",
-            )
+        if answer.status == HTTPStatus.NOT_FOUND:
+            return None
+        if answer.status != HTTPStatus.OK:
+            raise self._status_error(path, answer.status)
         return answer.body
+
+    def _status_error(self, path: str, status: int) -> MemcacheError:
+        return MemcacheError(
+            f"{self.base_url} answered {path} with status {status}",
+            hint=_HINTS["http.answer"],
+            code="memcache.answer",
+        )

@@ -58,7 +58,8 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
     raise ConfError(
         f"MemCache {text!r} is not a version that kvtierd knows; known are {KNOWN_VERSIONS[0]} to {KNOWN_VERSIONS[-1]}",
         why="an older or newer MemCache may refuse to start because of a key it does not know",
-        hint=f"to use the keys of the nearest known version, say so: {nearest}",
+        hint=f"to use the keys of the nearest known version, say so: {nearest}. The endpoint's protocol is untested"
+        " with other versions, so run kvtierctl verify afterwards",
         code="conf.version",
     )
 

@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.http_get import TlsFiles, tls_context
 from kvtierd.memcache.release_ranks import release_free_ranks
+from kvtierd.mmc_conf.keyspec import V1_3
+from kvtierd.mmc_conf.versions import resolve_version
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.units.views import UnitView
@@ -63,7 +65,9 @@ async def release_before_attach(node: Node, spec: UnitSpec) -> None:
 
 def _needs_release(node: Node, plan: NodePlan, spec: UnitSpec) -> bool:
     provider = spec.kind == "pool" or (spec.uses_pool and plan.pool.placement == "engine")
-    return provider and node.endpoint is None and plan.meta is not None
+    # Before 1.3 the config store has another protocol, and no message that releases a rank.
+    known_store = resolve_version(plan.memcache_version, assume=str(V1_3)) >= V1_3
+    return provider and known_store and node.endpoint is None and plan.meta is not None
 
 
 async def _try_release(plan: NodePlan) -> str:

@@ -13,6 +13,7 @@ from kvtierd.mmc_conf.render import render_local, render_meta
 from kvtierd.plan.addresses import bracketed, hcom_url, node_address
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, eviction_thresholds
 from kvtierd.plan.direct import is_direct_cluster
+from kvtierd.plan.memcache_limits import allows_ranks_without_memory
 from kvtierd.plan.model import FileSpec, MemcacheTls, MetaAddress, PoolPlan, SsdPlan
 from kvtierd.plan.pool import PlannedHolder, pool_holders
 from kvtierd.plan.remarks import Remarks
@@ -93,7 +94,9 @@ class MemcacheConf:
     @property
     def admin(self) -> LocalConf:
         """The configuration of the purge client. It bypasses the endpoint, which holds requests during a purge."""
-        return self._local(0).model_copy(
+        # It takes no memory whatever its file says, but an old release refuses a file without any.
+        conf = self._local(0) if allows_ranks_without_memory(self.version) else self.provider
+        return conf.model_copy(
             update={
                 "meta_service_url": self.address.server_meta_url,
                 "config_store_url": self.address.server_config_store_url,

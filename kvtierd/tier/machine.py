@@ -28,6 +28,10 @@ LOST_ROLE_REMEDY = (
     "running engines go on, new ones cannot join:"
     " kvtierctl restart meta makes all clients report their roles again"
 )
+LOST_MEMBER_REMEDY = (
+    "before MemCache 1.3, clients that outlived a rank and the MetaService together let nobody join:"
+    " kvtierctl stop --all, then kvtierctl start --all"
+)
 
 Action = Literal["recover", "serve", "admit-all", "cut", "purge"]
 State = Literal["down", "meta_up", "pool_ready", "joinable"]
@@ -274,7 +278,8 @@ class TierMachine:
             return
         ready, why_not_ready = pool_ready(pool, self.expected, purge_due=self._purge_due)
         if not ready:
-            self.view = self._make_view("meta_up", why_not_ready)
+            blocked = pool.cluster.providers_only and self._given_up
+            self.view = self._make_view("meta_up", why_not_ready + ((LOST_MEMBER_REMEDY,) if blocked else ()))
             return
         can_join, why_not_join = joinable(pool, self._members)
         reasons = list(why_not_join)

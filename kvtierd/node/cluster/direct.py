@@ -120,8 +120,8 @@ class DirectClients:
 
 
 def pool_ranks(pool: PoolState | None) -> tuple[PoolRank, ...]:
-    """The pool's members for the other nodes, by rank."""
-    if pool is None:
+    """The pool's members for the other nodes, by rank; none if the MetaService does not list them all."""
+    if pool is None or pool.cluster.providers_only:
         return ()
     memory_bytes: dict[int, int] = {}
     for segment in pool.segments:

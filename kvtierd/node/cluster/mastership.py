@@ -321,7 +321,8 @@ class Mastership:
             return MetaServiceState(epoch)
         ranks = None
         if self.is_master:
-            ranks = pool_ranks(keeper.pool) if keeper is not None and keeper.pool is not None else None
+            pool = keeper.pool if keeper is not None else None
+            ranks = None if pool is None or pool.cluster.providers_only else pool_ranks(pool)
         elif view is not None and self.leader_cache.age_seconds() < FRESH_VIEW_SECONDS:
             # A master whose MetaService does not answer it yet publishes no ranks.
             ranks = view.pool_ranks or None

@@ -1,0 +1,140 @@
+"""The real daemon, endpoint and reference engine on the real wheels of each MemCache release."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import site
+import subprocess
+import venv
+from pathlib import Path
+
+import pytest
+from test_daemon_real import TEXT, ask, kvtierctl, quiet, units, wait_until
+from wheels import RELEASES, directory_of
+
+from kvtierd.http_get import http_get
+from kvtierd.tier.machine import LOST_MEMBER_REMEDY
+from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+
+pytestmark = [pytest.mark.real, pytest.mark.slow]
+FIXTURES = Path(__file__).parents[1] / "fixtures" / "memcache"
+ROUTES = (
+    "/health",
+    "/metrics",
+    "/get_all_segments",
+    "/api/v1/capacity/usage",
+    "/api/v1/capacity/segment_remaining",
+    "/api/v1/mf/cluster_status",
+)
+CASES = [
+    (version, placement)
+    for version in RELEASES
+    for placement in ("engine", "standalone")
+    if placement == "engine" or version >= "1.2"  # before, host_shm wants memory from every rank
+]
+
+
+def interpreter(version, directory):
+    """An environment with this release in front of the packages that the tests run with."""
+    wheels = directory_of(version)
+    if not wheels.is_dir():
+        pytest.skip(f"MemCache {version} is not installed: make test-memcache-versions does it")
+    venv.create(directory, symlinks=True)
+    (packages,) = directory.glob("lib/*/site-packages")
+    ours = site.getsitepackages()[0]
+    (packages / "memcache.pth").write_text(f"{wheels}\nimport site; site.addsitedir({ours!r})\n")
+    if version.startswith("1.1."):  # it imports torch for a feature that the pool does not use
+        (packages / "torch.py").touch()
+    return directory / "bin" / "python"
+
+
+@contextlib.contextmanager
+def running(version, placement, directory):
+    python, size = interpreter(version, directory / "venv"), "64MiB"
+    pool, engine = f'placement = "{placement}"\n', REFERENCE_ENGINE
+    if version == "1.0.0":  # it has no host_shm; a single rank needs no transport
+        library = directory / "ordinary_pages.so"
+        source = Path(__file__).with_name("ordinary_pages.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        size, pool = "1GiB", pool + 'protocol = "device_rdma"\n'
+        engine += f'env.LD_PRELOAD = "{library}"\n'
+    node = DemoNode(quiet, pool=size, engine=engine, orderly=False, ready_seconds=90)
+    text = node.settings.read_text().replace("[pool]\n", f"[pool]\n{pool}")
+    node.settings.write_text(text.replace("[meta]\n", f'[meta]\npython = "{python}"\n'))
+    with node:
+        try:
+            assert node.status().memcache_version == version
+            yield node
+        finally:  # shown with a failure
+            print(kvtierctl_output(node, "status"), kvtierctl_output(node, "events"))
+
+
+def kvtierctl_output(node, *arguments):
+    command = [Path(site.PREFIXES[0]) / "bin" / "kvtierctl", "--settings", node.settings, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
+
+
+def events(node, kind):
+    return [event for event in node.client.events() if event.kind == kind]
+
+
+def record_answers(node, version):
+    """Renews what ``make test`` replays."""
+    answers = {}
+    for route in ROUTES:
+        answer = asyncio.run(http_get(f"http://127.0.0.1:{node.metrics_port}{route}", timeout_seconds=5))
+        answers[route] = {"status": answer.status, "body": answer.body.decode()}
+    (FIXTURES / f"answers-{version}.json").write_text(json.dumps(answers, indent=1) + "\n")
+
+
+def check_hit(node):
+    assert "emptied: from L3" in kvtierctl(
+        node, "verify", "ref", "--yes", "--length", "400", "--max-tokens", "2"
+    )
+
+
+@pytest.mark.parametrize(("version", "placement"), CASES)
+def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path, record_property):
+    record_property(
+        "memcache", (version, placement, "start, hit, killed MetaService, purge, hit, restart, hit")
+    )
+    with running(version, placement, tmp_path) as node:
+        first, before = ask(node), units(node)
+        check_hit(node)
+        if os.environ.get("RECORD") and placement == "engine":
+            record_answers(node, version)
+        assert ("has limits" in kvtierctl(node, "plan")) == (version != "1.3.0")
+
+        os.kill(before["meta-main"].pid, signal.SIGKILL)
+        assert ask(node, "Meanwhile: " + TEXT).text
+        wait_until(lambda: events(node, "tier.purged"), 60)
+        node.wait_ready()
+        check_hit(node)
+        assert ask(node).text == first.text
+        assert {name for name, unit in units(node).items() if unit.pid != before[name].pid} == {"meta-main"}
+
+        node.restart_engine()  # a newcomer to the new MetaService
+        node.wait_ready()
+        check_hit(node)
+        assert ask(node).text == first.text
+        kvtierctl(node, "purge", "--yes")
+
+
+def test_a_holder_that_dies_with_an_old_metaservice_gets_a_remedy_that_works(tmp_path, record_property):
+    record_property(
+        "memcache", ("1.2.1", "standalone", "holder and MetaService killed together, remedy, hit")
+    )
+    with running("1.2.1", "standalone", tmp_path) as node:
+        first, before = ask(node), units(node)
+        for name in ("meta-main", "pool-0"):
+            os.kill(before[name].pid, signal.SIGKILL)
+        wait_until(lambda: LOST_MEMBER_REMEDY in node.status().tier_reasons, 60)
+        assert ask(node).text == first.text
+        kvtierctl(node, "stop", "--all")
+        kvtierctl(node, "start", "--all")
+        node.wait_ready()
+        check_hit(node)
