@@ -147,7 +147,9 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
             and following[0].startswith(("vllm.entrypoints", "sglang.launch_server"))
         ):
             kind = following[0].partition(".")[0]
-            before = words[index - 1] if index else None
+            # kvtierd's own units have "-c PROGRAM" between the interpreter and "-m".
+            start = index - 3 if index > 2 and words[index - 2] == "-c" else index - 1
+            before = words[start] if index else None
             return _line(kind, words[index + 2 :], who, source, _env(words[:index], env), before)
     return None
 

@@ -15,8 +15,9 @@ from typing import Any
 
 from kvtierd.errors import KvtierError
 from kvtierd.host.ask_engine import MARK
-from kvtierd.host.view import HostView
+from kvtierd.host.environments import Run, failure_of
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
+from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY
 from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import ENGINE_PROFILES
 
@@ -33,22 +34,20 @@ class Installation:
         package, version: The distribution and its version.
         python: The interpreter that has it; in an image, the one there.
         source: How it is asked.
-        user: The user of its unit.
-        image: The image that it is in, "" for this host.
-        docker: The program that runs images.
+        run: Runs a command as the engine's unit is started.
+        image, image_id: The image that it is in, "" for this host.
     """
 
     package: str
     version: str
     python: str
     source: ProfileSource
-    user: str | None = None
+    run: Run
     image: str = ""
-    docker: str = "docker"
+    image_id: str = ""
 
 
 async def ask_engines(
-    view: HostView,
     installations: list[Installation],
     cache: Path,
     *,
@@ -70,7 +69,7 @@ async def ask_engines(
         for key, one in zip(keys, installations, strict=True)
         if key not in known and key not in found
     }
-    answers = await asyncio.gather(*(_ask(view, one, seconds) for one in asked.values()))
+    answers = await asyncio.gather(*(_ask(one, seconds) for one in asked.values()))
     found |= dict(zip(asked, answers, strict=True))
     failed |= {key: (time.monotonic(), found[key]) for key in asked if "problem" in found[key]}
     if new := {key: answer for key, answer in found.items() if "problem" not in answer}:
@@ -86,36 +85,32 @@ async def ask_engines(
 
 
 def _key(one: Installation) -> str:
-    """The cache key. It changes whenever pip changes the interpreter's packages."""
+    """The cache key. It changes with the image, and whenever pip changes the packages of an interpreter of the host."""
     place = Path(one.python).parent.parent
-    times = [str(p.stat().st_mtime_ns) for p in sorted(place.glob("lib/python3*/site-packages"))]
+    sites = [] if one.image else sorted(place.glob("lib/python3*/site-packages"))
+    times = [str(site.stat().st_mtime_ns) for site in sites]
     words = (
         one.package,
         one.version,
         one.python,
-        one.image,
+        one.image_id,
         one.source.model_dump_json(exclude={"recorded"}),
     )
     return hashlib.sha256("\0".join((*words, *times)).encode()).hexdigest()[:24]
 
 
-async def _ask(view: HostView, one: Installation, seconds: float) -> dict[str, Any]:
+async def _ask(one: Installation, seconds: float) -> dict[str, Any]:
     start = list(one.source.start)
     if start[0] != "-m":
         start[0] = os.path.join(os.path.dirname(one.python), start[0])  # noqa: PTH118, PTH120 - of a container too
     program = resources.files("kvtierd.host").joinpath("ask_engine.py").read_text(encoding="utf-8")
     request = json.dumps({"start": start, "tables": one.source.tables})
-    argv = [one.python, "-c", program, request]
-    if one.image:
-        docker_run = [one.docker, "run", "--rm", "--pull=never", "--network=none", "--entrypoint", one.python]
-        argv = [*docker_run, one.image, *argv[1:]]
-    # No card is visible to it, and nothing of the operator's shell.
-    env = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.UTF-8", "ASCEND_RT_VISIBLE_DEVICES": ""}
-    result = await view.runner.run(argv, timeout_seconds=seconds, env=env, user=one.user)
+    # Compiled apart, since its "from __future__" must be a first statement.
+    command = [one.python, "-c", f"{IGNORE_WORKING_DIRECTORY};exec(sys.argv.pop(1))", program, request]
+    result = await one.run(command, seconds)
     line = next((line for line in reversed(result.stdout.splitlines()) if line.startswith(MARK)), None)
     if line is None:
-        why = result.error or ("no answer in time" if result.timed_out else result.stderr.strip()[-300:])
-        return {"problem": f"{one.package} cannot be asked for its options: {why}"}
+        return {"problem": f"{one.package} cannot be asked for its options: {failure_of(result)}"}
     try:
         answer: dict[str, Any] = json.loads(line.removeprefix(MARK))
         EngineProfile.from_stored(answer)

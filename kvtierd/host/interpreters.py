@@ -9,18 +9,20 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+
+from pydantic import Field
 
 from kvtierd.host.view import HostView
-from kvtierd.plan.inventory import MemcacheInstall
+from kvtierd.plan.inventory import MemcacheInstall, Record
 
 DEFAULT_BINARY_HOME = "/usr/local/memcache_hybrid/latest"
 _MARK = "KVTIERD-PROBE "
 
 # Runs in the other interpreter, which may be old: plain Python 3.6 syntax, standard library only.
-_PROBE = """
+PROBE = """
 import json, os, sys
 answer = {"python": "%d.%d.%d" % sys.version_info[:3], "versions": {}, "dirs": [], "packages": {}}
+answer.update(executable=sys.executable, env=dict(os.environ), names=os.listdir("."), uid=os.geteuid())
 try:
     from importlib import metadata
 except ImportError:
@@ -50,6 +52,31 @@ sys.stdout.write("\\nKVTIERD-PROBE " + json.dumps(answer) + "\\n")
 """
 
 
+class ProbeAnswer(Record):
+    """What ``PROBE`` prints: the interpreter's version and packages, and how it was started."""
+
+    python: str
+    versions: dict[str, str]
+    dirs: tuple[str, ...]
+    packages: dict[str, str] = Field(default_factory=dict)
+    executable: str = ""
+    env: dict[str, str] = Field(default_factory=dict)
+    names: tuple[str, ...] = ()
+    uid: int = 0
+
+    def install(self, python: str) -> MemcacheInstall:
+        """The MemCache of this interpreter, which is called ``python``."""
+        return MemcacheInstall(
+            runtime="wheel",
+            python=python,
+            memcache_version=self.versions.get("memcache_hybrid"),
+            memfabric_version=self.versions.get("memfabric_hybrid"),
+            library_dirs=self.dirs,
+            packages=self.packages,
+            problem=_wheel_problem(python, self.python, self.versions, self.dirs),
+        )
+
+
 async def probe_interpreter(
     view: HostView,
     python: str,
@@ -67,26 +94,17 @@ async def probe_interpreter(
     # LD_LIBRARY_PATH is left out on purpose: the probe must not depend on the operator's shell.
     env = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
     result = await view.runner.run(
-        [python, "-I", "-c", _PROBE, *packages], timeout_seconds=timeout_seconds, env=env, user=user
+        [python, "-I", "-c", PROBE, *packages], timeout_seconds=timeout_seconds, env=env, user=user
     )
     if not result.ok:
         why = result.describe().removeprefix(f"{python} -I -c: ")
         return MemcacheInstall(runtime="wheel", python=python, problem=f"the interpreter {python} {why}")
-    answer = _parse_probe(result.stdout)
+    answer = parse_probe(result.stdout)
     if answer is None:
         return MemcacheInstall(
             runtime="wheel", python=python, problem=f"{python} does not behave like a Python interpreter"
         )
-    versions, dirs, python_version, engines = answer
-    return MemcacheInstall(
-        runtime="wheel",
-        python=python,
-        memcache_version=versions.get("memcache_hybrid"),
-        memfabric_version=versions.get("memfabric_hybrid"),
-        library_dirs=dirs,
-        packages=engines,
-        problem=_wheel_problem(python, python_version, versions, dirs),
-    )
+    return answer.install(python)
 
 
 def probe_run_package(view: HostView, home: str = DEFAULT_BINARY_HOME) -> MemcacheInstall | None:
@@ -164,17 +182,12 @@ def _expand(text: str, values: Mapping[str, str]) -> str:
     return "" if unknown else expanded
 
 
-def _parse_probe(stdout: str) -> tuple[dict[str, str], tuple[str, ...], str, dict[str, str]] | None:
-    """Parses the probe's result line; site customisation may print other lines around it."""
-    line = next((line for line in reversed(stdout.splitlines()) if line.startswith(_MARK)), None)
-    if line is None:
-        return None
+def parse_probe(stdout: str) -> ProbeAnswer | None:
+    """Parses the probe's result line; site customisation and entrypoints may print other lines around it."""
+    line = next((line for line in reversed(stdout.splitlines()) if line.startswith(_MARK)), "")
     try:
-        answer: Any = json.loads(line.removeprefix(_MARK))
-        versions = {str(name): str(version) for name, version in answer["versions"].items()}
-        engines = {str(name): str(version) for name, version in answer.get("packages", {}).items()}
-        return versions, tuple(str(directory) for directory in answer["dirs"]), str(answer["python"]), engines
-    except (ValueError, KeyError, TypeError, AttributeError):
+        return ProbeAnswer.from_stored(json.loads(line.removeprefix(_MARK)))
+    except ValueError:
         return None
 
 

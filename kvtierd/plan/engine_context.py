@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvtierd.plan.docker import IMAGE_ASCEND
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile
-from kvtierd.plan.environment import memcache_env, merge_env
+from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.settings import EngineSettings
@@ -17,7 +16,7 @@ def engine_context(
 ) -> EngineContext:
     peers = node.settings.cluster.peers
     nodes = engine.nodes or tuple(p.name for p in peers) or (node.name,)
-    version = engine.version or _engine_version(node, driver, engine)
+    version = engine.version or installed_version(node, driver, engine)
     return EngineContext(
         name=engine.name,
         node=node.name,
@@ -28,7 +27,7 @@ def engine_context(
         port=engine.port or driver.default_port,
         python=_engine_python(node, engine),
         args=engine.args,
-        env=engine.env,
+        env=split_references(engine.env)[0],
         **_pool_fields(node, engine, memcache),
         work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
         inventory=node.inventory,
@@ -67,11 +66,10 @@ def _pool_fields(node: NodeContext, engine: EngineSettings, memcache: MemcacheCo
     }
 
 
-def _engine_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:
-    """The version installed in the engine's interpreter; unknown for an image."""
-    if engine.runner == "docker":
-        return None
-    install = node.inventory.install_in(_engine_python(node, engine))
+def installed_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:
+    """The engine's version, as its interpreter reported it."""
+    start = node.start_of(engine)
+    install = start.install if start.image else node.inventory.install_in(_engine_python(node, engine))
     return install.packages.get(driver.package) if install is not None and driver.package else None
 
 
@@ -83,14 +81,21 @@ def _profile(
     asked = node.inventory.profile_in(place or "", driver.package)
     if asked is not None and asked.options:
         return asked
+    if asked is not None and asked.problem:
+        node.remarks.note(
+            "engine.not-asked",
+            f"engine {engine.name}: its options are not checked against the installed engine: {asked.problem}",
+        )
     source = getattr(driver, "profile", None)
     return source(version).recorded if source is not None else EngineProfile()
 
 
 def _engine_python(node: NodeContext, engine: EngineSettings) -> str:
-    """The engine's interpreter, else [meta] python (unless that is in an image and the engine is not), else the host's."""
-    named = node.settings.meta.python if engine.runner == "docker" or not node.meta_in_container else None
-    return engine.python or named or node.python
+    """The engine's interpreter, else [meta] python, else that of the image or of the host."""
+    start = node.start_of(engine)
+    if start.image:
+        return (start.install.python if start.install else None) or start.python
+    return engine.python or node.python
 
 
 def _nic_of_this_node(node: NodeContext) -> str | None:
@@ -102,10 +107,8 @@ def _nic_of_this_node(node: NodeContext) -> str | None:
 
 def _engine_env(node: NodeContext, engine: EngineSettings, protocol: str) -> dict[str, str]:
     """What MemCache needs in an engine. An image has a CANN and a wheel of its own."""
-    inventory, install = node.inventory, node.install
-    if engine.runner == "docker" and not node.emulated:
-        inventory = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
-        if node.settings.meta.runtime == "wheel":
-            install = None
-    env = memcache_env(node.toolchain, node.series, protocol, inventory, install)
+    start, install = node.start_of(engine), node.install
+    if start.image and node.settings.meta.runtime == "wheel" and (start.install or not node.emulated):
+        install = start.install
+    env = memcache_env(node.toolchain, node.series, protocol, ascend_env(start, node.inventory), install)
     return merge_env(node.toolchain.base_env, env)

@@ -35,6 +35,7 @@ def _command(
     engine, launch = planned.settings, planned.launch
     if engine.runner == "host":
         return launch.argv
+    directories = (*directories, *filter(None, [planned.home]))
     conf_dir = planned.context.local_conf_path.rpartition("/")[0]
     return docker_argv(
         toolchain,
@@ -49,6 +50,7 @@ def _command(
         model=engine.model,
         directories=(path for path in directories if path != conf_dir),
         read_only=(path for path in directories if path == conf_dir),
+        workdir=planned.workdir,
         shm_size=engine.shm_size,
         stop_seconds=launch.stop.timeout_seconds,
         stop_signal=launch.stop.signal,
@@ -71,13 +73,15 @@ FLUSHES: dict[str, frozenset[Tier]] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PlannedEngine:
-    """An engine's settings and context, and what its driver returned."""
+    """An engine's settings and context, what its driver returned, and its home and working directory."""
 
     settings: EngineSettings
     context: EngineContext
     launch: EngineLaunch
     metrics_url: str | None
     talk: EngineTalk
+    home: str | None = None
+    workdir: str | None = None
 
 
 def plan_engine(
@@ -233,6 +237,7 @@ def engine_unit(
         argv=(*toolchain.prefix, *_command(planned, toolchain, directories, resources)),
         env=_env(planned, toolchain),
         user=engine.user,
+        cwd=(planned.workdir if engine.runner == "host" else None) or "/",
         devices=engine.devices,
         files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
         secret_files=tuple(f.path for f in files if f.secret),

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import PurePosixPath
 
+from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON
 from kvtierd.plan.hardware import series_env
-from kvtierd.plan.inventory import AscendInstall, Inventory, MemcacheInstall
+from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
-from kvtierd.plan.toolchain import Toolchain
-from kvtierd.settings import MetaSettings
+from kvtierd.plan.toolchain import UNIT_PATH, Toolchain
+from kvtierd.settings import EngineSettings, MetaSettings, Settings
+
+UnitSettings = EngineSettings | MetaSettings
 
 MAX_HASH_SEED = 2**32 - 1
-_PATH_VARIABLES = frozenset({"LD_LIBRARY_PATH", "PATH", "PYTHONPATH"})
+CANN_VARIABLE = "ASCEND_OPP_PATH"  # the toolkit's script sets it, and torch_npu does not load without it
+SEARCH_PATHS = frozenset({"LD_LIBRARY_PATH", "PATH", "PYTHONPATH"})
+# $NAME, ${NAME} or ${NAME:-}, but for the three names that the dynamic linker replaces itself.
+_REFERENCE = re.compile(r"\$(?!\{?(?:ORIGIN|LIB|PLATFORM)\b)(?:([A-Za-z_]\w*)|\{([^}]*?)(?::?-)?\})")
 
 
 def merge_env(*parts: Mapping[str, str]) -> dict[str, str]:
@@ -20,7 +27,7 @@ def merge_env(*parts: Mapping[str, str]) -> dict[str, str]:
     merged: dict[str, str] = {}
     for part in parts:
         for name, value in part.items():
-            if name in _PATH_VARIABLES and merged.get(name):
+            if name in SEARCH_PATHS and merged.get(name):
                 entries = [*value.split(":"), *merged[name].split(":")]
                 merged[name] = ":".join(dict.fromkeys(e for e in entries if e))
             else:
@@ -31,6 +38,11 @@ def merge_env(*parts: Mapping[str, str]) -> dict[str, str]:
 def is_hash_seed(text: str) -> bool:
     """Whether Python takes this as a fixed PYTHONHASHSEED (not ``random``)."""
     return re.fullmatch(r"[0-9]{1,10}", text) is not None and int(text) <= MAX_HASH_SEED
+
+
+def is_same_version(written: str, installed: str) -> bool:
+    """Whether the installed version is the written one, or a more exact form of it such as 1.3.0 of 1.3."""
+    return installed == written or installed.startswith((f"{written}.", f"{written}+"))
 
 
 def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
@@ -48,27 +60,108 @@ def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | 
     return usable[0] if usable else (wanted[0] if wanted else None)
 
 
+def start_environment(
+    settings: Settings, unit: UnitSettings, inventory: Inventory | None
+) -> StartEnvironment:
+    """Where this engine or MemCache's processes start; with its key alone if the inventory does not have it."""
+    wanted = StartEnvironment(user=unit.user)
+    if unit.runner == "docker":
+        python = unit.python or settings.meta.python or IMAGE_PYTHON
+        wanted = StartEnvironment(image=unit.image or "", python=python, user=unit.user, mounts=unit.mounts)
+    return next((e for e in (inventory.environments if inventory else ()) if e.key == wanted.key), wanted)
+
+
 def memcache_env(
-    toolchain: Toolchain, series: Series, protocol: str, inventory: Inventory, install: MemcacheInstall | None
+    toolchain: Toolchain,
+    series: Series,
+    protocol: str,
+    ascend: Mapping[str, str],
+    install: MemcacheInstall | None,
 ) -> dict[str, str]:
-    """What MemCache needs in any process: library paths, the Ascend driver (or the emulated one)."""
+    """What MemCache needs in any process: library paths, and ``ascend`` (from ``ascend_env``) or the emulated driver."""
     libraries = (
         {"LD_LIBRARY_PATH": ":".join(install.library_dirs)} if install and install.library_dirs else {}
     )
     if toolchain.emulation is not None and series == "emulated":
         return merge_env(toolchain.emulation.env, libraries)
-    return merge_env(_ascend_env(inventory.ascend), libraries, series_env(series, protocol))
+    return merge_env(ascend, libraries, series_env(series, protocol))
 
 
-def _ascend_env(ascend: AscendInstall) -> dict[str, str]:
-    env: dict[str, str] = {}
-    libraries: list[str] = []
-    if ascend.driver_home:
-        base = f"{ascend.driver_home}/driver/lib64"
-        libraries += [base, f"{base}/common", f"{base}/driver"]
-    if ascend.cann_home:
-        env["ASCEND_HOME_PATH"] = ascend.cann_home
-        libraries.append(f"{ascend.cann_home}/lib64")
-    if libraries:
-        env["LD_LIBRARY_PATH"] = ":".join(libraries)
-    return env
+def ascend_env(start: StartEnvironment, inventory: Inventory) -> dict[str, str]:
+    """The driver's libraries and CANN's variables, as far as a unit does not have them where it starts."""
+    ascend = IMAGE_ASCEND if start.image else inventory.ascend
+    base = f"{ascend.driver_home}/driver/lib64"
+    driver = {"LD_LIBRARY_PATH": f"{base}:{base}/common:{base}/driver"} if ascend.driver_home else {}
+    asked = start.install is not None or start.cann_env
+    if asked or ascend.cann_home is None:
+        return merge_env(driver, start.cann_env)
+    return merge_env(driver, usual_cann_env(ascend.cann_home, inventory.machine))
+
+
+def usual_cann_env(cann_home: str, machine: str) -> dict[str, str]:
+    """The paths that CANN's scripts usually export, for where they could not be asked.
+
+    ATB is the build for the C++11 ABI, which torch wheels have since 2.6.
+    """
+    tbe = f"{cann_home}/opp/built-in/op_impl/ai_core/tbe"
+    atb_home = f"{ascend_root(cann_home)}/nnal/atb/latest/atb/cxx_abi_1"
+    libraries = (
+        f"{atb_home}/lib",
+        f"{cann_home}/lib64",
+        f"{cann_home}/lib64/plugin/opskernel",
+        f"{cann_home}/lib64/plugin/nnengine",
+        f"{tbe}/op_tiling/lib/linux/{machine}",
+    )
+    return {
+        "ASCEND_TOOLKIT_HOME": cann_home,
+        "ASCEND_HOME_PATH": cann_home,
+        "ASCEND_AICPU_PATH": cann_home,
+        "ASCEND_OPP_PATH": f"{cann_home}/opp",
+        "TOOLCHAIN_HOME": f"{cann_home}/toolkit",
+        "ATB_HOME_PATH": atb_home,
+        "LD_LIBRARY_PATH": ":".join(libraries),
+        "PATH": f"{cann_home}/bin:{cann_home}/compiler/ccec_compiler/bin:{cann_home}/tools/ccec_compiler/bin",
+        "PYTHONPATH": f"{cann_home}/python/site-packages:{tbe}",
+    }
+
+
+def ascend_root(cann_home: str) -> str:
+    """The directory that CANN was installed into, which also has ATB: usually ``/usr/local/Ascend``."""
+    parent = PurePosixPath(cann_home).parent
+    return str(parent.parent if parent.name == "ascend-toolkit" else parent)
+
+
+def with_npu_env(env: Mapping[str, str], ascend: Mapping[str, str], python: str) -> dict[str, str]:
+    """Adds what ``env`` lacks of ``ascend``, and the interpreter's programs, which engines start by name."""
+    merged = merge_env(ascend, env)
+    programs = [str(PurePosixPath(python).parent)] if python.startswith("/") else []
+    entries = dict.fromkeys([*programs, *filter(None, merged.get("PATH", "").split(":"))])
+    # The system's directories come last, as after CANN's scripts.
+    return merged | {"PATH": ":".join(sorted(entries, key=lambda entry: entry in UNIT_PATH.split(":")))}
+
+
+def split_references(env: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    """The operator's variables in two parts: plain ones, and search paths that refer to other variables."""
+    referring = {n: v for n, v in env.items() if n.endswith(("PATH", "LD_PRELOAD")) and _REFERENCE.search(v)}
+    return {n: v for n, v in env.items() if n not in referring}, referring
+
+
+def expand_references(
+    env: Mapping[str, str], referring: Mapping[str, str], start: StartEnvironment
+) -> tuple[dict[str, str], list[str]]:
+    """``env`` with these search paths, expanded as a shell would. Also returns the entries that had to be left out."""
+    result, unknown = dict(env), []
+    for name, text in referring.items():
+        values = merge_env(start.env, result)
+        entries = []
+        for entry in re.findall(r"(?:\$\{[^}]*\}|[^:])+", text):
+            if all(values.get(found[1] or found[2]) for found in _REFERENCE.finditer(entry)):
+                entries += _expanded(entry, values).split(":")
+            else:
+                unknown.append(f"{entry} in {name}")
+        result = merge_env(result, {name: ":".join(dict.fromkeys(filter(None, entries)))})
+    return {name: value for name, value in result.items() if value or name not in referring}, unknown
+
+
+def _expanded(text: str, values: Mapping[str, str]) -> str:
+    return _REFERENCE.sub(lambda found: values[found[1] or found[2]], text)

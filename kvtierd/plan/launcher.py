@@ -6,9 +6,10 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
-from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON, client_env, docker_argv, renumbers_dies
-from kvtierd.plan.environment import memcache_env, merge_env
-from kvtierd.plan.inventory import Inventory, MemcacheInstall
+from kvtierd.plan.docker import client_env, docker_argv, renumbers_dies
+from kvtierd.plan.environment import ascend_env, memcache_env, merge_env
+from kvtierd.plan.homes import Home
+from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import MetaSettings
@@ -47,6 +48,8 @@ class MemcacheLauncher:
         program: The run package's ``mmc_meta_service``; ``None``: the wheel's MetaService.
         meta_env: What the MetaService needs beside its configuration.
         pool_env: The same for pool holders, which use the driver.
+        start: What they find where they start.
+        homes: The directory of their homes.
         container: ``None``: processes of the host.
         user: Who runs them, or docker's client; ``None``: kvtierd's own.
     """
@@ -55,6 +58,8 @@ class MemcacheLauncher:
     program: str | None
     meta_env: Mapping[str, str]
     pool_env: Mapping[str, str]
+    start: StartEnvironment
+    homes: str
     container: Container | None = None
     user: str | None = None
 
@@ -62,6 +67,10 @@ class MemcacheLauncher:
     def renumbers_dies(self) -> bool:
         """Whether a pool holder knows its die as number 0."""
         return self.container is not None and renumbers_dies(self.container.settings)
+
+    def cwd(self, name: str) -> str:
+        """The working directory of the unit's own process, which for a container is docker's client."""
+        return "/" if self.container else f"{self.homes}/{name}"
 
     def command(
         self,
@@ -73,10 +82,11 @@ class MemcacheLauncher:
         devices: tuple[int, ...] = (),
         disks: tuple[str, ...] = (),
         directories: tuple[str, ...] = (),
-        workdir: str | None = None,
         stop_seconds: float,
     ) -> tuple[tuple[str, ...], dict[str, str]]:
         """The argv and complete environment of a unit that runs ``command`` with ``env``."""
+        home = Home(f"{self.homes}/{name}", self.start)
+        env = home.env(env)
         if self.container is None:
             return (*toolchain.prefix, *command), merge_env(toolchain.base_env, env)
         inner = merge_env(toolchain.base_env, env)
@@ -91,9 +101,9 @@ class MemcacheLauncher:
             ascend=self.container.inventory.ascend,
             series=self.container.series,
             disks=disks,
-            directories=(*self.container.directories, *directories),
+            directories=(*self.container.directories, *directories, home.directory),
             read_only=self.container.read_only,
-            workdir=workdir,
+            workdir=home.working_directory(),
             stop_seconds=stop_seconds,
         )
         return (*toolchain.prefix, *argv), client_env(toolchain, inner)
@@ -108,6 +118,8 @@ def memcache_launcher(
     protocol: str,
     install: MemcacheInstall | None,
     python: str,
+    start: StartEnvironment,
+    homes: str,
     directories: tuple[str, str],
 ) -> MemcacheLauncher:
     """Builds the launcher that the settings ask for.
@@ -120,30 +132,32 @@ def memcache_launcher(
         protocol: MemCache's transport.
         install: the MemCache of the host, for ``runner`` "host".
         python: the host's interpreter, likewise.
+        start, homes: as in ``MemcacheLauncher``.
         directories: of MemCache's files and of its logs; a container gets them as mounts.
     """
     home_program = f"{meta.home}/{inventory.machine}-linux/bin/mmc_meta_service"
+    ascend = ascend_env(start, inventory)
     if meta.runner == "host":
-        env = memcache_env(toolchain, series, protocol, inventory, install)
+        env = memcache_env(toolchain, series, protocol, ascend, install)
         binary = meta.runtime == "binary"
         program = ((install.executable if install else None) or home_program) if binary else None
-        return MemcacheLauncher(python, program, env, env, user=meta.user)
+        return MemcacheLauncher(python, program, env, env, start, homes, user=meta.user)
     conf_dir, log_dir = directories
-    # An image has its own CANN and wheel, at the paths of the vLLM Ascend images.
-    image_inventory = inventory.model_copy(update={"ascend": IMAGE_ASCEND})
     libraries = tuple(f"{home}/{inventory.machine}-linux/lib64" for home in (meta.home, meta.fabric_home))
     package = MemcacheInstall(runtime="binary", home=meta.home, library_dirs=libraries)
     inside = package if meta.runtime == "binary" else None
-    pool_env = memcache_env(toolchain, series, protocol, image_inventory, inside)
+    pool_env = memcache_env(toolchain, series, protocol, ascend, inside or start.install)
     # The wheel's MetaService and a client without memory load nothing of the driver, so that LD_LIBRARY_PATH stays
     # the image's own.
     search = {"LD_LIBRARY_PATH": ":".join(libraries)} if inside else {}
     meta_env = search if toolchain.emulation is None else pool_env
     return MemcacheLauncher(
-        python=meta.python or IMAGE_PYTHON,
+        python=start.python,
         program=home_program if inside else None,
         meta_env=meta_env,
         pool_env=pool_env,
+        start=start,
+        homes=homes,
         container=Container(
             settings=meta,
             directories=(log_dir,),

@@ -10,9 +10,9 @@ from kvtierd.plan.direct import (
     is_direct_cluster,
 )
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.environment import find_install
+from kvtierd.plan.environment import UnitSettings, find_install, is_same_version, start_environment
 from kvtierd.plan.gateway import GatewayDriver
-from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.inventory import Inventory, StartEnvironment
 from kvtierd.plan.model import (
     Series,
 )
@@ -63,6 +63,7 @@ class NodeContext:
             or (self.install.python if self.install else None)
             or toolchain.python
         )
+        self._named_problems: set[str] = set()
         self.version = self._memcache_version() if settings.has_pool else ""
         self.conf_dir = f"{settings.paths.state}/conf"
         self.engines = [e for e in settings.engine if not e.nodes or self.name in e.nodes]
@@ -74,6 +75,22 @@ class NodeContext:
             names = [p.name for p in self.settings.cluster.nodes]
             return self.master if self.master in names else names[0]
         return self.master
+
+    def start_of(self, unit: UnitSettings) -> StartEnvironment:
+        """What this engine or MemCache's processes find where they start. A failed query is named once."""
+        start = start_environment(self.settings, unit, self.inventory)
+        if start.problem and start.problem not in self._named_problems:
+            self._named_problems.add(start.problem)
+            basis = (
+                "its last answer"
+                if start.install or start.cann_env
+                else "the settings and CANN's usual paths"
+            )
+            where = f"the image {start.image}" if start.image else "CANN"
+            self.remarks.note(
+                "plan.not-asked", f"{where} cannot be asked, so the plan goes by {basis}: {start.problem}"
+            )
+        return start
 
     def _node_name(self, wanted: str | None) -> str:
         peers = self.settings.cluster.peers
@@ -108,27 +125,52 @@ class NodeContext:
         return guess.series
 
     def _memcache_version(self) -> str:
-        meta = self.settings.meta
+        meta, start = self.settings.meta, self.start_of(self.settings.meta)
+        install = self.install
+        if self.meta_in_container:
+            install = start.install if meta.runtime == "wheel" else None
+        found = install.memcache_version if install else None
         if meta.version:
+            if found and not is_same_version(meta.version, found):
+                self.remarks.note(
+                    "memcache.version-differs",
+                    f"[meta] version is {meta.version}, but {meta.image or 'this host'} has MemCache {found};"
+                    " the plan is for the written one. Leave version out to use the installed one",
+                )
             return meta.version
+        if install is not None and found:
+            if install.problem:
+                self.remarks.note("memcache.problem", install.problem)
+            return found
+        problem = (install.problem if install else None) or (start.problem if start.image else "")
+        self._refuse_unknown_version(f": {problem}" if problem else "", asked=install is not None)
+        return ""
+
+    def _refuse_unknown_version(self, why: str, *, asked: bool) -> None:
+        meta = self.settings.meta
         if self.meta_in_container:
             self.remarks.refuse(
                 "memcache.image-version",
-                f"the MemCache version in the image {meta.image} is not known: kvtierd does not look into images",
-                'write it: [meta] version = "1.3.0"; the image says it with: pip show memcache-hybrid',
+                f"the MemCache version in the image {meta.image} is not known{why}",
+                "use an image that has memcache-hybrid"
+                if asked
+                else 'let kvtierd run the image, or write the version: [meta] version = "1.3.0"',
             )
-            return ""
-        if self.install is not None and self.install.memcache_version:
-            if self.install.problem:
-                self.remarks.note("memcache.problem", self.install.problem)
-            return self.install.memcache_version
-        where = f"in {self.python}" if meta.runtime == "wheel" else f"at {meta.home}"
-        why = f": {self.install.problem}" if self.install and self.install.problem else ""
-        self.remarks.refuse(
-            "memcache.missing",
-            f"MemCache was not found {where}{why}",
-            f"{self.python} -m pip install memcache-hybrid; or name its interpreter: [meta] python"
-            if meta.runtime == "wheel"
-            else "install the run package, or write [meta] home",
-        )
-        return ""
+        elif "no answer within" in why:
+            self.remarks.refuse(
+                "memcache.missing",
+                f"it is not known whether {self.python} has MemCache{why}",
+                "try again when the host is less busy, and check the file system that the interpreter is on",
+            )
+        elif meta.runtime == "wheel":
+            self.remarks.refuse(
+                "memcache.missing",
+                f"MemCache was not found in {self.python}{why}",
+                f"{self.python} -m pip install memcache-hybrid; or name its interpreter: [meta] python",
+            )
+        else:
+            self.remarks.refuse(
+                "memcache.missing",
+                f"MemCache was not found at {meta.home}{why}",
+                "install the run package, or write [meta] home",
+            )

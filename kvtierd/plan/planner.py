@@ -22,9 +22,11 @@ from kvtierd.plan.direct import (
 from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engine_context import engine_context
+from kvtierd.plan.engine_environment import in_its_environment
 from kvtierd.plan.engines import PlannedEngine, engine_unit, find_driver, plan_engine
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.gateway_unit import plan_gateway
+from kvtierd.plan.homes import homes_directory
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
@@ -301,7 +303,8 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
     units: list[UnitSpec] = []
     launcher = memcache_launcher(
         node.settings.meta, node.inventory, node.toolchain, series=node.series, protocol=pool.protocol,
-        install=node.install, python=node.python,
+        install=node.install, python=node.python, start=node.start_of(node.settings.meta),
+        homes=homes_directory(node.settings.paths.state),
         directories=(node.conf_dir, f"{node.settings.paths.logs}/memcache"),
     )  # fmt: skip
     if node.settings.meta.endpoint == "relay":
@@ -315,7 +318,7 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
         )
     )  # fmt: skip
     if pool.placement == "standalone":
-        if launcher.container is not None and not node.emulated:
+        if launcher.container is not None and launcher.start.install is None and not node.emulated:
             node.remarks.note(
                 "memcache.image-cann",
                 f"pool holders look for CANN in {IMAGE_CANN_HOME} of {launcher.container.image},"
@@ -360,7 +363,7 @@ def _engines(
             node.ports.claim(planned.context.port, unit, "HTTP API", address=engine.host, setting=setting)
         for purpose, port in planned.launch.extra_ports.items():
             node.ports.claim(port, unit, purpose)
-        engines.append(planned)
+        engines.append(in_its_environment(node, planned))
     return engines, left_out
 
 

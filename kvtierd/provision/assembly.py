@@ -16,7 +16,13 @@ from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare, shm_dir_for
 from kvtierd.errors import KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
-from kvtierd.plan.docker import IMAGE_PYTHON
+from kvtierd.plan.environment import (
+    SEARCH_PATHS,
+    ascend_env,
+    expand_references,
+    start_environment,
+    with_npu_env,
+)
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.planner import make_plan
@@ -27,6 +33,7 @@ from kvtierd.text_files import TextFileError, read_json
 
 if TYPE_CHECKING:
     from kvtierd.host.engine_profiles import Installation
+    from kvtierd.host.environments import Asker
     from kvtierd.host.view import HostView
 
 DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
@@ -59,7 +66,7 @@ def make_toolchain(settings: Settings) -> Toolchain:
         root, driver = emulation_root(settings), locate_driver(cache_directory())
         emulation = Emulation(
             root=str(root),
-            prefix=(sys.executable, "-m", "kvtierd.emulator.launch", "--root", str(root), "--"),
+            prefix=(sys.executable, "-P", "-m", "kvtierd.emulator.launch", "--root", str(root), "--"),
             env=driver.env(),
             mounts=(
                 f"{driver.home}:{driver.home}:ro",
@@ -119,6 +126,7 @@ async def inventory_of_this_host(
     """
     # Imported late: planning from a recorded inventory does not need these and should start fast.
     from kvtierd.host.engine_profiles import ask_engines
+    from kvtierd.host.environments import ASK_SECONDS, Asker
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
 
@@ -131,7 +139,7 @@ async def inventory_of_this_host(
         (settings.meta.home,) if settings.meta.runtime == "binary" and settings.meta.runner == "host" else ()
     )
     limits = (
-        {}
+        {"python_timeout_seconds": ASK_SECONDS}
         if command_seconds is None
         else {"npu_smi_timeout_seconds": command_seconds, "python_timeout_seconds": command_seconds}
     )
@@ -146,39 +154,47 @@ async def inventory_of_this_host(
         state_dir=settings.paths.state,
         **limits,
     )
-    engines = installed_engines(settings, plugins, found, default_python=pythons[0])
     cache = cache_directory().parent
+    asker = Asker(host, settings, make_toolchain(settings), found)
+    environments = await asker.environments(packages, cache, command_seconds or ASK_SECONDS)
+    found = found.model_copy(update={"environments": environments})
+    engines = installed_engines(asker, plugins, found, default_python=pythons[0])
     profiles = await (
-        ask_engines(host, engines, cache, failed=_FAILED_QUERIES)
+        ask_engines(engines, cache, failed=_FAILED_QUERIES)
         if command_seconds is None
-        else ask_engines(host, engines, cache, seconds=command_seconds)
+        # A copy: what fails within a short limit may still answer the planner.
+        else ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
     )
     return found.model_copy(update={"engines": profiles})
 
 
 def installed_engines(
-    settings: Settings, plugins: PluginSet, found: Inventory, *, default_python: str
+    asker: Asker, plugins: PluginSet, found: Inventory, *, default_python: str
 ) -> list[Installation]:
     """The engines of the settings that can be asked for their options, each installation once."""
     from kvtierd.host.engine_profiles import Installation
 
     installations: dict[tuple[str, str], Installation] = {}
-    for engine in settings.engine:
+    for engine in asker.settings.engine:
         driver = plugins.bounded.get(engine.plugin)
-        if driver is None or driver.package is None:
+        start = start_environment(asker.settings, engine, found)
+        install = start.install if start.image else found.install_in(engine.python or default_python)
+        if driver is None or install is None or driver.package not in install.packages:
             continue
-        in_container = engine.runner == "docker"
-        python = engine.python or (IMAGE_PYTHON if in_container else default_python)
-        install = found.install_in(python)
-        version = (
-            engine.version if in_container else (install.packages.get(driver.package) if install else None)
-        )
-        source = driver.profile(version)
-        if source.start and (version or in_container):
-            installations[driver.package, engine.image or python] = Installation(
-                driver.package, version or "", python, source, engine.user, engine.image or "",
-                _docker_override(settings) or "docker",
-            )  # fmt: skip
+        python, version = install.python or start.python, install.packages[driver.package]
+        # Of the operator's variables only the search paths: the others may be secrets, or ask for a card.
+        paths = {name: value for name, value in engine.env.items() if name in SEARCH_PATHS}
+        env, _ = expand_references(with_npu_env({}, ascend_env(start, found), python), paths, start)
+        if (source := driver.profile(version)).start:
+            installations[driver.package, start.image or python] = Installation(
+                driver.package,
+                version,
+                python,
+                source,
+                asker.runner(engine, env),
+                start.image,
+                start.image_id,
+            )
     return list(installations.values())
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from kvtierd.accounts import file_owner
 from kvtierd.errors import HostError
 from kvtierd.openat import make_directory, open_directory
+from kvtierd.plan.docker import container_of
 from kvtierd.plan.homes import HOME_KINDS, homes_directory
 from kvtierd.plan.model import UnitSpec
 
@@ -44,6 +45,8 @@ def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACH
     with contextlib.suppress(HostError):  # the start then fails, and names the user or the directory
         account = file_owner(unit.user)
         make_directory(home, account.owner if account else None, 0o700)
+        if container_of(unit.argv):
+            make_directory(f"{home}.memfabric", account.owner if account else None, 0o700)
     if sum(status.st_size for name in CACHES for _, status in _files(home, name)) > max_cache_bytes:
         for name in CACHES:
             with contextlib.suppress(OSError), _parent(home, name) as parent:

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 
 FAULT = """
 import os, sys, threading
-if sys.orig_argv[1:3] == ["-m", "kvtierd_refengine.server"]:
+if sys.orig_argv[3:5] == ["-m", "kvtierd_refengine.server"]:
     from kvtierd_refengine.core import EngineCore
     step = EngineCore._step
     def deadlocking_step(self, sequence):

@@ -17,7 +17,6 @@ from vllm_contexts import TWO_NODES, context, noted, option, refused, transfer
 
 from kvtierd import hookspecs
 from kvtierd.plan.engine import Remarks
-from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HttpProbe, PoolPlan
 
 DRIVER = VllmAscendDriver()
@@ -441,18 +440,7 @@ def test_memcache_s_libraries_come_first_and_the_operator_s_last() -> None:
     libraries = made.env["LD_LIBRARY_PATH"].split(":")
     assert libraries[0] == "/wheel/lib"
     assert libraries[-1] == "/mine"
-    assert "/usr/local/Ascend/nnal/atb/latest/atb/cxx_abi_1/lib" in libraries
     assert made.env["PATH"].split(":")[0] == "/venv/bin"
-
-
-def test_without_cann_it_is_said_and_a_container_has_its_own() -> None:
-    bare = Inventory(hostname="n1", machine="aarch64", memory_total_bytes=1, memory_available_bytes=1)
-    made = launch(inventory=bare)
-    assert noted(made) == ["engine.cann-unknown"]
-    assert "ASCEND_OPP_PATH" not in made.env
-    boxed = launch(inventory=bare, runner="docker")
-    assert noted(boxed) == []
-    assert boxed.env["ASCEND_OPP_PATH"] == "/usr/local/Ascend/ascend-toolkit/latest/opp"
 
 
 # -- flush

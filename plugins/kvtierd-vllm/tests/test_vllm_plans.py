@@ -99,7 +99,7 @@ def engine(name: str, engine_name: str | None = None) -> UnitSpec:
 
 def test_the_guide_s_single_host() -> None:
     unit = engine("vllm-ascend-0.13-single-host")
-    assert unit.argv[:3] == (
+    assert (unit.argv[0], *unit.argv[3:5]) == (
         "/usr/local/python3.11.14/bin/python3",
         "-m",
         "vllm.entrypoints.openai.api_server",

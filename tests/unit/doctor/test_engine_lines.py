@@ -22,6 +22,12 @@ def line(*words):
         (("python3", "-m", "vllm.entrypoints.openai.api_server", "--model=/m"), "vllm", "/m", "python3"),
         (("python3", "-m", "vllm.entrypoints.cli.main", "--model", "/m"), "vllm", "/m", "python3"),
         (("python3", "-m", "sglang.launch_server", "--model-path", "/m"), "sglang", "/m", "python3"),
+        (
+            ("python3", "-c", "...", "-m", "sglang.launch_server", "--model-path", "/m"),
+            "sglang",
+            "/m",
+            "python3",
+        ),
         (("docker", "run", "--rm", "-e", "A=1", "image", "vllm", "serve", "/m"), "vllm", "/m", None),
     ],
 )

@@ -460,12 +460,15 @@ def test_a_meta_service_in_a_container_sees_its_files_logs_and_our_scripts_and_h
     assert made.refusals == ()
     meta = made.unit("kvtier-meta-main")
     conf, logs = "/var/lib/kvtierd/conf", "/var/log/kvtierd/memcache"
+    home = "/var/lib/kvtierd/homes/kvtier-meta-main"
     assert meta.argv == (
         "/opt/kvtierd/bin/python", "-P", "-m", "kvtierd.engines.docker_run", "--name", "kvtier-meta-main",
-        "--stop-seconds", "12", "--owner", "/run/kvtierd", "--", "run", "--name", "kvtier-meta-main", "--init",
+        "--stop-seconds", "12", "--owner", "/run/kvtierd", "--if-present", f"{home}.memfabric",
+        "--", "run", "--name", "kvtier-meta-main", "--init",
         "--stop-timeout=12", "--net=host", "--log-driver=json-file", "--log-opt=max-size=10m", "--log-opt=max-file=2",
-        "-v", f"{logs}:{logs}", "-v", f"{conf}:{conf}:ro", "-v", "/opt/kvtierd:/opt/kvtierd:ro", "-v", "/ca:/ca:ro",
-        "-e", "LANG", "-e", "MMC_META_CONFIG_PATH", "-e", "PYTHONUNBUFFERED",
+        f"--workdir={home}", "-v", f"{home}.memfabric:/var/log/memfabric_hybrid", "-v", f"{logs}:{logs}",
+        "-v", f"{home}:{home}", "-v", f"{conf}:{conf}:ro", "-v", "/opt/kvtierd:/opt/kvtierd:ro", "-v", "/ca:/ca:ro",
+        f"--env=HOME={home}", "-e", "LANG", "-e", "MMC_META_CONFIG_PATH", "-e", "PYTHONUNBUFFERED", "-e", "PYTHONUSERBASE",
         "--", "img:1", "python3", "/opt/kvtierd/run_meta.py",
     )  # fmt: skip
     assert meta.env["MMC_META_CONFIG_PATH"] == f"{conf}/mmc-meta.conf"
@@ -488,7 +491,7 @@ def test_a_pool_holder_in_a_container_has_its_card_the_driver_and_the_host_s_sha
         assert part in argv
     env = made.unit("kvtier-pool-1").env
     assert env["ASCEND_HOME_PATH"] == "/usr/local/Ascend/ascend-toolkit/latest", "the image's CANN"
-    assert "site-packages" not in argv, "the host's wheel is not in the image"
+    assert "site-packages/memcache" not in argv, "the host's wheel is not in the image"
     assert made.unit("kvtier-pool-1").devices == (1,)
     assert "memcache.image-cann" in codes(made.notes)
 

@@ -23,7 +23,6 @@ from kvtierd_vllm.ascend_env import (
     card_links,
     check_env,
     complete_env,
-    host_cann_env,
 )
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
 from kvtierd_vllm.hosts import Placement, place
@@ -124,7 +123,7 @@ class VllmAscendDriver(VllmServer):
             ports["KV transfer between prefill and decode"] = kv_port(context, options)
         return EngineLaunch(
             argv=argv,
-            env=_env(context, form, placement, remarks),
+            env=_env(context, form, placement),
             extra_ports=ports,
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
@@ -242,7 +241,7 @@ def _check_graphs(named: Mapping[str, Any], options: TransferOptions, remarks: R
         )
 
 
-def _env(context: EngineContext, form: Form, placement: Placement, remarks: Remarks) -> dict[str, str]:
+def _env(context: EngineContext, form: Form, placement: Placement) -> dict[str, str]:
     own = {
         "MMC_LOCAL_CONFIG_PATH": context.local_conf_path,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, context.devices)),
@@ -255,7 +254,7 @@ def _env(context: EngineContext, form: Form, placement: Placement, remarks: Rema
         **(card_links(context) if form.new else {}),
         **placement.env,
     }
-    return complete_env(context, host_cann_env(context, remarks), context.memcache_env, own)
+    return complete_env(context, context.memcache_env, own)
 
 
 def _follower_readiness() -> Readiness:
