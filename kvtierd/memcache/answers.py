@@ -188,7 +188,7 @@ def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
     """Reads /get_all_segments of 1.0, by name. Raises ``MemcacheError`` on anything else."""
     found = (
         Segment(
-            segment_name=f"rank-{entry.rank}-{entry.medium.lower()}",
+            name=f"rank-{entry.rank}-{entry.medium.lower()}",
             medium=entry.medium,
             total_bytes=entry.total_bytes,
             used_bytes=entry.used_bytes,
@@ -210,7 +210,7 @@ def capacity_of(segments: Sequence[Segment]) -> Capacity:
             free_bytes=sum(segment.remaining_bytes for segment in own),
         )
 
-    return Capacity(cpu=usage("DRAM"), npu=usage("HBM"))
+    return Capacity(dram=usage("DRAM"), hbm=usage("HBM"))
 
 
 def providers_of(segments: Sequence[Segment]) -> ClusterStatus:

@@ -12,7 +12,7 @@ from kvtierd.settings.model import PoolSettings
 
 # The first release without each limit.
 _LIMITS = (
-    (V1_1, "its metrics count neither lookups nor failures"),
+    (V1_1, "its metrics count no keys, evictions, lookups or failures"),
     (V1_2, "it has no SSD tier and no TLS for its HTTP service"),
     (V1_3, "new eviction thresholds need a restart of the MetaService"),
     (V1_3, "it does not list its ranks, so kvtierd sees only those that bring memory"),

@@ -43,7 +43,8 @@ async def test_health_capacity_providers_and_metrics_are_read(version):
     assert 0 < pool.capacity.dram.used_bytes == segment.used_bytes
     assert pool.capacity.hbm.total_bytes == 0
     assert pool.cluster.roles() == {0: "provider"}
-    assert metrics.stored_keys > 0
+    assert metrics.stored_keys == (None if version.startswith("1.0.") else 18)
+    assert ("evicted_keys" in metrics.counters) != version.startswith("1.0.")
     # A list without the ranks that bring no memory would make their engines look disconnected.
     assert bool(pool_ranks(pool)) == (version == "1.3.0")
 
