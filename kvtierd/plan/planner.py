@@ -30,6 +30,7 @@ from kvtierd.plan.homes import homes_directory
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
+from kvtierd.plan.memcache_limits import pool_settings_for
 from kvtierd.plan.model import (
     HugepagePlan,
     NodePlan,
@@ -223,7 +224,7 @@ def _pool(
     """The pool, and the adjustments that fit it. A node without engines is planned with one rank per die."""
     engine_ranks = sum(ranks[e.name] for e in node.engines) if node.engines else len(node.inventory.npus)
     configured = plan_pool(
-        node.settings.pool,
+        pool_settings_for(node.version, node.settings.pool, node.series, node.remarks),
         node.series,
         engine_ranks=engine_ranks,
         nodes=max(1, len(node.settings.cluster.nodes)),
