@@ -32,7 +32,7 @@ def with_owners(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
 
 def _owners(view: HostView) -> dict[int, NpuOwner]:
     """By physical id. An entry can outlast its container, but then the next one takes its dies over."""
-    owners = {}
+    owners: dict[int, NpuOwner] = {}
     for number, pid, rest, rows in _NAMESPACE.findall(view.text("/proc/uda/namespace_node") or ""):
         name, is_caller = view.text(f"/proc/{pid}/comm"), "(#)" in rest
         if int(number) >= _FIRST_PRIVILEGED_NAMESPACE or (name is None and not is_caller):

@@ -164,6 +164,7 @@ async def read_npus(
     if npus and not report.npus:
         problems.append(
             "units start without a check of the NPUs' health and memory until npu-smi info works again"
+            " (dmesg and kvtierctl doctor --only ascend tell more)"
         )
     npus = tuple(_with_numa_node(view, npu) for npu in with_owners(view, npus))
     return npus, tuple(problems), report.processes

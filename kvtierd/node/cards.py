@@ -149,7 +149,7 @@ class Cards:
         began = self._now()
         npus, problems, processes = await read_npus(self._view)
         ours: frozenset[int] = frozenset()
-        unit_pids = {}
+        unit_pids: dict[str, frozenset[int]] = {}
         if processes or any(npu.owner for npu in npus):  # finding ours may take a call of docker
             ours, unit_pids = await asyncio.to_thread(self._our_pids, units)
         listed = [*(process.pid for process in processes), *(npu.owner.pid for npu in npus if npu.owner)]

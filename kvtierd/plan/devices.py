@@ -15,6 +15,7 @@ from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory, Npu, NpuOwner, NpuProcess
 from kvtierd.plan.model import NodePlan, Note, Refusal, UnitSpec
 from kvtierd.plan.remarks import Remarks
+from kvtierd.plan.series import chip_family
 from kvtierd.quantities import GIB
 from kvtierd.settings import EngineSettings, Settings
 
@@ -204,9 +205,11 @@ def _ways_out(first: str, npu: Npu) -> str:
         move = 'run the holder on the host ([meta] runner = "host")'
     else:
         move = "give the device to one of them"
+    chip = "" if chip_family(npu.name) == "A3" else f" -c {npu.chip}"
     return (
-        f"{move}; or write privileged = true for a unit; or run npu-smi set -t device-share -i {npu.card} -c {npu.chip} -d 1"
-        " after each boot, before they start (where kvtierd cannot see that, write [node] device_share = true)"
+        f"{move}; or write privileged = true for a unit; or, before they start and after each boot, run"
+        f" npu-smi set -t device-share -i {npu.card}{chip} -d 1 for each card that they share (where kvtierd cannot see"
+        " that, write [node] device_share = true)"
     )
 
 

@@ -221,12 +221,11 @@ def engine_unit(
     after: tuple[str, ...],
     *,
     directories: tuple[str, ...] = (),
-    blocked: str | None = None,
     resources: Resources = NO_RESOURCES,
 ) -> UnitSpec:
     """The unit of one engine.
 
-    ``directories`` are kvtierd's own that a container must see; ``blocked`` is the reason why it cannot start now.
+    ``directories`` are kvtierd's own that a container must see.
     """
     launch, engine = planned.launch, planned.settings
     files: tuple[FileSpec, ...] = launch.files
@@ -258,7 +257,6 @@ def engine_unit(
         group=engine.group,
         uses_pool=launch.clients != 0,
         l2_bytes=engine.l2,
-        blocked=blocked,
         # A container has limits of its own; those of docker's client would not reach it.
         resources=resources if engine.runner == "host" else NO_RESOURCES,
     )

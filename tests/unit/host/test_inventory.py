@@ -73,7 +73,7 @@ async def test_mapping_and_list_step_in(tmp_path: Path) -> None:
     view = HostView(tmp_path, recorded(broken, (["npu-smi", "info", "-m"], smi("mapping-910b"))))
     npus, problems, _ = await read_npus(view)
     assert [npu.card for npu in npus] == [1, 2, 5, 7]
-    assert problems == (Mentions("no table"), Mentions("without a check"))
+    assert problems == (Mentions("no table"), Mentions("another container"), Mentions("without a check"))
     view = HostView(tmp_path, recorded(broken, (["npu-smi", "info", "-l"], smi("list"))))
     npus, *_ = await read_npus(view)
     assert [(npu.device, npu.card) for npu in npus] == [(0, 3), (1, 5)]
