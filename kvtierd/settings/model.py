@@ -263,7 +263,7 @@ class MetaSettings(RunnerSettings):
     version: str | None = Field(
         None,
         pattern=r"^\d+\.\d+(\.\d+)?$",
-        description="MemCache version; default: as installed; required with an image",
+        description="MemCache version; default: as installed, also in an image",
         examples=["1.3.0"],
     )
     user: str | None = Field(
