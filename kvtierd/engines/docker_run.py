@@ -40,7 +40,7 @@ def main() -> int:
     try:
         return _Run(options).run()
     except HostError as error:
-        _report(f"{error.message}. {error.hint}".strip())
+        _report(f"{error.message}. {error.hint}".rstrip(". "))
         return EXIT_FATAL if error.stable_code in _FATAL else EXIT_TRY_AGAIN
 
 

@@ -39,10 +39,17 @@ def docker_client(program: str, user: str | None = None, view: HostView | None =
 def inspect_container(name: str, docker: str, user: str | None = None) -> ContainerState | None:
     """What docker says of a container now; ``None`` if there is none. Raises ``HostError`` if docker does not say."""
     state = docker_client(docker, user).container(name)
-    if state is not None and state.pid:
-        with contextlib.suppress(psutil.Error):
-            _first_processes[name, docker] = psutil.Process(state.pid)
+    remember_pid(name, docker, state.pid if state else 0)
     return state
+
+
+def remember_pid(name: str, docker: str, pid: int) -> None:
+    """Notes the first process of a container; 0: none is known."""
+    with contextlib.suppress(psutil.Error):
+        if pid:
+            _first_processes[name, docker] = psutil.Process(pid)
+            return
+    _first_processes.pop((name, docker), None)
 
 
 def remembered_pid(name: str, docker: str) -> int | None:

@@ -42,6 +42,7 @@ from kvtierd.provision.carry_out import (
     sync_files,
     writable_program_warnings,
 )
+from kvtierd.provision.container_check import despite_docker
 from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.provision.host_plan import plan_this_host
 from kvtierd.redact import redact
@@ -310,6 +311,9 @@ class SettingsApplier:
             running=self._running_pool(),
             resize=restart_changed,
         )
+        # Docker's faults refuse only a change: at boot it may be late, and each unit reports what it lacks.
+        if not self.accepted or (settings == node.settings and not restart_changed):
+            plan = despite_docker(plan)
         # Only a disk that a reload adds can refuse the plan. One that has failed, or is missing at boot, stays off.
         disks = plan.ssd.disks if plan.ssd else ()
         known = set(node.settings.pool.ssd) - adjusted.ssd_off.keys()

@@ -15,6 +15,10 @@ def engine_resources(engine: EngineSettings, inventory: Inventory, remarks: Rema
     ``cpus = "auto"`` sets no limit: engines bind their own workers, and use the NUMA nodes without cards too.
     ``cpus = "numa"`` selects the NUMA nodes of the engine's cards, unless one is unknown or the engine has all cards.
     """
+    if engine.nice and engine.runner == "docker":
+        remarks.note(
+            "engine.nice-ignored", f"engine {engine.name}: nice has no effect, since docker sets no priority"
+        )
     return Resources(
         cpus=_cpus(engine, inventory, remarks), nice=engine.nice, memory_max_bytes=engine.memory_max
     )

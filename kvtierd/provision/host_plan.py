@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 from kvtierd.act.adjusted import adjustments_file, read_adjustments
+from kvtierd.host.view import HostView
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.devices import accept_known_collisions
 from kvtierd.plan.inventory import Inventory
@@ -13,6 +14,7 @@ from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.assembly import inventory_of_this_host, plan_for
 from kvtierd.provision.carry_out import last_plan, owned_pages
+from kvtierd.provision.container_check import container_problems, with_container_problems
 from kvtierd.settings import Settings
 from kvtierd.units.owned import owned_pids
 
@@ -36,7 +38,9 @@ async def plan_this_host(
         adjustments: Policy changes; default: those stored in the state directory.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
-    inventory = await inventory_of_this_host(settings, plugins)
+    inventory, of_docker = await asyncio.gather(
+        inventory_of_this_host(settings, plugins), container_problems(settings, HostView())
+    )
     pids, pages = await owned_pids_and_pages(settings, inventory)
     plan = await asyncio.to_thread(
         lambda: plan_for(
@@ -52,6 +56,7 @@ async def plan_this_host(
             resize=resize,
         )
     )
+    plan = with_container_problems(plan, of_docker)
     return await asyncio.to_thread(beside_last_plan, plan, settings, inventory), inventory
 
 
@@ -65,4 +70,4 @@ def beside_last_plan(plan: NodePlan, settings: Settings, inventory: Inventory) -
 async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:
     """The pids of kvtierd's running units, and the number of hugepages it has reserved."""
     pages = await owned_pages(settings, inventory.default_hugepage_size_bytes)
-    return frozenset(owned_pids(Path(settings.paths.runtime))), pages
+    return await asyncio.to_thread(owned_pids, Path(settings.paths.runtime)), pages

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import re
 import time
 from collections.abc import Callable, Mapping
@@ -12,10 +13,12 @@ from typing import Any, Protocol
 
 from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.events import EventLog, Severity
-from kvtierd.host.view import SystemRunner
+from kvtierd.host.outside import run_outside
+from kvtierd.host.view import HostView, SystemRunner
 from kvtierd.memcache.health import ExpectedPool, PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.memcache.run_purge import EXIT_CONFIG
+from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import NodePlan
 from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import TIER
@@ -88,6 +91,7 @@ class TierKeeper:
         self._endpoint = endpoint
         self._purge_argv = purge_argv
         self._purge_user = purge_user
+        self._in_container = any(unit.kind == "meta" and container_of(unit.argv) for unit in plan.units)
         self._purge_env = purge_env
         self._events = events
         self._purge_ended = purge_ended
@@ -209,7 +213,9 @@ class TierKeeper:
 
     async def _remove_all(self) -> float:
         started = time.monotonic()
-        result = await SystemRunner().run(
+        # podman cannot work in the daemon's sandbox.
+        run = functools.partial(run_outside, HostView()) if self._in_container else SystemRunner().run
+        result = await run(
             self._purge_argv, timeout_seconds=PURGE_SECONDS, env=self._purge_env, user=self._purge_user
         )
         if result.timed_out:

@@ -7,6 +7,7 @@ import dataclasses
 
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess
+from kvtierd.units.container_watch import ContainerWatch
 from kvtierd.units.port_owner import PortOwnerCheck
 from kvtierd.units.probes import ProbeResult
 from kvtierd.units.progress import Progress
@@ -48,6 +49,7 @@ class Managed:
     suspended: str = ""  # why the node's cluster role does not need it now
     started_spec: UnitSpec | None = None
     port_check: PortOwnerCheck = dataclasses.field(default_factory=PortOwnerCheck)
+    container: ContainerWatch | None = None  # of the last run that was in one
     port_conflict: str | None = None
     ports_checked_at: float = float("-inf")
     output: tuple[str, ...] = ()

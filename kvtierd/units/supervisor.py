@@ -17,10 +17,12 @@ from pathlib import Path
 import structlog
 
 from kvtierd.errors import KvtierError, UnitError
+from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.ticks import next_tick
 from kvtierd.units.backend import UnitBackend, UnitProcess
+from kvtierd.units.container_watch import ContainerWatch
 from kvtierd.units.diagnosis import START_LINES
 from kvtierd.units.in_place import can_restart_in_place, restart_in_place
 from kvtierd.units.intents import StopIntents
@@ -298,7 +300,7 @@ class Supervisor:
         tasks = [
             task
             for unit in self._units.values()
-            for task in (unit.sampling, unit.action, unit.probing)
+            for task in (unit.sampling, unit.action, unit.probing, unit.container and unit.container.task)
             if task is not None
         ]
         if self._watching is not None:
@@ -401,7 +403,7 @@ class Supervisor:
     async def _sample(self, managed: Managed) -> None:
         unit_id = managed.spec.id
         try:
-            process = await self._backend.find(unit_id)
+            process = await self._with_container(managed, await self._backend.find(unit_id))
             await self._read_lines(managed, process)
             if process is None or not process.running:
                 managed.port_conflict = await self._held_port(managed)
@@ -415,6 +417,17 @@ class Supervisor:
         managed.set_process(process)
         managed.sampled = True
         self.set_problem(unit_id, "backend", None)
+
+    async def _with_container(self, managed: Managed, process: UnitProcess | None) -> UnitProcess | None:
+        """A unit runs for as long as its container does."""
+        spec = managed.started_spec or managed.spec
+        if process is None or container_of(spec.argv) is None:
+            return process
+        if managed.container is None or managed.container.instance != process.instance:
+            managed.container = ContainerWatch(spec, process.instance, self._wake.set)
+        process = await managed.container.corrected(process)
+        self.set_problem(spec.id, "container", managed.container.problem, outage=True)
+        return process
 
     async def _held_port(self, managed: Managed) -> str | None:
         """The port conflict that blocks the unit's start, if any."""
@@ -505,9 +518,10 @@ class Supervisor:
                     managed.in_place_restarts, managed.in_place_declined = 0, False
                 case StopProcess():
                     stop = managed.run_spec.stop
-                    managed.process = await self._backend.stop(
+                    ended = await self._backend.stop(
                         spec.id, signal=stop.signal, timeout_seconds=stop.timeout_seconds
                     )
+                    managed.process = await self._with_container(managed, ended)
                 case KillTree():
                     await self._backend.kill(spec.id)
         except UnitError as error:
@@ -626,7 +640,8 @@ class Supervisor:
         )
 
     def _reason(self, managed: Managed) -> str:
-        problem = self._problems.get(managed.spec.id, {}).get("backend")
+        problems = self._problems.get(managed.spec.id, {})
+        problem = problems.get("backend") or problems.get("container")
         if problem is not None:
             return problem
         suspended = managed.suspended if managed.status.state is UnitState.STOPPED else ""

@@ -12,6 +12,8 @@ from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network_cards import roce_unused
 from kvtierd.doctor.groups.platform import SMALL_SHM_BYTES
 from kvtierd.host import hccn
+from kvtierd.plan.units import engine_id
+from kvtierd.provision.container_check import NOT_ASKED, container_problems, container_sections
 from kvtierd.quantities import format_size
 
 GROUP = Group("docker")
@@ -44,6 +46,32 @@ async def _check_each(context: CheckContext, check: Callable[[_Container], Outco
             outcome = unknown(f"{outcome.found}, unless {variable} changes that")
         found.append(outcome._replace(found=f"{container.who}: {outcome.found}"))
     return worst(found, "; ".join(outcome.found for outcome in found))
+
+
+@GROUP.check(
+    "usable",
+    title="Docker, images and mounts",
+    why="A container starts only if docker's daemon answers the unit's user, and the image and the sources of its mounts"
+    " are on this host. kvtierd pulls no image.",
+    fix="systemctl enable --now docker; docker pull IMAGE",
+)
+async def usable(context: CheckContext) -> Outcome:
+    """Docker answers, and the image and mounts of every planned container are there."""
+    settings = context.settings
+    if settings is None or not container_sections(settings):
+        return absent("no unit is planned in a container")
+    if not context.view.live:
+        return absent("docker can be asked only on the running host")
+    problems = await container_problems(settings, context.view)
+    elsewhere = {engine_id(engine.name) for engine in settings.engine if engine.nodes} & problems.keys()
+    if elsewhere:  # only then: with a hung docker, planning takes longer than a check may
+        elsewhere -= {unit.id for unit in await planned_engines(context)}
+    found = {
+        (unknown if error.stable_code == NOT_ASKED else fail)(error.message, error.hint)
+        for unit, error in problems.items()
+        if unit not in elsewhere
+    }
+    return worst(sorted(found), f"{settings.node.container_client} answers and has the images")
 
 
 @GROUP.check(

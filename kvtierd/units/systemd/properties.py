@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvtierd.errors import UnitError
+from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.units.backend import ProcessExit, UnitProcess
@@ -24,6 +25,9 @@ if TYPE_CHECKING:  # dbus_fast takes 3 MB, which a daemon without systemd does n
     from dbus_fast.signature import Variant
 
 SLICE = "kvtierd.slice"
+# An empty slice that divides a shutdown of the host: engines stop before it, the pool after it. Units cannot name each
+# other for that, since systemd never unloads a unit that another one names.
+DRAINED_SLICE = "kvtierd-drained.slice"
 SUFFIX = ".service"
 WATCHDOG_USEC = 10_000_000
 UNLIMITED = 2**64 - 1  # systemd's "infinity"
@@ -151,6 +155,7 @@ def transient_properties(
         ("LimitMEMLOCKSoft", Variant("t", UNLIMITED)),
         ("TasksMax", Variant("t", UNLIMITED)),
         ("OOMScoreAdjust", Variant("i", 0)),
+        *((name, Variant("as", units)) for name, units in _stop_order(spec).items() if units),
     ]
     if spec.guard_file is None:
         properties.append(("NotifyAccess", Variant("s", "none")))
@@ -197,6 +202,14 @@ def _commands(commands: list[list[str]]) -> Variant:
     loader = next(path for path in _LOADERS if Path(path).exists())
     clean = [loader, "--library-path", "/usr/lib", "/usr/bin/env", "-i"]
     return Variant("a(sasb)", [[loader, [*clean, *argv], False] for argv in commands])
+
+
+def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
+    """At a shutdown, systemd stops a unit before those that it is ``After``."""
+    docker = ["docker.service", "containerd.service"] if container_of(spec.argv) else []
+    if spec.kind in {"engine", "gateway"}:
+        return {"Wants": [DRAINED_SLICE], "After": [DRAINED_SLICE, *docker]}
+    return {"Before": [DRAINED_SLICE], "After": docker}
 
 
 def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:

@@ -1,0 +1,99 @@
+"""Asks docker whether the containers of the settings can start on this host: client, daemon, access, image, mounts."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Sequence
+
+from kvtierd.errors import HostError
+from kvtierd.host.containers import docker_client
+from kvtierd.host.view import HostView
+from kvtierd.plan.model import NodePlan, Note, Refusal
+from kvtierd.plan.units import META_ID, engine_id
+from kvtierd.settings import EngineSettings, MetaSettings, Settings
+
+CODE_PREFIX = "docker."
+NOT_ASKED = "docker.not-asked"
+_PRIVATE_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108 - the daemon's sandbox has its own
+# Docker and podman mount these files from a directory that is named after the container.
+_OWN_CONTAINER = re.compile(r"containers/([0-9a-f]{64})/\S* /etc/(?:hostname|hosts|resolv\.conf) ")
+
+
+def container_sections(settings: Settings) -> dict[str, MetaSettings | EngineSettings]:
+    """The tables with ``runner = "docker"``, by the id of their unit."""
+    sections: dict[str, MetaSettings | EngineSettings] = {META_ID: settings.meta} if settings.has_pool else {}
+    sections |= {engine_id(engine.name): engine for engine in settings.engine}
+    return {unit: section for unit, section in sections.items() if section.runner == "docker"}
+
+
+async def container_problems(settings: Settings, view: HostView) -> dict[str, HostError]:
+    """The first problem of each unit that has one. It takes as long as one question to a hung docker."""
+    sections, program = container_sections(settings), settings.node.container_client
+    checks = (asyncio.to_thread(_problem, section, program, view) for section in sections.values())
+    found = await asyncio.gather(*checks)
+    return {unit: problem for unit, problem in zip(sections, found, strict=True) if problem is not None}
+
+
+def _problem(section: MetaSettings | EngineSettings, program: str, view: HostView) -> HostError | None:
+    is_root = os.geteuid() == 0
+    docker = docker_client(program, section.user if is_root else None, view)
+    own_id = _OWN_CONTAINER.search(view.text("/proc/self/mountinfo") or "")
+    try:
+        docker.image(section.image or "")
+        own = docker.container(own_id[1]) if own_id else None
+    except HostError as error:
+        if error.stable_code == "docker.denied" and not is_root:
+            return HostError(
+                f"docker was not asked: {error.message}", hint="Run this as root.", code=NOT_ASKED
+            )
+        return error
+    if own is None:
+        return _missing_source(section, view)
+    if own.host_config.get("PidMode") == "host":
+        return None  # the sources of mounts are the host's, and docker checks them at the start
+    return HostError(
+        "kvtierd runs in a container without --pid=host, so it cannot see the processes of its units' containers",
+        hint="Start kvtierd's container with --pid=host --cap-add SYS_PTRACE.",
+        code="docker.own-pids",
+    )
+
+
+def _missing_source(section: MetaSettings | EngineSettings, view: HostView) -> HostError | None:
+    for key in ("mounts", "extra_devices"):
+        for source in (entry.partition(":")[0] for entry in getattr(section, key)):
+            try:
+                view.path(source).stat()
+            except (FileNotFoundError, NotADirectoryError):
+                if not source.startswith(_PRIVATE_DIRECTORIES):
+                    hint = f"Create it, or correct {key} in the settings."
+                    return HostError(
+                        f"{source} of {key} is not on this host", hint=hint, code="docker.no-mount"
+                    )
+            except OSError:
+                continue  # docker's daemon may see what this user may not
+    return None
+
+
+def with_container_problems(plan: NodePlan, problems: dict[str, HostError]) -> NodePlan:
+    """Refuses a plan whose containers cannot start."""
+    found = {
+        error.message: Refusal(code=error.stable_code, message=error.message, hint=error.hint)
+        for unit, error in problems.items()
+        if plan.unit(unit) is not None
+    }
+    notes = _as_notes([one for one in found.values() if one.code == NOT_ASKED])
+    refusals = [one for one in found.values() if one.code != NOT_ASKED]
+    return plan.model_copy(update={"refusals": (*refusals, *plan.refusals), "notes": (*plan.notes, *notes)})
+
+
+def despite_docker(plan: NodePlan) -> NodePlan:
+    """The plan with docker's refusals as notes: for settings that are in force anyway, and whose other units can run."""
+    of_docker = [one for one in plan.refusals if one.code.startswith(CODE_PREFIX)]
+    others = tuple(one for one in plan.refusals if one not in of_docker)
+    return plan.model_copy(update={"refusals": others, "notes": (*plan.notes, *_as_notes(of_docker))})
+
+
+def _as_notes(refusals: Sequence[Refusal]) -> list[Note]:
+    return [Note(code=one.code, message=f"{one.message}. {one.hint}".strip()) for one in refusals]

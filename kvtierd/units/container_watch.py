@@ -1,0 +1,135 @@
+"""Follows the container of a unit, which belongs to docker and can outlive the unit's own processes.
+
+The wrapper removes its container unless it is killed. Then the daemon does, and the unit counts as running until that is
+done: stopped means that the container is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+
+from kvtierd.errors import HostError
+from kvtierd.host import containers
+from kvtierd.host.docker_client import CHANGE_SECONDS, ContainerState
+from kvtierd.plan.docker import container_of, wrapper_options
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units import procfs
+from kvtierd.units.backend import ProcessExit, UnitProcess
+
+AGAIN_SECONDS = 2.0
+QUICK_REMOVAL_SECONDS = 0.8  # a removal that is done by then never shows in the status
+# The option of docker run, its field in HostConfig, and the setting behind it.
+_LIMITS = (("--memory=", "Memory", "memory_max"), ("--cpuset-cpus=", "CpusetCpus", "cpus"))
+
+
+class ContainerWatch:
+    """The container of one run of a unit. Docker is asked in the background, so that a hung one delays nothing.
+
+    Attributes:
+        task: What is in progress.
+        problem: Why the unit still counts as running although its main process has ended; else ``None``.
+    """
+
+    def __init__(self, spec: UnitSpec, instance: str, on_change: Callable[[], None]) -> None:
+        self.instance = instance
+        self.task: asyncio.Task[None] | None = None
+        self.problem: str | None = None
+        self._spec, self._on_change = spec, on_change
+        self._options = wrapper_options(spec.argv)
+        self._container = container_of(spec.argv) or ("", "")
+        self._note = ""
+        self._ended = False
+        pid = self._stored_pid()
+        self._seen_running = bool(pid)
+        containers.remember_pid(*self._container, pid)
+
+    async def corrected(self, process: UnitProcess) -> UnitProcess:
+        """The run as it is with its container."""
+        if process.exit is None:
+            if self.task is None:
+                self._begin(self._await_container())
+            return dataclasses.replace(process, note=process.note or self._note)
+        if not self._ended:
+            self._ended = True
+            await asyncio.wait([self._begin(self._remove(process.exit))], timeout=QUICK_REMOVAL_SECONDS)
+        return process if self.problem is None else dataclasses.replace(process, exit=None, note="")
+
+    def _begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        if self.task is not None:
+            self.task.cancel()
+        self.task = asyncio.create_task(work, name=f"container of {self._spec.id}")
+        self.task.add_done_callback(lambda _: self._on_change())
+        return self.task
+
+    async def _await_container(self) -> None:
+        while True:
+            await asyncio.sleep(AGAIN_SECONDS)
+            with contextlib.suppress(HostError):
+                if (state := await asyncio.to_thread(self._own_container)) is not None and state.pid:
+                    self._seen_running, self._note = True, self._discarded_limits(state)
+                    self._store_pid(state.pid)
+                    return
+
+    async def _remove(self, end: ProcessExit) -> None:
+        # A wrapper that ended by itself has seen its container end. That of 0.2.0 gave up on a hung docker.
+        while end.code is None or containers.remembered_pid(*self._container):
+            self.problem = self.problem or f"its wrapper has ended ({end.describe()}); stopping its container"
+            try:
+                await asyncio.to_thread(self._stop_and_remove, drain=not end.requested)
+                break
+            except HostError as error:
+                ended = self._seen_running and not containers.remembered_pid(*self._container)
+                if ended or error.stable_code == "docker.no-client":
+                    break
+                self.problem = f"its container may still run: {error.message}. {error.hint}".strip()
+                self._on_change()
+            await asyncio.sleep(AGAIN_SECONDS)
+        self.problem = None
+
+    def _stop_and_remove(self, *, drain: bool) -> None:
+        if (state := self._own_container()) is None:
+            return
+        docker = containers.docker_client(self._container[1], self._spec.user)
+        if drain and state.pid:
+            seconds = int(float(self._options["--stop-seconds"]))
+            docker.call("stop", "-t", str(seconds), state.id, seconds=seconds + CHANGE_SECONDS)
+        docker.remove(state.id)
+
+    def _own_container(self) -> ContainerState | None:
+        state = containers.inspect_container(*self._container, self._spec.user)
+        return state if state is not None and state.belongs_to(self._options.get("--owner")) else None
+
+    def _discarded_limits(self, state: ContainerState) -> str:
+        lost = [
+            setting
+            for option, field, setting in _LIMITS
+            if any(word.startswith(option) for word in self._spec.argv) and not state.host_config.get(field)
+        ]
+        return (
+            f"docker does not enforce {' and '.join(lost)}: the host lacks the cgroup controller"
+            if lost
+            else ""
+        )
+
+    # A daemon that starts while docker's is away finds the container's process in its runtime directory.
+
+    def _pid_file(self) -> Path | None:
+        owner = self._options.get("--owner")
+        return Path(owner, f"{self._spec.id}.container") if owner else None
+
+    def _store_pid(self, pid: int) -> None:
+        if (file := self._pid_file()) and (stat := procfs.read_stat(pid)):
+            with contextlib.suppress(OSError):
+                file.write_text(f"{pid} {stat.start_ticks} {self.instance}\n", encoding="ascii")
+
+    def _stored_pid(self) -> int:
+        with contextlib.suppress(OSError, ValueError):
+            file = self._pid_file()
+            pid, start_ticks, instance = (file.read_text(encoding="ascii") if file else "").split()
+            if instance == self.instance and procfs.find_process(int(pid), int(start_ticks)):
+                return int(pid)
+        return 0
