@@ -220,7 +220,9 @@ def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
                 at for at, word in enumerate(kept) if word == "-v" and kept[at + 1].startswith(f"{path}:")
             )
             del kept[at : at + 2]
-            print(f"kvtierd: {path} is not on this host, so it is not mounted", file=sys.stderr)
+            # Hosts have npu-smi in one of two places.
+            if not any(os.path.exists(other) for other in paths if Path(other).name == Path(path).name):  # noqa: PTH110 - never raises
+                print(f"kvtierd: {path} is not on this host, so it is not mounted", file=sys.stderr)
         except OSError:
             continue  # docker's daemon may see what this user may not
     return kept
