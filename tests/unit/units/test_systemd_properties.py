@@ -46,9 +46,9 @@ def test_the_environment_is_the_given_one_and_what_systemd_adds_is_taken_out():
 
 
 def test_at_shutdown_engines_stop_before_what_they_need():
-    assert "After" not in properties(spec(after=("kvtier-meta-main",))), (
-        "it would keep the other loaded for ever"
-    )
+    engine = properties(spec(after=("kvtier-meta-main",)))
+    assert engine["After"] == [sp.DRAINED_SLICE], "naming the other unit would keep it loaded for ever"
+    assert properties(spec().model_copy(update={"kind": "meta"}))["Before"] == engine["Wants"]
 
 
 @pytest.mark.parametrize("owner", ["/run/kvtierd", "/tmp/a b/(spec x, start 1)/run"])

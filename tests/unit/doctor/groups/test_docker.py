@@ -15,6 +15,7 @@ from kvtierd.settings.section import RunnerSettings
 from ..fake_host import GIB, engine, examined, npus, planned
 
 STORE = '{"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": "memcache"}}'
+OF_COMMANDS = [check for check in GROUP.checks if check.id != "docker.usable"]  # tests/host has that one
 SERVE = ("vllm", "serve", "/m", "--kv-transfer-config", STORE)
 
 
@@ -69,14 +70,14 @@ def test_shared_memory_size(options, size_bytes):
     assert read_docker_line(run(options)).shm_bytes() == size_bytes
 
 
-@pytest.mark.parametrize("check", GROUP.checks, ids=lambda check: check.id)
+@pytest.mark.parametrize("check", OF_COMMANDS, ids=lambda check: check.id)
 def test_the_advice_works_before_the_image_only(tmp_path, check):
     advice = check.fix.rpartition(": ")[2]
     assert examined(check.id, tmp_path, argv=run(advice)).severity == "ok"
     assert examined(check.id, tmp_path, argv=run("", ("bash", *advice.split()))).severity == "warn"
 
 
-@pytest.mark.parametrize("check", [check.id for check in GROUP.checks])
+@pytest.mark.parametrize("check", [check.id for check in OF_COMMANDS])
 @pytest.mark.parametrize("series", ["800I-A2", "A3", "A5"])
 def test_kvtierds_own_command_passes(tmp_path, check, series):
     argv = docker_argv(
