@@ -107,6 +107,11 @@ STARTED_SPEC = StateFormat(
     holds="the specification that a unit was started with",
     when_lost="the unit is probed and stopped as the plan in force says",
 )
+CONTAINER_PROCESS = StateFormat(
+    "container-*.json",
+    holds="the first process of a unit's container, for a daemon that starts while docker's is away",
+    when_lost="docker is asked",
+)
 SHIM_RECORD = StateFormat(
     "units/*/record.json",
     holds="a unit without systemd: its process, and how it ended",

@@ -12,11 +12,13 @@ import dataclasses
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 
-from kvtierd.errors import HostError
+from kvtierd.errors import HostError, StateError
 from kvtierd.host import containers
 from kvtierd.host.docker_client import CHANGE_SECONDS, ContainerState
 from kvtierd.plan.docker import container_of, wrapper_options
 from kvtierd.plan.model import UnitSpec
+from kvtierd.state_file import Content, StateFile
+from kvtierd.state_formats import CONTAINER_PROCESS
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 
@@ -115,21 +117,22 @@ class ContainerWatch:
             else ""
         )
 
-    # A daemon that starts while docker's is away finds the container's process in its runtime directory.
-
-    def _pid_file(self) -> Path | None:
+    def _pid_file(self) -> StateFile | None:
         owner = self._options.get("--owner")
-        return Path(owner, f"{self._spec.id}.container") if owner else None
+        name = CONTAINER_PROCESS.name.replace("*", self._spec.id)
+        return StateFile(Path(owner, name), CONTAINER_PROCESS) if owner else None
 
     def _store_pid(self, pid: int) -> None:
         if (file := self._pid_file()) and (stat := procfs.read_stat(pid)):
-            with contextlib.suppress(OSError):
-                file.write_text(f"{pid} {stat.start_ticks} {self.instance}\n", encoding="ascii")
+            with contextlib.suppress(StateError):
+                file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
 
     def _stored_pid(self) -> int:
-        with contextlib.suppress(OSError, ValueError):
-            file = self._pid_file()
-            pid, start_ticks, instance = (file.read_text(encoding="ascii") if file else "").split()
-            if instance == self.instance and procfs.find_process(int(pid), int(start_ticks)):
-                return int(pid)
-        return 0
+        """The first process that an earlier daemon found for this run, if it lives; else 0."""
+
+        def living(stored: Content) -> int:
+            found = procfs.find_process(stored["pid"], stored["start_ticks"])
+            return found.pid if found and stored["instance"] == self.instance else 0
+
+        file = self._pid_file()
+        return file.load(living, 0) if file else 0
