@@ -10,7 +10,8 @@ import subprocess
 import pytest
 from engine_image import IMAGE, JEMALLOC, PYTHON
 from npu_host import META, POOL, SETTINGS, engine
-from packages import released
+
+from kvtierd.emulator.build import ensure_driver
 
 ENGINE, META_UNIT = "kvtier-engine-qwen3", "kvtier-meta-main"
 
@@ -71,6 +72,13 @@ def test_what_a_container_gets_and_what_it_leaves_on_the_host(host):
 
     host.until(lambda: "docker does not enforce memory_max" in reason(host, ENGINE))
     assert "engine.nice-ignored" in [note["code"] for note in host.json("plan")["notes"]]
+
+    # As docker exec and health checks put it there, a process is no child of the container's first one.
+    entered = host.call(
+        "nsenter", f"--target={found['State']['Pid']}", "--pid", "kvtierctl", "status", "--json"
+    )
+    assert json.loads(entered.stdout)["error"]["code"] == "control.refused"
+    host.run("unshare", "--pid", "--fork", "kvtierctl", "events")
 
 
 def test_the_tier_outlasts_a_restarted_and_a_hung_dockerd_but_not_a_killed_container(host):
@@ -200,9 +208,14 @@ def test_kvtierd_in_a_container_needs_the_host_s_processes(host):
 
 
 def test_emulation_works_in_containers(host):
-    host.start('[node]\nseries = "emulated"\n' + POOL + META)
-    assert "kvtier-pool-0" in host.until_ready()
-    assert first_processes(host).keys() == {META_UNIT, "kvtier-pool-0"}
+    ensure_driver(host.path("/var/cache/kvtierd/emulator"))  # the guest has no compiler
+    plain = 'docker_args = ["--entrypoint="]\n'  # the image's would put its own CANN first
+    reference = f'[[engine]]\nname = "ref"\nplugin = "refengine"\nrunner = "docker"\nimage = "{IMAGE}"\n'
+    reference += 'env = { PYTHONPATH = "/opt/refengine" }\n'
+    host.start('[node]\nseries = "emulated"\n' + POOL + META + plain + reference + plain)
+    host.until_ready(60)
+    assert first_processes(host).keys() == {META_UNIT, "kvtier-pool-0", "kvtier-engine-ref"}
+    assert "emptied: from L3" in host.run("kvtierctl", "verify", "ref", "--yes")
 
 
 def test_a_shutdown_drains_the_engine_before_the_pool_and_docker_stop(boot):
@@ -235,23 +248,14 @@ def test_podman_works_under_the_shipped_service(boot):
     assert host.containers("podman") == {}
 
 
-def test_the_containers_of_0_2_are_adopted_and_its_commands_still_start(boot, dist):
-    host = boot(dist=released("cd3b8ac"))
-    host.cards.set(0, shared=True)  # that daemon takes the cards for itself
-    host.start()
-    wrappers = {unit: found["pid"] for unit, found in host.until_ready().items()}
-    before = first_processes(host)
-    old_command = host.run("cat", f"/proc/{wrappers[META_UNIT]}/cmdline").split("\0")[:-1]
-    old_env = host.run("cat", f"/proc/{wrappers[META_UNIT]}/environ").split("\0")[:-1]
-    host.install(dist)
-    host.until(lambda: "adopted" in events(host) and host.until_ready())
-    host.run("kvtierctl", "apply")
-    assert first_processes(host) == before
-    host.run("kill", "-KILL", str(wrappers[ENGINE]))
-    host.run("kvtierctl", "stop", "--all")
-    assert host.containers() == {}
-
-    host.run("systemd-run", "--unit=old", *(f"--setenv={entry}" for entry in old_env), *old_command)
-    host.until(lambda: first_processes(host).get(META_UNIT))
+def test_a_command_from_a_stored_plan_of_0_2_still_starts_and_stops(host):
+    """test_upgrade.py has the containers that the releases themselves started."""
+    wrapper = ["/usr/lib/kvtierd/bin/python", "-m", "kvtierd.engines.docker_run", "--name", "old"]
+    wrapper += ["--stop-seconds", "0", "--if-present", "/missing", "--"]
+    run = ["run", "--rm", "--name", "old", "--net=host", "-v", "/missing:/missing:ro", "-e", "A"]
+    host.run("systemd-run", "--unit=old", "--collect", "--setenv=A=1", *wrapper, *run, IMAGE, "sleep", "600")
+    host.until(lambda: first_processes(host).get("old"))
+    assert host.run("docker", "exec", "old", "printenv", "A") == "1\n"
     host.run("systemctl", "stop", "old")
     assert host.containers() == {}
+    assert not host.path("/missing").exists()
