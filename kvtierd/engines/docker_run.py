@@ -42,6 +42,8 @@ def main() -> int:
     except HostError as error:
         _report(f"{error.message}. {error.hint}".rstrip(". "))
         return EXIT_FATAL if error.stable_code in _FATAL else EXIT_TRY_AGAIN
+    finally:
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)  # a late alarm must not replace the exit status
 
 
 def _parse_options() -> argparse.Namespace:

@@ -213,15 +213,15 @@ class NodeVerbs:
             ids = [v.id for v in node.supervisor.views() if v.kind == kind]
             for unit_id in ids:
                 await self._stop(unit_id, persist=persist)
-            while time.monotonic() < deadline and self._any_runs(ids):  # noqa: ASYNC110 - views have no event
+            while time.monotonic() < deadline and self._any_not_stopped(ids):  # noqa: ASYNC110 - views have no event
                 await asyncio.sleep(POLL_SECONDS)
         views = node.supervisor.views()
         if node.plan is not None and node.plan.emulated and not any(v.pid for v in views):
             await asyncio.to_thread(cleanup_emulation, emulation_root(node.settings))
         return pb.StopAllReply(units=[unit_message(v, node.remark(v)) for v in views])
 
-    def _any_runs(self, ids: list[str]) -> bool:
-        return any(v.pid or v.state == "stopping" for v in self._node.supervisor.views() if v.id in ids)
+    def _any_not_stopped(self, ids: list[str]) -> bool:
+        return any(v.state != "stopped" for v in self._node.supervisor.views() if v.id in ids)
 
     @verb("Purge")
     async def purge(self, *, by: str = OPERATOR) -> pb.PurgeReply:
