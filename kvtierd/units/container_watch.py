@@ -11,13 +11,14 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import Any
 
 from kvtierd.errors import HostError, StateError
 from kvtierd.host import containers
 from kvtierd.host.docker_client import CHANGE_SECONDS, ContainerState
 from kvtierd.plan.docker import container_of, wrapper_options
 from kvtierd.plan.model import UnitSpec
-from kvtierd.state_file import Content, StateFile
+from kvtierd.state_file import StateFile
 from kvtierd.state_formats import CONTAINER_PROCESS
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
@@ -130,7 +131,7 @@ class ContainerWatch:
     def _stored_pid(self) -> int:
         """The first process that an earlier daemon found for this run, if it lives; else 0."""
 
-        def living(stored: Content) -> int:
+        def living(stored: dict[str, Any]) -> int:
             found = procfs.find_process(stored["pid"], stored["start_ticks"])
             return found.pid if found and stored["instance"] == self.instance else 0
 
