@@ -300,7 +300,12 @@ class Supervisor:
         tasks = [
             task
             for unit in self._units.values()
-            for task in (unit.sampling, unit.action, unit.probing, unit.container and unit.container.task)
+            for task in (
+                unit.sampling,
+                unit.action,
+                unit.probing,
+                unit.container.task if unit.container else None,
+            )
             if task is not None
         ]
         if self._watching is not None:
