@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile
+from kvtierd.plan.addresses import reachable_address
+from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, PrefillEngine
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.node_context import NodeContext
@@ -41,7 +42,19 @@ def engine_context(
         l2_bytes=engine.l2,
         runner=engine.runner,
         l3_switch=engine.l3_switch,
+        first_prefill=_first_prefill(node, engine.plugin),
+        ready_within_seconds=engine.ready_within,
         profile=_profile(node, driver, engine, version),
+    )
+
+
+def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:
+    first = next((e for e in node.settings.engine if (e.plugin, e.role) == (plugin, "prefill")), None)
+    if first is None:
+        return None
+    head, *_ = first.nodes or [p.name for p in node.settings.cluster.nodes] or [node.name]
+    return PrefillEngine(
+        name=first.name, node=head, address=reachable_address(node.settings, head), env=first.env
     )
 
 

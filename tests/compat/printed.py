@@ -45,7 +45,7 @@ from .settings_keys import LEAST
 
 ROOT = Path(__file__).parents[2]
 FIXTURES = ROOT / "tests" / "fixtures"
-A2 = ("--settings", ROOT / "examples/single-host-a2.toml")
+A2 = ("--settings", FIXTURES / "plans/single-host-a2.toml")
 """A host with NPUs whose settings can be planned."""
 
 ASKING = {
@@ -177,7 +177,7 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     for inventory in ("a2-2cards", "no-hugepages"):
         note("plan", *A2, "--inventory", FIXTURES / "inventory" / f"{inventory}.json")
     direct = directory / "direct.toml"
-    two_hosts = (ROOT / "examples" / "two-hosts-a2.toml").read_text()
+    two_hosts = (FIXTURES / "plans/two-hosts-a2.toml").read_text()
     direct.write_text(two_hosts.replace("[meta]", '[meta]\nendpoint = "direct"\ntls = true'))
     inventory = FIXTURES / "inventory" / "a2-8cards.json"
     note("plan", "--settings", direct, "--node", "host-a", "--inventory", inventory)

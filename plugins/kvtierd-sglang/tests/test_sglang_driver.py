@@ -111,14 +111,16 @@ def test_prefill_has_all_tiers_and_decode_only_l1() -> None:
     prefill = DRIVER.launch(context(role="prefill", index=1))
     assert value_of(prefill.argv, "--disaggregation-mode") == "prefill"
     assert value_of(prefill.argv, "--disaggregation-bootstrap-port") == "8999"
-    assert prefill.extra_ports == {"meeting point of prefill and decode": 8999}
+    assert prefill.extra_ports["meeting point of prefill and decode"] == 8999
     assert "--enable-hierarchical-cache" in prefill.argv
     decode = DRIVER.launch(context(role="decode"))
     assert value_of(decode.argv, "--disaggregation-mode") == "decode"
     assert not [argument for argument in decode.argv if "hicache" in argument or "hierarchical" in argument]
     assert (decode.clients, decode.files) == (0, ())
     assert "engine.decode-tiers" in codes(decode.notes)
-    refused = DRIVER.launch(context(role="decode", l2_bytes=GIB))
+    refused = DRIVER.launch(
+        context(role="decode", l2_bytes=GIB, env={"ASCEND_MF_STORE_URL": "tcp://10.0.0.1:1"})
+    )
     assert codes(refused.refusals) == ["engine.decode-tiers"]
 
 

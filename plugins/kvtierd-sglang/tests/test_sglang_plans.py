@@ -22,7 +22,6 @@ from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import load_settings
 
-EXAMPLES = FIXTURES.parents[1] / "examples"
 PLANS = FIXTURES / "plans"
 TOOLS = Toolchain(
     python="/opt/kvtierd/bin/python",
@@ -30,7 +29,7 @@ TOOLS = Toolchain(
     run_pool_script="/opt/kvtierd/run_pool.py",
 )
 CASES = {
-    "sglang-a3": (EXAMPLES / "sglang-a3.toml", "a3-16dies"),
+    "sglang-a3": (PLANS / "sglang-a3.toml", "a3-16dies"),
     "sglang-a5": (PLANS / "sglang-a5.toml", "a5-8"),
     "sglang-a3-prefill-decode": (PLANS / "sglang-a3-prefill-decode.toml", "a3-16dies"),
     "sglang-a3-deepseek-v4": (PLANS / "sglang-a3-deepseek-v4.toml", "a3-16dies"),

@@ -26,7 +26,7 @@ SPLIT = {"prefill": {"dp_size": 1, "tp_size": 4}, "decode": {"dp_size": 1, "tp_s
 
 def settings_of(example: str, **engine: Any) -> Settings:
     """An example's settings, its engine changed."""
-    settings = load_settings(ROOT / f"examples/{example}.toml", {})
+    settings = load_settings(PLANS / f"{example}.toml", {})
     return settings.model_copy(update={"engine": tuple(e.model_copy(update=engine) for e in settings.engine)})
 
 

@@ -109,7 +109,9 @@ def test_what_the_daemon_says(terminal, verb):
 
 
 INVENTORY = read_inventory(Path("tests/fixtures/inventory/a2-2cards.json"))
-PLAN = plan_for(load_settings(Path("examples/single-host-a2.toml").absolute()), INVENTORY, load_plugins())
+PLAN = plan_for(
+    load_settings(Path("tests/fixtures/plans/single-host-a2.toml").absolute()), INVENTORY, load_plugins()
+)
 TOKENS = TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1)
 
 

@@ -13,7 +13,12 @@ from kvtierd.cli.status import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import UnitError
 
-A2 = ["--settings", "examples/single-host-a2.toml", "--inventory", "tests/fixtures/inventory/a2-2cards.json"]
+A2 = [
+    "--settings",
+    "tests/fixtures/plans/single-host-a2.toml",
+    "--inventory",
+    "tests/fixtures/inventory/a2-2cards.json",
+]
 
 
 @pytest.fixture

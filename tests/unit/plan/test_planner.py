@@ -25,7 +25,7 @@ def file(made: NodePlan, name: str) -> str:
 
 
 def test_the_seed_s_single_host_comes_out_exactly():
-    made = plan(load_settings(Path("examples/single-host-a2.toml"), {}), host("a2-2cards"))
+    made = plan(load_settings(Path("tests/fixtures/plans/single-host-a2.toml"), {}), host("a2-2cards"))
     assert (made.hugepages.page_size_bytes, made.hugepages.pages) == (2 * MIB, 133120)
     assert made.pool.dram_bytes_per_provider == 128 * GIB
     assert made.pool.providers == 2
@@ -39,7 +39,7 @@ def test_the_seed_s_single_host_comes_out_exactly():
 
 
 def test_both_of_the_seed_s_two_hosts_come_from_one_file():
-    settings = load_settings(Path("examples/two-hosts-a2.toml"), {})
+    settings = load_settings(Path("tests/fixtures/plans/two-hosts-a2.toml"), {})
     first, second = (plan(settings, host("a2-8cards"), node=n) for n in ("host-a", "host-b"))
     assert first.refusals == second.refusals == ()
     assert [u.kind for u in first.units] == [u.kind for u in second.units] == ["endpoint", "meta"]
@@ -49,21 +49,21 @@ def test_both_of_the_seed_s_two_hosts_come_from_one_file():
 
 
 def test_a_node_finds_itself_by_its_address():
-    settings = load_settings(Path("examples/two-hosts-a2.toml"), {})
+    settings = load_settings(Path("tests/fixtures/plans/two-hosts-a2.toml"), {})
     nics = host("a2-8cards").nics
     mine = nics[0].model_copy(update={"addresses": ("10.20.0.11",)})
     assert plan(settings, host("a2-8cards", nics=(mine,))).node == "host-b"
 
 
 def test_a_stranger_is_refused():
-    settings = load_settings(Path("examples/two-hosts-a2.toml"), {})
+    settings = load_settings(Path("tests/fixtures/plans/two-hosts-a2.toml"), {})
     assert "cluster.not-a-peer" in codes(
         plan(settings, host("a2-8cards", hostname="other", nics=())).refusals
     )
 
 
 def test_a3_has_a_holder_and_engines_without_memory_and_no_hugepages():
-    made = plan(load_settings(Path("examples/a3-standalone.toml"), {}), host("a3-16dies"))
+    made = plan(load_settings(Path("tests/fixtures/plans/a3-standalone.toml"), {}), host("a3-16dies"))
     assert made.pool.placement == "standalone"
     assert made.hugepages.pages == 0
     assert [u.kind for u in made.units] == ["endpoint", "meta", "pool"]
@@ -681,7 +681,7 @@ def test_what_a_running_meta_service_takes_over_by_itself_is_no_reason_to_restar
 
 
 def test_the_master_is_named_on_every_node():
-    settings = load_settings(Path("examples/two-hosts-a2.toml"), {})
+    settings = load_settings(Path("tests/fixtures/plans/two-hosts-a2.toml"), {})
     assert {plan(settings, host("a2-8cards"), node=n).master for n in ("host-a", "host-b")} == {"host-a"}
     assert plan(configured(engine=[engine()]), host("a2-2cards")).master == "a2-infer-01"
 

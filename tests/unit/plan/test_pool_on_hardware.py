@@ -1,6 +1,7 @@
 """What a pool needs on hardware: time to start, its own address and ports for links, and memory that is free."""
 
 import re
+from pathlib import Path
 
 import pytest
 from mentions import Mentions
@@ -9,6 +10,8 @@ from plan_lab import GIB, configured, engine, host, plan
 from kvtierd.cli.plan import print_plan
 from kvtierd.node.cluster.coordination import settings_digest
 from kvtierd.plan.pool_wait import wait_seconds
+from kvtierd.plugins import load_plugins
+from kvtierd.settings import load_settings
 
 HOST_RDMA = {"dram": "64GiB", "protocol": "host_rdma"}
 
@@ -119,3 +122,30 @@ def test_a_holder_beside_engines_is_supported_only_on_a3(name, placement, warned
 def test_roce_within_a_host_is_not_set_on_300i(series, value):
     made = plan(configured(node={"series": series}, engine=[engine()]), host("a2-2cards"))
     assert made.unit("kvtier-engine-e").env.get("HCCL_INTRA_ROCE_ENABLE") == value
+
+
+@pytest.mark.parametrize(
+    ("example", "name"),
+    [
+        ("single-host-a2", "a2-2cards"),
+        ("two-hosts-a2", "a2-8cards"),
+        ("a3-standalone", "a3-16dies"),
+        ("sglang-a3", "a3-16dies"),
+    ],
+)
+def test_the_examples_take_interpreter_and_versions_from_their_images(example, name):
+    settings = load_settings(Path(f"examples/{example}.toml"), {})
+    assert not any(unit.python or unit.version for unit in (settings.meta, *settings.engine))
+    node = "host-a" if settings.cluster.peers else None
+    made = plan(settings, host(name, memcache=()), load_plugins().bounded, node=node)
+    assert (made.refusals, made.left_out, made.memcache_version) == ((), {}, "1.3.0")
+    assert not notes(made).keys() & {"engine.version-unknown", "engine.arguments"}
+
+
+def test_containers_find_the_libraries_of_host_rdma_in_their_image():
+    image = {"runner": "docker", "image": "vllm-memcache-a3"}
+    settings = configured(pool=HOST_RDMA, meta=image, engine=[engine(devices=[2], **image)])
+    made = plan(settings, host("a3-16dies", memcache=()))
+    for unit in ("kvtier-pool-0", "kvtier-engine-e"):
+        (path,) = (word for word in made.unit(unit).argv if word.startswith("--env=LD_LIBRARY_PATH="))
+        assert "python3.12/site-packages/memfabric_hybrid/lib" in path

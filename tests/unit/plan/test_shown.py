@@ -16,7 +16,9 @@ KEYS = ("/Zm9v+YmFyYmF6cXV4/Zg==", "second-key")
 
 @pytest.mark.parametrize("name", ["single-host-a2", "a3-standalone", "sglang-a3"])
 def test_a_plan_without_secrets_is_shown_as_it_is(name):
-    made = plan_for(load_settings(Path(f"examples/{name}.toml"), {}), host("a2-8cards"), load_plugins())
+    made = plan_for(
+        load_settings(Path(f"tests/fixtures/plans/{name}.toml"), {}), host("a2-8cards"), load_plugins()
+    )
     assert [unit for unit in made.units if unit.kind == "engine"]
     assert made.shown() == made
 

@@ -45,6 +45,7 @@ from kvtierd_sglang.storage import (
     metaservice_file,
     storage_json,
 )
+from kvtierd_sglang.transfer import transfer_env
 
 _BOOTSTRAP_PORT: Final = 8998
 _BOOTSTRAP_PURPOSE: Final = "meeting point of prefill and decode"
@@ -112,6 +113,7 @@ class SglangDriver:
             remarks.refuse("engine.no-model", "the engine has no model", 'write model = "/path/to/weights"')
         argv += self._hosts(context, options, ports, remarks)
         argv += self._role(context, options, ports)
+        store_env = transfer_env(context, options, ports, remarks)
         argv += _unless_given(self.defaults, options)
         if tiers.l2:
             argv += self._l2(context, options, ranks_here, remarks)
@@ -124,7 +126,7 @@ class SglangDriver:
         self._add_notes(context, options, tiers, remarks)
         return EngineLaunch(
             argv=tuple(argv),
-            env=self._env(context, tiers, remarks),
+            env=store_env | self._env(context, tiers, remarks),
             files=tuple(files),
             extra_ports=ports,
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),

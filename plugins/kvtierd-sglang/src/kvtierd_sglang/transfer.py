@@ -1,0 +1,40 @@
+"""Sets up the transfer backend ``ascend``, over which prefill engines hand their KV to decode engines."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvtierd.plan.engine import EngineContext, PrefillEngine, Remarks
+from kvtierd_sglang.flags import Options
+
+STORE_URL: Final = "ASCEND_MF_STORE_URL"
+STORE_PORT: Final = 24667
+
+
+def transfer_env(
+    context: EngineContext, options: Options, ports: dict[str, int], remarks: Remarks
+) -> dict[str, str]:
+    """The backend's variables, before the operator's own. Adds the store's port to ``ports`` where it listens.
+
+    All prefill and decode engines meet at one store of MemFabric, which the first prefill engine runs.
+    """
+    if context.role == "both" or options.flags.get("disaggregation-transfer-backend", "ascend") != "ascend":
+        return {}
+    # SGLang's default is SDMA; its guide has A2 use RDMA.
+    env = {"ASCEND_MF_TRANSFER_PROTOCOL": "device_rdma"} if context.series.endswith("A2") else {}
+    first = context.first_prefill
+    if first is None and context.role == "prefill":
+        first = PrefillEngine(name=context.name, node=context.node)
+    if STORE_URL in context.env:
+        return env
+    if first is None:
+        remarks.refuse(
+            "engine.no-store",
+            "a decode engine needs the address of its prefill engine's store, and the settings have no prefill engine",
+            f'write {STORE_URL} = "tcp://PREFILL_HOST:{STORE_PORT}" under [engine.env], here and on the prefill engine',
+        )
+        return env
+    if (first.name, first.node) == (context.name, context.node):
+        ports["store of prefill and decode"] = STORE_PORT
+    host = f"[{first.address}]" if ":" in first.address else first.address
+    return env | {STORE_URL: first.env.get(STORE_URL, f"tcp://{host}:{STORE_PORT}")}
