@@ -15,7 +15,7 @@ from typing import Any
 
 from kvtierd.errors import KvtierError
 from kvtierd.host.ask_engine import MARK
-from kvtierd.host.environments import Run, failure_of
+from kvtierd.host.environments import SERVICE_CACHE, Run, failure_of
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY
 from kvtierd.state_file import StateFile, as_stored
@@ -36,6 +36,7 @@ class Installation:
         source: How it is asked.
         run: Runs a command as the engine's unit is started.
         image, image_id: The image that it is in, "" for this host.
+        unreachable: Its image cannot be run now, so only an earlier answer can be had.
     """
 
     package: str
@@ -45,6 +46,7 @@ class Installation:
     run: Run
     image: str = ""
     image_id: str = ""
+    unreachable: bool = False
 
 
 async def ask_engines(
@@ -60,14 +62,15 @@ async def ask_engines(
     """
     failed = {} if failed is None else failed
     file = StateFile(cache / ENGINE_PROFILES.name, ENGINE_PROFILES)
-    known: dict[str, Any] = file.load(as_stored, {})
+    service = StateFile(SERVICE_CACHE / ENGINE_PROFILES.name, ENGINE_PROFILES)
+    known: dict[str, Any] = service.load(as_stored, {}) | file.load(as_stored, {})
     keys = [await asyncio.to_thread(_key, one) for one in installations]
     now = time.monotonic()
     found = {key: answer for key, (at, answer) in failed.items() if now - at < ASK_AGAIN_SECONDS}
     asked = {
         key: one
         for key, one in zip(keys, installations, strict=True)
-        if key not in known and key not in found
+        if key not in known and key not in found and not one.unreachable
     }
     answers = await asyncio.gather(*(_ask(one, seconds) for one in asked.values()))
     found |= dict(zip(asked, answers, strict=True))
@@ -77,7 +80,7 @@ async def ask_engines(
             await asyncio.to_thread(file.write, dict([*known.items(), *new.items()][-MAX_CACHED:]))
     return tuple(
         EngineProfile.from_stored(
-            (known.get(key) or found[key])
+            (known.get(key) or found.get(key) or {"problem": "its image cannot be run"})
             | {"package": one.package, "version": one.version, "place": one.image or one.python}
         )
         for key, one in zip(keys, installations, strict=True)

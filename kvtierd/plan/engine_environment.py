@@ -39,7 +39,14 @@ def in_its_environment(node: NodeContext, planned: PlannedEngine) -> PlannedEngi
     env, unknown = expand_references(env, split_references(engine.env)[1], start)
     if unknown:
         note("engine.env-unknown", f"left out, since the engine has no such variable: {', '.join(unknown)}")
-    installed = installed_version(node, node.drivers[engine.plugin], engine)
+    driver = node.drivers[engine.plugin]
+    installed = installed_version(node, driver, engine)
+    if driver.package and installed is None:
+        on_host = None if start.image else node.inventory.install_in(planned.context.python)
+        if start.install is not None:
+            note("engine.not-asked", f"{planned.context.python} in {where} does not have {driver.package}")
+        elif on_host is not None and (on_host.problem or "").startswith("the interpreter"):
+            note("engine.not-asked", f"its version and options are unknown: {on_host.problem}")
     if engine.version and installed and not is_same_version(engine.version, installed):
         note(
             "engine.version-differs",

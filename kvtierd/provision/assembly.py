@@ -194,6 +194,7 @@ def installed_engines(
                 asker.runner(engine, env),
                 start.image,
                 start.image_id,
+                unreachable=bool(start.image and start.problem),
             )
     return list(installations.values())
 

@@ -69,3 +69,13 @@ async def test_an_image_is_asked_again_when_its_tag_names_another(tmp_path):
         (profile,) = await ask_engines([image], tmp_path)
         assert (profile.place, profile.has("port")) == ("engine:1", True)
     assert [image.run.calls for image in images] == [1, 0, 1]
+
+
+async def test_without_docker_the_daemon_s_answer_stands_in(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvtierd.host.engine_profiles.SERVICE_CACHE", tmp_path)
+    away = installed(image="engine:1", image_id="a", unreachable=True)
+    (unknown,) = await ask_engines([away], tmp_path / "own")
+    assert "cannot be run" in unknown.problem
+    of_daemon = await ask_engines([installed(image="engine:1", image_id="a")], tmp_path)
+    assert await ask_engines([away], tmp_path / "own") == of_daemon
+    assert away.run.calls == 0

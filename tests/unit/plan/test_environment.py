@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvtierd.host.interpreters import probe_interpreter
+from kvtierd.host.view import HostView
 from kvtierd.plan.engine import EngineLaunch, EngineProfile
 from kvtierd.plan.inventory import AscendInstall, MemcacheInstall, StartEnvironment
 from kvtierd.plan.toolchain import UNIT_PATH
@@ -193,3 +195,20 @@ def test_a_relative_path_keeps_its_meaning(word, cwd):
 def test_an_empty_entry_of_an_image_s_python_path_is_dropped():
     start = IMAGE.model_copy(update={"env": {**CANN, "PYTHONPATH": "/cann/python:"}})
     assert engine_env(start)["PYTHONPATH"] == "/cann/python"
+
+
+def test_an_image_without_the_engine_is_named():
+    start = IMAGE.model_copy(update={"install": IMAGE.install.model_copy(update={"packages": {}})})
+    assert "img:1 does not have fake-engine" in said(planned(start), "engine.not-asked")
+
+
+async def test_a_slow_interpreter_is_not_taken_for_one_without_memcache(tmp_path):
+    python = tmp_path / "python"
+    python.write_text("#!/bin/sh\nsleep 60\n")
+    python.chmod(0o755)
+    install = await probe_interpreter(HostView(), str(python), timeout_seconds=0.1)
+    made = plan(configured(engine=[engine()]), host("a2-2cards", memcache=(install,)))
+    (refusal,) = made.refusals
+    assert "not known whether" in refusal.message
+    assert "pip" not in refusal.hint
+    assert "no answer" in said(made, "engine.not-asked")
