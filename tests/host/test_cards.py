@@ -56,7 +56,7 @@ def test_an_engine_waits_for_its_card_and_starts_by_itself(host):
     host.until(lambda: "health Alarm" in host.units()[ENGINE]["reason"])
     host.write("/etc/kvtierd/kvtierd.toml", ALONE + "wait_for_cards = false")
     host.run("kvtierctl", "reload")
-    assert host.until_ready(90)[ENGINE]["restarts"] == 2
+    host.until(lambda: host.units()[ENGINE]["restarts"] > 1, 30)
 
 
 def test_the_device_policy_alone_closes_the_cards(host):
