@@ -15,10 +15,9 @@ from typing import Any
 
 from kvtierd.errors import KvtierError
 from kvtierd.host.ask_engine import MARK
-from kvtierd.host.environments import SERVICE_CACHE, Run, failure_of
+from kvtierd.host.environments import Run, earlier_answers, failure_of
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY
-from kvtierd.state_file import StateFile, as_stored
 from kvtierd.state_formats import ENGINE_PROFILES
 
 QUERY_TIMEOUT_SECONDS = 120.0  # an engine imports thousands of files, perhaps for the first time
@@ -61,9 +60,7 @@ async def ask_engines(
     A frequent caller passes the same ``failed`` each time, so that failed queries are not retried at once.
     """
     failed = {} if failed is None else failed
-    file = StateFile(cache / ENGINE_PROFILES.name, ENGINE_PROFILES)
-    service = StateFile(SERVICE_CACHE / ENGINE_PROFILES.name, ENGINE_PROFILES)
-    known: dict[str, Any] = service.load(as_stored, {}) | file.load(as_stored, {})
+    file, known = earlier_answers(cache, ENGINE_PROFILES)
     keys = [await asyncio.to_thread(_key, one) for one in installations]
     now = time.monotonic()
     found = {key: answer for key, (at, answer) in failed.items() if now - at < ASK_AGAIN_SECONDS}

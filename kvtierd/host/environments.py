@@ -29,7 +29,7 @@ from kvtierd.plan.inventory import Inventory, StartEnvironment
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.redact import redact
 from kvtierd.settings import Settings
-from kvtierd.state_file import StateFile, as_stored
+from kvtierd.state_file import StateFile, StateFormat, as_stored
 from kvtierd.state_formats import ENVIRONMENTS
 
 Run = Callable[[Sequence[str], float], Awaitable[CommandResult]]
@@ -91,11 +91,11 @@ class Asker:
         """Where the units start, each place once. ``packages`` are the distributions whose version is wanted."""
         if not self.view.live:
             return ()
-        meta = [self.settings.meta] if self.settings.has_pool else []
-        starts = [(start_environment(self.settings, u, None), u) for u in (*meta, *self.settings.engine)]
+        units: list[UnitSettings] = [self.settings.meta] if self.settings.has_pool else []
+        units += self.settings.engine
+        starts = [(start_environment(self.settings, u, None), u) for u in units]
         places = {json.dumps(start.key): (start, unit) for start, unit in starts}
-        own, service = (StateFile(d / ENVIRONMENTS.name, ENVIRONMENTS) for d in (cache, SERVICE_CACHE))
-        known: dict[str, Any] = service.load(as_stored, {}) | own.load(as_stored, {})
+        own, known = earlier_answers(cache, ENVIRONMENTS)
 
         new: dict[str, Any] = {}
 
@@ -180,6 +180,14 @@ class Asker:
                 "install": answer.install(answer.executable or start.python),
             }
         )
+
+
+def earlier_answers(cache: Path, kind: StateFormat) -> tuple[StateFile, dict[str, Any]]:
+    """The caller's file of answers, and the answers in it and in the daemon's."""
+    own = StateFile(cache / kind.name, kind)
+    known: dict[str, Any] = StateFile(SERVICE_CACHE / kind.name, kind).load(as_stored, {})
+    known.update(own.load(as_stored, known))
+    return own, known
 
 
 def cann_scripts(cann_home: str, env: Mapping[str, str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 
 from engine_image import CANN, IMAGE, INSTRUCTIONS, PYTHON
@@ -65,11 +66,17 @@ def test_an_image_is_asked_and_its_engine_keeps_its_home(host):
     host.run("rm", "/root/bundle.tar.gz")
 
     # Without dockerd the plan stays as it is, also for a kvtierctl that has no answers of its own.
-    host.shell("systemctl stop docker.socket docker; rm -rf /root/.cache/kvtierd; kvtierctl apply --yes")
-    blind = host.json("plan")
+    host.run("systemctl", "stop", "docker.socket", "docker")
+    try:
+        host.run("kvtierctl", "reload")
+        blind = json.loads(
+            host.call("env", "XDG_CACHE_HOME=/run/empty", "kvtierctl", "plan", "--json").stdout
+        )
+    finally:
+        host.run("systemctl", "start", "docker")
     assert (blind["units"], blind["refusals"]) == (plan["units"], [])
     assert not_asked(blind)
-    host.run("systemctl", "start", "docker")
+    host.run("kvtierctl", "apply", "--yes")
     assert pids(host.until_ready()) == pids(before)
 
 

@@ -72,7 +72,7 @@ async def test_an_image_is_asked_again_when_its_tag_names_another(tmp_path):
 
 
 async def test_without_docker_the_daemon_s_answer_stands_in(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvtierd.host.engine_profiles.SERVICE_CACHE", tmp_path)
+    monkeypatch.setattr("kvtierd.host.environments.SERVICE_CACHE", tmp_path)
     away = installed(image="engine:1", image_id="a", unreachable=True)
     (unknown,) = await ask_engines([away], tmp_path / "own")
     assert "cannot be run" in unknown.problem
