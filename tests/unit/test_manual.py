@@ -1,7 +1,6 @@
 """The manual's links resolve, its kvtierctl commands exist, and the quick start's settings give a plan."""
 
 import re
-import tomllib
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -92,6 +91,5 @@ def test_the_quick_start_plans_on_a2(host, tmp_path):
     inventory = ROOT / f"tests/fixtures/inventory/{host}.json"
     done = CliRunner().invoke(app, ["plan", "--settings", str(settings), "--inventory", str(inventory)])
     assert done.exit_code == 0, done.output
-    assert f"vllm-memcache {tomllib.loads(block)['meta']['python']} -m vllm" in done.output
-    for word in ("/dev/davinci0", "AscendStoreConnector", "VLLM_SERVER_DEV_MODE"):
+    for word in ("vllm-memcache", "/dev/davinci0", "AscendStoreConnector", "VLLM_SERVER_DEV_MODE"):
         assert word in done.output

@@ -1,0 +1,86 @@
+"""docs/quickstart.md, command by command, from a fresh host to a hit from the pool; and again after a reboot."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+import pytest
+from engine_image import IMAGE
+from installed import debs
+from lab import ROOT
+
+PAGE = (ROOT / "docs/quickstart.md").read_text().partition("\n## Without an NPU")[0]
+# All that differs from the page. Memlock needs no change here: see stand_ins/runc.
+SUBSTITUTIONS = {
+    # Downloads: the guest has no network. Its packages were built outside, and its image has MemCache.
+    "apt install make git curl python3-venv gcc libc6-dev": "true",
+    "make packages": "cp -r /mnt/dist dist",
+    "quay.io/ascend/vllm-ascend:v0.23.0": IMAGE,
+    "pip install memcache-hybrid==1.3.0": "test -d /usr/local/python3*/lib/*/*/memcache_hybrid-1.3.0.dist-info",
+    # Protocol: the emulated driver has no RDMA.
+    "[pool]\n": '[pool]\nprotocol = "host_shm"\n',
+    # Hugepages: the guest cannot reserve any, and has little memory.
+    'dram = "64GiB"': 'host_reserve = "1GiB"\nhost_free = "256MiB"\ndram = "256MiB"',
+}
+# What the page tells those who have podman.
+PODMAN = {"| docker build": "| podman build", "[pool]\n": '[node]\ncontainer_client = "podman"\n\n[pool]\n'}
+
+
+def substituted(text, substitutions):
+    for old, new in substitutions.items():
+        assert text.count(old) == 1, f"the page has {old!r} {text.count(old)} times"
+        text = text.replace(old, new)
+    return text
+
+
+def until_all_is_well(host):
+    def is_well():
+        status = host.call("kvtierctl", "status")
+        return status.returncode == 0 and re.search(r"engine-qwen3 +ready", status.stdout)
+
+    host.until(is_well)
+
+
+def follow(host, text):
+    """Does what the blocks of the text say, and returns what each command printed."""
+    printed = {}
+    for kind, block in re.findall(r"(?s)```(\w+)\n(.*?)```", text):
+        if kind == "toml":
+            host.write("/etc/kvtierd/kvtierd.toml", block)
+            continue
+        for line in block.splitlines():
+            command = line.removeprefix("# ")
+            if command == "kvtierctl status":  # "Repeat status until ..."
+                until_all_is_well(host)
+            else:
+                printed[command.split(" http")[0]] = host.shell(f"set -o pipefail; {command}")
+    return printed
+
+
+def assert_hit(host, printed):
+    assert json.loads(printed["curl -sS"])["usage"]["completion_tokens"] == 8
+    row = re.search(r"emptied: from L3 +([\d,]+) +0 +- +([\d,]+)", printed["kvtierctl verify qwen3 --yes"])
+    prompt, from_pool = (int(number.replace(",", "")) for number in row.groups())
+    assert from_pool > 0.9 * prompt
+    assert host.json("status")["problems"] == []
+    assert [unit["restarts"] for unit in host.units().values()] == [0, 0, 0]
+    assert {(claim["die"], claim["refused"]) for claim in host.cards.claims()} == {(0, False)}
+
+
+@pytest.mark.parametrize("client", ["docker", "podman"])
+def test_from_a_fresh_host_to_a_hit_and_again_after_a_reboot(boot, dist, client):
+    page = substituted(PAGE, SUBSTITUTIONS)
+    if client == "podman":
+        assert 'container_client = "podman"' in PAGE
+        page = substituted(page, PODMAN)
+    host = boot(dist=None, client=client)
+    (host.guest.shared / "dist").mkdir()
+    for package in debs(dist):
+        shutil.copy(package, host.guest.shared / "dist")
+
+    assert_hit(host, follow(host, page))
+    host.guest.reboot()
+    until_all_is_well(host)
+    assert_hit(host, follow(host, page.partition("\n## 4. ")[2]))
