@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import subprocess
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ from kvtierd.errors import HostError
 from kvtierd.host.docker_client import ContainerState, DockerClient
 from kvtierd.host.outside import run_outside
 from kvtierd.host.view import HostView
+from kvtierd.plan.homes import homes_directory
 
 # The first process of each container that was seen running, so that probes go on while docker's daemon is away.
 _first_processes: dict[tuple[str, str], psutil.Process] = {}
@@ -64,9 +66,23 @@ def remembered_pid(name: str, docker: str) -> int | None:
 def container_pid(name: str, docker: str = "docker") -> int | None:
     """The first process of a running container, which is no child of its unit; ``None`` if none can be found."""
     if remembered_pid(name, docker) is None:
-        with contextlib.suppress(HostError):
+        try:
             inspect_container(name, docker)
+        except HostError:
+            remember_pid(name, docker, _first_process_with_home(name))
     return remembered_pid(name, docker)
+
+
+def _first_process_with_home(name: str) -> int:
+    """Without docker: the process 1 of a container of root that has this unit's home mounted; 0 if there is none."""
+    view, home = HostView(), f"{homes_directory('')}/{name}"
+    for pid in filter(str.isdigit, view.names("/proc")):
+        status = view.text(f"/proc/{pid}/status") or ""
+        if re.search(r"^NSpid:\s+\d+\s.*\b1$", status, re.MULTILINE) and "\nUid:\t0\t" in status:
+            mounts = (view.text(f"/proc/{pid}/mountinfo") or "").splitlines()
+            if any(line.split()[4].endswith(home) for line in mounts):
+                return int(pid)
+    return 0
 
 
 def container_hosts_file(name: str, docker: str = "docker") -> Path | None:

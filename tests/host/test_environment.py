@@ -74,7 +74,10 @@ def test_an_image_is_asked_and_its_engine_keeps_its_home(host):
         )
     finally:
         host.run("systemctl", "start", "docker")
-    assert (blind["units"], blind["refusals"]) == (plan["units"], [])
+    assert blind["units"] == plan["units"]
+    assert [refusal["code"] for refusal in blind["refusals"]] == ["docker.down"], (
+        "no version or port is in doubt"
+    )
     assert not_asked(blind)
     host.run("kvtierctl", "apply", "--yes")
     assert pids(host.until_ready()) == pids(before)
