@@ -69,7 +69,10 @@ def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
         block = re.compile(_BLOCK % (len(first), len(first))).match(text, at)
         if block:
             return block.end(), block["before"] + MASK
-    if found := _LIST.match(text, at):
+    found = _LIST.match(text, at)
+    if found and named["outer"] and not named["shut"] and _value(text, named, at)[2] > found.end():
+        found = None  # in "NAME=[a] b" the value goes on to the closing quote
+    if found:
         empty = not found[0].strip("""[](){}"'*, \t\n""")
         return (at, "") if empty else (found.end(), f'{text[at]}"{MASK}"{found[0][-1]}')
     start, stop, end = _value(text, named, at)

@@ -200,6 +200,10 @@ def test_every_form_keeps_what_is_no_secret(form, name, values):
     assert redact(text) == text
 
 
+def test_a_quoted_secret_that_begins_like_a_list_is_masked_whole():
+    assert redact("docker run --env 'API_KEY=[0] 0000' image") == f"docker run --env 'API_KEY={MASK}' image"
+
+
 def test_json_values_keep_their_form():
     given = {
         "argv": ("vllm", "--api-key", PLANTED, f"/{PLANTED}", "--port", "8000", f"--hf-token={PLANTED} x", "--max-len", "5"),
