@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvtierd.mmc_conf.model import LocalConf
 from kvtierd.plan.engine import EngineContext
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, Nic, Npu, NumaNode
 
@@ -57,6 +58,7 @@ def engine_context(**changes: Any) -> EngineContext:
         "python": PYTHON,
         "memcache_env": {"LD_LIBRARY_PATH": "/opt/engine/lib/memcache"},
         "local_conf_path": "/var/lib/kvtierd/conf/mmc-local.conf",
+        "local_conf": LocalConf(protocol="device_rdma", dram_size_bytes=_GIB),
         "meta_service_url": "tcp://127.0.0.1:5000",
         "config_store_url": "tcp://127.0.0.1:6000",
         "pool_placement": "engine",

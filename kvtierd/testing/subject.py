@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
+from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch, PrefillEngine
 from kvtierd.testing.contexts import engine_context, small_inventory
 from kvtierd.testing.guard import TookTooLongError, timed
 
@@ -112,7 +112,7 @@ def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
         yield f"series {series}", at(series=series, pool_placement="standalone")
     yield "one device", at(devices=(1,))
     yield "prefill", at(role="prefill", l2_bytes=8 * 1024**3)
-    yield "decode", at(role="decode")
+    yield "decode", at(role="decode", first_prefill=PrefillEngine(name="prefill", node="node-a"))
     yield "in a container", at(runner="docker")
     yield "IPv6", at(host="::1")
     yield "every address", at(host="0.0.0.0")
