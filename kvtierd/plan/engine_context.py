@@ -7,6 +7,7 @@ from typing import Any
 from kvtierd.plan.addresses import reachable_address
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, PrefillEngine
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
+from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.settings import EngineSettings
@@ -31,7 +32,7 @@ def engine_context(
         env=split_references(engine.env)[0],
         **_pool_fields(node, engine, memcache),
         work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
-        inventory=node.inventory,
+        inventory=_inventory(node, engine),
         version=version,
         index=node.engines.index(engine),
         nodes=nodes,
@@ -56,6 +57,12 @@ def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:
     return PrefillEngine(
         name=first.name, node=head, address=reachable_address(node.settings, head), env=first.env
     )
+
+
+def _inventory(node: NodeContext, engine: EngineSettings) -> Inventory:
+    """For an engine in an image, ``install_in`` answers with what the image has."""
+    inventory, install = node.inventory, node.start_of(engine).install
+    return inventory.model_copy(update={"memcache": (install, *inventory.memcache)}) if install else inventory
 
 
 def _pool_fields(node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None) -> dict[str, Any]:

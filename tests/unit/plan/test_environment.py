@@ -212,3 +212,10 @@ async def test_a_slow_interpreter_is_not_taken_for_one_without_memcache(tmp_path
     assert "not known whether" in refusal.message
     assert "pip" not in refusal.hint
     assert "no answer" in said(made, "engine.not-asked")
+
+
+def test_a_driver_learns_the_memcache_of_the_engine_s_image():
+    driver = Plain()
+    planned(IMAGE, driver=driver)
+    context = driver.contexts[-1]
+    assert context.inventory.install_in(context.python) == IMAGE.install
