@@ -60,8 +60,6 @@ async def usable(context: CheckContext) -> Outcome:
     settings = context.settings
     if settings is None or not container_sections(settings):
         return absent("no unit is planned in a container")
-    if not context.view.live:
-        return absent("docker can be asked only on the running host")
     problems = await container_problems(settings, context.view)
     elsewhere = {engine_id(engine.name) for engine in settings.engine if engine.nodes} & problems.keys()
     if elsewhere:  # only then: with a hung docker, planning takes longer than a check may

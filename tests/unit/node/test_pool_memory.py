@@ -1,10 +1,10 @@
 """Memory is compacted before a holder starts, and a pool that is not in its hugepages is named."""
 
-import asyncio
 import threading
 
 import pytest
 from mentions import InOrder
+from waiting import until
 
 from kvtierd.cluster.client_recovery import PoolClient
 from kvtierd.node import pool_memory
@@ -32,9 +32,7 @@ def stopped_node(tmp_path, *units, **pool):
 
 
 async def may_start(memory, node, unit):
-    async with asyncio.timeout(20):
-        while memory.why_wait(node.plan.unit(unit), node.units()):
-            await asyncio.sleep(0.01)
+    await until(lambda: not memory.why_wait(node.plan.unit(unit), node.units()))
 
 
 async def test_one_compaction_comes_before_each_start_of_the_holders(tmp_path, kernel):

@@ -118,7 +118,7 @@ def test_the_interpreter_of_a_bare_name_is_found_by_the_scripts_first_line(tmp_p
     written(tmp_path, {"/usr/local/bin/vllm": "#!/opt/x/bin/python3.11\nimport sys\n"})
     answer = {"python": "3.11.9", "versions": {}, "dirs": [], "packages": {"vllm": "0.8.4"}}
     probe = said(
-        *("/opt/x/bin/python3.11", "-I", "-c", interpreters._PROBE, "sglang", "vllm", "vllm-ascend"),
+        *("/opt/x/bin/python3.11", "-I", "-c", interpreters.PROBE, "sglang", "vllm", "vllm-ascend"),
         stdout=f"\nKVTIERD-PROBE {json.dumps(answer)}\n",
     )
     argv = ("vllm", "serve", "/m", "--kv-transfer-config", json.dumps(STORE))
