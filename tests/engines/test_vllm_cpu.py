@@ -150,11 +150,35 @@ class Client:
 # --- a whole node: daemon, endpoint, MetaService, pool holder, vLLM -----------------------------------------------------
 
 
+def node_with(version: str, options: dict[str, Any]) -> DemoNode:
+    args = (
+        "".join(f"args.{key} = {json.dumps(value)}\n" for key, value in options.items()) + hub_environment()
+    )
+    engine = f'plugin = "vllm-cpu"\npython = "{python_of(version)}"\nmodel = "{MODEL}"\n{args}'
+    return DemoNode(lambda _text: None, engine=engine, ready_seconds=READY_SECONDS, pool="1GiB")
+
+
+def verify(node: DemoNode) -> dict[str, tuple[int, int]]:
+    """The tokens from L1 and from L3 in each step of a proof that succeeds."""
+    command = [sys.executable, "-m", "kvtierd.cli", "verify", "ref", "--yes", "--length", "3000", "--json"]
+    done = subprocess.run(
+        [*command, "--settings", str(node.settings)], capture_output=True, text=True, timeout=180
+    )
+    proof = json.loads(done.stdout)
+    assert proof["ok"], proof
+    return {step["name"]: (step["l1"], step["l3"]) for step in proof["steps"]}
+
+
+def test_kvtierctl_verify_proves_an_engine_without_prefix_caching() -> None:
+    with node_with(OLDEST, ARGS | {"enable-prefix-caching": False}) as node:
+        tiers = verify(node)
+    assert tiers.keys() == {"cold", "restored"}
+    assert tiers["restored"][1] >= 2 * BLOCK
+
+
 @pytest.fixture(scope="module", params=VERSIONS)
 def node(request: pytest.FixtureRequest) -> Iterator[DemoNode]:
-    args = "".join(f"args.{key} = {json.dumps(value)}\n" for key, value in ARGS.items()) + hub_environment()
-    engine = f'plugin = "vllm-cpu"\npython = "{python_of(request.param)}"\nmodel = "{MODEL}"\n{args}'
-    with DemoNode(lambda _text: None, engine=engine, ready_seconds=READY_SECONDS, pool="1GiB") as started:
+    with node_with(request.param, ARGS) as started:
         yield started
 
 
@@ -221,23 +245,7 @@ def test_a_longer_prompt_loads_its_beginning_and_saves_the_rest(engine: Client) 
 
 
 def test_kvtierctl_verify_proves_the_tiers(node: DemoNode, engine: Client) -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "kvtierd.cli",
-        "verify",
-        "ref",
-        "--yes",
-        "--length",
-        "3000",
-        "--json",
-    ]
-    done = subprocess.run(
-        [*command, "--settings", str(node.settings)], capture_output=True, text=True, timeout=180
-    )
-    proof = json.loads(done.stdout)
-    assert proof["ok"], proof
-    tiers = {step["name"]: (step["l1"], step["l3"]) for step in proof["steps"]}
+    tiers = verify(node)
     whole = tiers["warm"][0]
     assert whole >= 2 * BLOCK
     assert tiers == {"cold": (0, 0), "warm": (whole, 0), "restored": (0, whole), "again": (whole, 0)}

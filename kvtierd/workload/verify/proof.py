@@ -30,6 +30,7 @@ from kvtierd.workload.verify.verdict import (
     judge_again,
     judge_cold,
     judge_restored,
+    judge_text_without_l1,
     judge_texts,
     judge_warm,
     shows_l3,
@@ -109,6 +110,7 @@ class _Verification:
         self.fault: Fault | None = None
         self.doing = "none"
         self.l1_only = False
+        self._l1_is_off = False
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
@@ -122,6 +124,9 @@ class _Verification:
         cold = await self._step("cold")
         if self._stop(judge_cold(cold)):
             return
+        if self._l1_is_off:
+            await self._prove_l3_alone(cold)
+            return
         warm = await self._step("warm")
         if self._stop(judge_warm(warm)):
             return
@@ -131,7 +136,7 @@ class _Verification:
                 self._end_without_l3(cold, warm)
                 return
             await self._check_flush_allowed(first)
-        restored = await self._restore(warm)
+        restored = await self._restore(warm.tokens.l1 or 0)
         if restored is None:
             return
         again = await self._step("again")
@@ -140,6 +145,14 @@ class _Verification:
             self.remarks.append(remark)
         if not self._stop(fault):
             self._stop(judge_again(again))
+
+    async def _prove_l3_alone(self, cold: VerifyStep) -> None:
+        """With prefix caching off, the repeated prompt comes from L3 at once, and only the computed text can judge it."""
+        self.remarks.append("the engine's prefix caching is off, so it has no L1 to prove or to empty")
+        # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
+        restored = await self._restore((cold.tokens.prompt or 0) // 2)
+        if restored is not None:
+            self._stop(judge_text_without_l1(cold, restored))
 
     def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
         """A missing L3 is a fault unless the settings want none."""
@@ -153,15 +166,14 @@ class _Verification:
                 self._subject.detached or "start it with a KV connector (vLLM) or a storage backend (SGLang)",
             )
 
-    async def _restore(self, warm: VerifyStep) -> VerifyStep | None:
+    async def _restore(self, wanted: int) -> VerifyStep | None:
         """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously."""
-        wanted = warm.tokens.l1 or 0
         await self._wait_written(wanted)
         for attempt in range(TRIES):
             if not await self._empty():
                 return None
             restored = await self._step("restored")
-            if enough_restored(warm, restored):
+            if enough_restored(wanted, restored):
                 if attempt:
                     self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
                 break
@@ -178,7 +190,7 @@ class _Verification:
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
             pool_lost=self._loses_pool,
         )
-        return None if self._stop(judge_restored(warm, restored, stored)) else restored
+        return None if self._stop(judge_restored(wanted, restored, stored)) else restored
 
     async def _only_probed(self, sample: EngineObservation) -> bool:
         """Whether the engine has served only idle probes. Sends one probe to learn its size."""
@@ -223,6 +235,8 @@ class _Verification:
             self._say("restarting the engine: that empties L1 and L2")
             await asyncio.to_thread(subject.restart)
             self._written_before = None
+            return True
+        if self._l1_is_off:
             return True
         if subject.flush is None:
             self._stop(
@@ -299,13 +313,18 @@ class _Verification:
         deadline = time.monotonic() + COUNTED_SECONDS
         while True:
             after = await self._scrape()
-            if after is not None and after.l1_query_tokens is not None:
-                asked = after.l1_query_tokens - before.l1_query_tokens
+            if after is not None:
+                # With prefix caching off, vLLM never asks L1, and asks L3 for the whole prompt.
+                asked = (
+                    _grown(before, after, "l1_query_tokens" if after.l1_query_tokens else "l3_query_tokens")
+                    or 0
+                )
             if asked >= tokens.prompt or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.1)
         if after is None or asked < tokens.prompt:
             return tokens
+        self._l1_is_off = not after.l1_query_tokens
         if asked > tokens.prompt + MAX_PROBE_TOKENS:  # more than an idle probe
             remark = "others used the engine meanwhile: its counters are of all requests together"
             if remark not in self.remarks:

@@ -93,15 +93,15 @@ def shows_l3(warm: VerifyStep, l3_query_tokens: int | None) -> bool:
     return warm.tokens.l3 is not None if l3_query_tokens is None else l3_query_tokens > 0
 
 
-def enough_restored(warm: VerifyStep, restored: VerifyStep) -> bool:
-    """L3 gave back what L1 had had, and the tiers above it were empty."""
+def enough_restored(wanted: int, restored: VerifyStep) -> bool:
+    """L3 gave back the ``wanted`` tokens, and the tiers above it were empty."""
     tokens = restored.tokens
-    return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= MIN_RESTORED_SHARE * (warm.tokens.l1 or 0)
+    return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= MIN_RESTORED_SHARE * wanted
 
 
-def judge_restored(warm: VerifyStep, restored: VerifyStep, stored: RestoreContext) -> Fault | None:
+def judge_restored(wanted: int, restored: VerifyStep, stored: RestoreContext) -> Fault | None:
     """After L1 and L2 were emptied the prompt must come from L3, and give the same text."""
-    tokens, wanted = restored.tokens, warm.tokens.l1 or 0
+    tokens = restored.tokens
     if tokens.l1:
         return Fault(
             "flush-no-effect",
@@ -116,7 +116,7 @@ def judge_restored(warm: VerifyStep, restored: VerifyStep, stored: RestoreContex
             f"L2 still had the prompt after it was emptied ({_describe(tokens)})",
             "try when the engine is idle",
         )
-    if not enough_restored(warm, restored):
+    if not enough_restored(wanted, restored):
         return _not_restored(tokens, wanted, stored)
     return None
 
@@ -162,6 +162,17 @@ def judge_texts(
             "kvtierctl purge, then verify again; if it stays, take L3 off the engine and report it",
         ),
         "",
+    )
+
+
+def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> Fault | None:
+    """Without L1 there is no answer from cached KV to compare with, so a difference may be one of rounding."""
+    if restored.text == cold.text:
+        return None
+    return Fault(
+        "text-differs",
+        "the text from L3 differs from the computed one; with prefix caching off, wrong KV cannot be told from rounding",
+        "verify with other --seed values, and once with prefix caching on; if they fail too, take L3 off the engine",
     )
 
 

@@ -39,7 +39,7 @@ class Engine:
         self.counts["asked"] += len(prompt)
         self.counts["l1"] += l1 * BLOCK
         self.counts["l3"] += l3 * BLOCK
-        self.l1 |= set(blocks)
+        self.l1 |= set() if "no l1" in self.faults else set(blocks)
         late = "late" in self.faults and self.flushes < 2
         if "not persisted" not in self.faults and not late:
             new = set(blocks) - self.l3
@@ -59,7 +59,7 @@ class Engine:
             self.l3 = set()
 
     def metrics(self):
-        counts = dict(self.counts)
+        counts = dict(self.counts, asked_l1=0 if "no l1" in self.faults else self.counts["asked"])
         if not self.written:
             del counts["written"]
         return counts
@@ -103,7 +103,7 @@ class Driver:
     def observe(self, text):
         c = json.loads(text)
         return EngineObservation(
-            l1_query_tokens=c["asked"], l1_hit_tokens=c["l1"], l3_query_tokens=c["asked"], l3_hit_tokens=c["l3"],
+            l1_query_tokens=c["asked_l1"], l1_hit_tokens=c["l1"], l3_query_tokens=c["asked"], l3_hit_tokens=c["l3"],
             l3_written_tokens=c.get("written"),
         )  # fmt: skip
 
@@ -143,6 +143,20 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, trait
         return await prove(subject, ProofOptions(**{**defaults, **options}), lambda _: None)
     finally:
         server.close()
+
+
+@pytest.mark.parametrize(
+    ("faults", "code"), [((), None), (("wrong text",), "text-differs"), (("not persisted",), "not-persisted")]
+)
+async def test_with_prefix_caching_off_l3_is_proved_alone(faults, code):
+    engine = Engine("no l1", *faults, details=False)
+    proof = await run(engine, flush=None)
+    assert (proof.fault and proof.fault.code) == code
+    restored = 0 if code == "not-persisted" else 1000
+    assert [(s.name, s.tokens.l1, s.tokens.l3) for s in proof.steps] == [
+        ("cold", 0, 0),
+        ("restored", 0, restored),
+    ]
 
 
 async def test_a_sound_engine_is_proved():

@@ -81,10 +81,10 @@ ALL_WRITTEN = RestoreContext(written_tokens=960, has_l3=True)
     ],
 )
 def test_restored(restored, stored, expected):
-    fault = judge_restored(WARM, restored, stored)
+    fault = judge_restored(WARM.tokens.l1, restored, stored)
     assert code(fault) == expected
     assert fault is None or fault.hint
-    assert enough_restored(WARM, restored) == (expected is None)
+    assert enough_restored(WARM.tokens.l1, restored) == (expected is None)
 
 
 @pytest.mark.parametrize(
