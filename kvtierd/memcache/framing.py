@@ -81,28 +81,30 @@ class Opcode(enum.IntEnum):
 
 # Plain numbers: an enum member costs a slow comparison for every frame that is looked up.
 _IS_EXIST, _BATCH_IS_EXIST, _QUERY = map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY))
-_GET, _ALLOC = map(int, (Opcode.GET, Opcode.ALLOC))
+_GET, _ALLOC, _LEASE = map(int, (Opcode.GET, Opcode.ALLOC, Opcode.BATCH_UPDATE_LEASE))
 LOOKUP_OPCODES = frozenset(
     map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY, Opcode.BATCH_QUERY))
 )
 WRITE_OPCODES = frozenset(map(int, (Opcode.ALLOC, Opcode.BATCH_ALLOC)))
-READ_OPCODES = frozenset(map(int, (Opcode.GET, Opcode.BATCH_GET)))
+# A layer-wise load takes a lease on its keys, and then copies without a further request.
+READ_OPCODES = frozenset(map(int, (Opcode.GET, Opcode.BATCH_GET, Opcode.BATCH_UPDATE_LEASE)))
 # Requests that begin a client's call on data. Everything else finishes such a call or manages membership.
 DATA_OPCODES = (
     LOOKUP_OPCODES
     | WRITE_OPCODES
     | READ_OPCODES
-    | set(map(int, (Opcode.REMOVE, Opcode.BATCH_REMOVE)))
-    | set(map(int, (Opcode.BATCH_UPDATE_LEASE, Opcode.PREFETCH, Opcode.EVICT)))
+    | set(map(int, (Opcode.REMOVE, Opcode.BATCH_REMOVE, Opcode.PREFETCH, Opcode.EVICT)))
 )
 
 # Offset of the key vector's u64 count in the body of a batch request. BATCH_UPDATE starts with the action
-# vector, which has one item per key.
+# vector, which has one item per key. BATCH_UPDATE_LEASE starts with a u64 for each key; then come the lease's
+# milliseconds (u64), whether it is taken or given back (u32: 0, 1), and the keys.
 _COUNT_OFFSET = {
     int(Opcode.BATCH_IS_EXIST): 8,
     int(Opcode.BATCH_REMOVE): 8,
     int(Opcode.BATCH_ALLOC): 8,
     int(Opcode.BATCH_UPDATE): 8,
+    _LEASE: 8,
     int(Opcode.BATCH_GET): 20,
     int(Opcode.BATCH_QUERY): 20,
 }
@@ -228,7 +230,7 @@ def encode_frame(opcode: int, sequence: int, body: bytes) -> bytes:
 def key_count(opcode: int, raw: bytes) -> int:
     """How many keys a request is about: 1 for single calls and unknown opcodes.
 
-    Returns 0 if the count is too large for the body.
+    Returns 0 if the count is too large for the body, and for giving leases back, which reads nothing.
     """
     offset = _COUNT_OFFSET.get(opcode)
     if offset is None:
@@ -237,6 +239,8 @@ def key_count(opcode: int, raw: bytes) -> int:
     if len(raw) < at + 8:
         return 0
     count: int = _U64.unpack_from(raw, at)[0]
+    if opcode == _LEASE and raw[at + 16 + 8 * count : at + 20 + 8 * count] != bytes(4):
+        return 0
     smallest = _SMALLEST_ITEM_BYTES.get(opcode, 4)
     return count if count * smallest <= len(raw) - at - 8 else 0
 
@@ -245,7 +249,10 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
     """The keys of a lookup, read or write, and for a write the pool's bytes for each. Nothing if it is damaged."""
     try:
         at = HEADER_BYTES + (_KEY_OFFSET.get(opcode) or _COUNT_OFFSET[opcode] + 8)
-        keys, at = _strings(raw, at, key_count(opcode, raw))
+        count = key_count(opcode, raw)
+        if opcode == _LEASE:
+            at += 8 * count + 20
+        keys, at = _strings(raw, at, count)
         sizes = []
         for _ in keys if opcode in WRITE_OPCODES else ():
             size_bytes, copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
@@ -300,7 +307,7 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
     Each kind of call has a body of its own; for QUERY and BATCH_QUERY, which have no result field, the
     answer is a miss. An opcode not known here gets the plain response body, which woke every kind tried.
     """
-    if keys * _QUERY_ENTRY_BYTES > MAX_BODY_BYTES:
+    if keys * (_QUERY_ENTRY_BYTES + 4) + 32 > MAX_BODY_BYTES:
         keys = 0  # no client asks for so many; an answer must stay within the bounds of a frame
     match opcode:
         case Opcode.ALLOC | Opcode.GET:  # protection, priority, no blobs, result
@@ -319,6 +326,9 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
             body = _body_start(9) + bytes(_QUERY_ENTRY_BYTES)
         case Opcode.BATCH_QUERY:
             body = _body_start(10) + _U64.pack(keys) + bytes(_QUERY_ENTRY_BYTES * keys)
+        case Opcode.BATCH_UPDATE_LEASE:  # the call's result, one per key, and what QUERY says of each
+            results = _I32.pack(RESULT_OK) + _U64.pack(keys) + _I32.pack(result) * keys
+            body = _body_start(12) + results + _U64.pack(keys) + bytes(_QUERY_ENTRY_BYTES * keys)
         case Opcode.CONFIG_QUERY:
             body = _body_start(30) + bytes(8)
         case Opcode.PREFETCH | Opcode.EVICT:
@@ -335,8 +345,8 @@ def wake_up(sequence: int) -> bytes:
 
 
 def miss_answer(opcode: int, sequence: int, keys: int) -> bytes:
-    """Like ``error_answer``, but lookups and removals get "not found"."""
-    absent = opcode in LOOKUP_OPCODES or opcode in (Opcode.REMOVE, Opcode.BATCH_REMOVE)
+    """Like ``error_answer``, but lookups, leases and removals get "not found": connectors raise on their errors."""
+    absent = opcode in LOOKUP_OPCODES or opcode in (Opcode.REMOVE, Opcode.BATCH_REMOVE, _LEASE)
     return error_answer(opcode, sequence, keys, RESULT_NOT_FOUND if absent else RESULT_NOT_LINKED)
 
 
@@ -365,11 +375,13 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
 def granted_keys(opcode: int, raw: bytes, keys: int) -> int:
     """How many keys were allocated for a write, or found for a read.
 
-    The results end the answer's body. A GET that finds nothing says so by having no blobs, with result 0.
+    The results end the answer's body, but for leases. A GET that finds nothing says so by having no blobs, with result 0.
     """
     try:
         if opcode == _GET:
             return int(_U64.unpack_from(raw, HEADER_BYTES + 12)[0] != 0)
+        if opcode == _LEASE:
+            return struct.unpack_from(f"<{keys}i", raw, HEADER_BYTES + 20).count(RESULT_OK)
         if opcode == _ALLOC:
             return int(_I32.unpack_from(raw, len(raw) - 4)[0] == RESULT_OK)
         return struct.unpack_from(f"<{keys}i", raw, len(raw) - 4 * keys).count(RESULT_OK) if keys else 0

@@ -126,6 +126,13 @@ class Client:
         """Allocates without ever finishing the write: what a client that died in a put leaves behind."""
         return [int(r) for r in self.store.batch_alloc(keys, [size] * len(keys))]
 
+    def lease_many(self, keys: list[str]) -> list[int]:
+        """How a layer-wise load begins."""
+        return [int(r) for r in self.store.batch_add_lease(keys, 300_000)]
+
+    def release_many(self, keys: list[str]) -> int:
+        return int(self.store.batch_remove_lease(keys))
+
     def remove(self, key: str) -> int:
         return int(self.store.remove(key))
 

@@ -184,6 +184,34 @@ def test_a_frozen_metaservice_blocks_nobody(real_tier: RealTier, endpoint: Calla
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("fault", ["hangs", "dies"])
+def test_calls_in_flight_end_as_misses_and_leases_count_as_reads(
+    real_tier: RealTier, endpoint: Callable[..., Endpoint], fault: str
+) -> None:
+    """vLLM Ascend's layer-wise connector ends its engine when a lookup returns an error."""
+    front = endpoint(silence_seconds=1.0 if fault == "hangs" else 30.0)
+    meta = real_tier.start_meta()
+    real_tier.start_pool()
+    client, keys = real_tier.client(), ["a", "b", "absent"]
+    assert client.put_many(keys[:2], size=SIZE) == [0, 0]
+    not_found = client.lease_many(keys)[2]
+    assert not_found < 0
+    client.release_many(keys[:2])
+
+    def counters() -> dict[str, Any]:
+        return next(one for one in front.status()["clients"] if one["pid"] == client.unit.pid)
+
+    assert (counters()["reads"], counters()["read_hits"]) == (3, 2)
+
+    meta.signal(signal.SIGSTOP)
+    calls = [client.submit(op, keys=keys) for op in ("exist_many", "lease_many")]
+    if fault == "dies":
+        wait_until(lambda: (counters()["lookups"], counters()["reads"]) == (3, 6), 10, "both are in flight")
+        meta.kill()
+    assert [call.result(10)["result"] for call in calls] == [[0, 0, 0], [not_found] * 3]
+
+
+@pytest.mark.slow
 def test_recover_withholds_lookups_until_serve(
     real_tier: RealTier, endpoint: Callable[..., Endpoint]
 ) -> None:

@@ -27,7 +27,7 @@ SERVER_TO_CLIENT = 3
 
 ACCESS_TIME = struct.Struct("<d")  # before each frame in the access log
 _LOGGED_OPCODES = LOOKUP_OPCODES | READ_OPCODES | WRITE_OPCODES | {int(Opcode.REMOVE_ALL)}
-_REGISTER, _BATCH_UPDATE = int(Opcode.REGISTER), int(Opcode.BATCH_UPDATE)
+_REGISTER, _BATCH_UPDATE, _LEASE = map(int, (Opcode.REGISTER, Opcode.BATCH_UPDATE, Opcode.BATCH_UPDATE_LEASE))
 
 
 @dataclasses.dataclass(slots=True)
@@ -133,7 +133,7 @@ def _count_request(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int)
 
 
 def _count_answer(counters: ClientCounters, opcode: int, frame: bytes, keys: int) -> int:
-    """Returns for how many keys the client may now copy data."""
+    """Returns for how many keys the client has begun a copy that it will end with BATCH_UPDATE."""
     granted = 0
     if opcode in LOOKUP_OPCODES:
         counters.lookup_hits += framing.lookup_hits(opcode, frame, keys)
@@ -143,4 +143,4 @@ def _count_answer(counters: ClientCounters, opcode: int, frame: bytes, keys: int
     elif opcode in READ_OPCODES:
         granted = framing.granted_keys(opcode, frame, keys)
         counters.read_hits += granted
-    return granted
+    return 0 if opcode == _LEASE else granted

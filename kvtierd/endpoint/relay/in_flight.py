@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
 
@@ -78,18 +76,20 @@ class InFlightRequests:
         self.abandoned.discard((sequence, opcode))
         return True
 
-    def give_up_calls(self, make: Callable[[int, int, int], bytes]) -> list[bytes]:
-        """Abandons all data requests and returns synthetic answers. Registration requests keep waiting."""
+    def give_up_calls(self) -> list[bytes]:
+        """Abandons all data requests and returns misses for them. Registration requests keep waiting."""
         answers: list[bytes] = []
         for (sequence, opcode), keys in list(self.in_flight.items()):
             if opcode in URGENT_OPCODES and self.give_up(sequence, opcode):
                 del self.in_flight[sequence, opcode]
-                answers.append(make(opcode, sequence, keys))
+                answers.append(framing.miss_answer(opcode, sequence, keys))
         return answers
 
-    def take_answers(self, make: Callable[[int, int, int], bytes]) -> list[bytes]:
-        """Returns synthetic answers for all pending requests and clears them."""
-        answers = [make(opcode, sequence, keys) for (sequence, opcode), keys in self.in_flight.items()]
+    def take_answers(self) -> list[bytes]:
+        """Returns misses for all pending requests and clears them."""
+        answers = [
+            framing.miss_answer(opcode, sequence, keys) for (sequence, opcode), keys in self.in_flight.items()
+        ]
         answers += [miss(frame, keys) for frame, keys, _ in self.release()]
         self.in_flight.clear()
         return answers

@@ -7,8 +7,8 @@ States::
       +--cut--> LEAVING                       +--forced--> HOLDING (answers withheld)
       +--framing not understood--> PLAIN (bytes pass unchanged)
 
-A server that says nothing for a while, with data requests in flight, is *silent*: the calls are answered with errors,
-new ones at once as misses, and the connection is kept. When the server speaks again everything goes on; its answers
+A server that says nothing for a while, with data requests in flight, is *silent*: the calls are answered as misses,
+new ones at once, and the connection is kept. When the server speaks again everything goes on; its answers
 to what was given up are dropped. The connection is given up only after a long silence, because a pool holder that loses
 it and comes back may not be taken back by the others (measured; see ``peers.hop``).
 
@@ -248,7 +248,7 @@ class Link:
         if self.state is LinkState.RELAY:
             self._enter(LinkState.ORPHAN, now)
         kept = self._flight.release() if self._mode is Mode.HOLD else []
-        answers = self._answer_everything(framing.error_answer)
+        answers = self._send_answers(self._flight.take_answers())
         for request in kept:
             self._flight.hold(*request)
         return [DropServer(), *answers]
@@ -440,7 +440,7 @@ class Link:
         if not self._flight.urgent:
             return []
         self.silent = True
-        return self._send_answers(self._flight.give_up_calls(framing.error_answer))
+        return self._send_answers(self._flight.give_up_calls())
 
     def _fill_gaps(self, now: float) -> list[Action]:
         """Wakes callers whose requests never got out, see ``SequenceTracker``."""
@@ -460,13 +460,13 @@ class Link:
         """FIN, and the answers with it or on the client's next link."""
         self.client.detach(self)
         if self._shutdown or not self.client.identity.is_process:
-            actions = self._answer_everything(framing.miss_answer)
+            actions = self._send_answers(self._flight.take_answers())
         else:
             actions = []
             if self._mode is Mode.HOLD and self._flight.held:
                 self.client.carried_requests += self._flight.release()
                 self.client.carried_since = now
-            for answer in self._flight.take_answers(framing.miss_answer):
+            for answer in self._flight.take_answers():
                 self.client.carry(answer, now)
         actions.append(FinishClient())
         if self._has_server:
@@ -474,9 +474,6 @@ class Link:
             self._has_server = False
         self._enter(LinkState.LEFT, now)
         return actions
-
-    def _answer_everything(self, make: Callable[[int, int, int], bytes]) -> list[Action]:
-        return self._send_answers(self._flight.take_answers(make))
 
     def _send_answers(self, answers: list[bytes]) -> list[Action]:
         self.client.counters.synthetic_answers += len(answers)

@@ -109,7 +109,7 @@ async def test_a_death_in_mid_call(rig: Rig) -> None:
     await rig.fake.freeze_in_call(client, exist(2))
     rig.fake.kill()
     rig.fake.frozen = False
-    assert answer_of(await client.frame()) == framing.RESULT_NOT_LINKED
+    assert answer_of(await client.frame()) == framing.RESULT_NOT_FOUND
     await rig.until(lambda s: s["mode"] == "recover" and s["admission"] == "survivors")
     assert answer_of(await client.ask(exist(3))) == framing.RESULT_NOT_FOUND
     await rig.fake.start()
@@ -133,7 +133,7 @@ async def test_silence_is_noticed(rig: Rig) -> None:
     await client.greeted()
     rig.fake.frozen = True
     started = time.monotonic()
-    assert answer_of(await client.ask(exist(1))) == framing.RESULT_NOT_LINKED
+    assert answer_of(await client.ask(exist(1))) == framing.RESULT_NOT_FOUND
     assert time.monotonic() - started > 0.9
     status = await rig.until(lambda s: not s["backend"]["reachable"])
     assert (status["mode"], status["silent"]) == ("serve", 1)  # silent is not dead
@@ -141,6 +141,7 @@ async def test_silence_is_noticed(rig: Rig) -> None:
     rig.fake.frozen = False
     await rig.until(lambda s: s["backend"]["reachable"] and s["silent"] == 0)
     assert answer_of(await client.ask(exist(3))) == 0  # on the same connection
+    assert rig.fake.seen.count(Opcode.IS_EXIST) == 2, "the second was never sent on"
     status = await rig.control.status()
     assert (status["survivors"], status["backend"]["deaths"]) == ({"expected": 1, "back": 1}, 0)
     client.writer.close()

@@ -26,7 +26,7 @@ from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
 from kvtierd.workload.demo import free_ports
 
-MISS, LOST = framing.RESULT_NOT_FOUND, framing.RESULT_NOT_LINKED
+MISS = framing.RESULT_NOT_FOUND
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ async def test_the_metaservice_dies_and_returns(make: Callable[[str], EndpointCl
     await pair.fake.freeze_in_call(client, exist(2))
     pair.fake.kill()
     pair.fake.frozen = False
-    assert answer_of(await client.frame()) == LOST
+    assert answer_of(await client.frame()) == MISS
     status = await pair["b"].until(lambda s: s["backend"]["deaths"] == 1)
     assert (status["mode"], status["admission"]) == ("recover", "survivors")
     assert answer_of(await client.ask(exist(3))) == MISS
@@ -149,7 +149,7 @@ async def test_the_masters_endpoint_is_killed(make: Callable[[str], EndpointClus
     await until_saved(pair["a"].folder, lambda s: s["backend"]["life"] and s["backend"]["process"])
     await pair.fake.freeze_in_call(client, exist(2))
     pair["a"].kill()
-    assert answer_of(await client.frame()) == LOST
+    assert answer_of(await client.frame()) == MISS
     pair.fake.frozen = False
     assert answer_of(await client.ask(exist(3))) == MISS
     status = await pair["b"].until(lambda s: not s["backend"]["reachable"])
@@ -175,14 +175,15 @@ async def test_a_frozen_master_blocks_nobody_and_costs_no_link(
     assert pair["a"].process is not None
     pair["a"].process.send_signal(signal.SIGSTOP)
     started = time.monotonic()
-    assert answer_of(await client.ask(exist(2))) == LOST
+    assert answer_of(await client.ask(exist(2))) == MISS
     assert time.monotonic() - started > 0.7
-    assert answer_of(await client.ask(exist(3))) == MISS  # at once: a timeout would answer LOST
+    assert answer_of(await client.ask(exist(3))) == MISS
     status = await pair["b"].until(lambda s: not s["backend"]["reachable"])
     assert (status["silent"], status["mode"], status["backend"]["deaths"]) == (1, "serve", 0)
     pair["a"].process.send_signal(signal.SIGCONT)
     await pair["b"].until(lambda s: s["backend"]["reachable"] and s["silent"] == 0)
     assert answer_of(await client.ask(exist(4))) == 0  # on the same connection
+    assert pair.fake.seen.count(Opcode.IS_EXIST) == 3, "the third was answered at once, and never sent on"
     client.writer.close()
 
 
@@ -200,7 +201,7 @@ async def test_another_master(make: Callable[[str], EndpointCluster]) -> None:
         await cluster.fake.freeze_in_call(client, exist(2))
         await cluster["c"].control.set_target(target, epoch=2)
         await cluster["b"].control.set_target({"peer": "node-c"}, epoch=2)
-        assert answer_of(await client.frame()) == LOST
+        assert answer_of(await client.frame()) == MISS
         cluster.fake.frozen = False
         status = await cluster["b"].control.status()
         assert (status["mode"], status["admission"], status["epoch"]) == ("recover", "survivors", 2)

@@ -107,7 +107,7 @@ def test_key_count_matches_the_recorded_answers(opcode: int) -> None:
     keys = framing.key_count(opcode, request)
     if opcode in (Opcode.BATCH_IS_EXIST, Opcode.BATCH_REMOVE, Opcode.BATCH_QUERY, Opcode.BATCH_UPDATE):
         assert keys == struct.unpack_from("<Q", answer, framing.HEADER_BYTES + 8)[0]
-    elif opcode in (Opcode.BATCH_GET, Opcode.BATCH_ALLOC):
+    elif opcode in (Opcode.BATCH_GET, Opcode.BATCH_ALLOC, Opcode.BATCH_UPDATE_LEASE):
         assert keys == 2
     else:
         assert keys == 1
@@ -130,10 +130,7 @@ def test_error_answers_have_the_shape_of_the_real_ones(opcode: int) -> None:
     assert len(made.body) > 8
     message_id = struct.unpack_from("<h", made.body, 2)[0]
     real_id = struct.unpack_from("<h", answer, framing.HEADER_BYTES + 2)[0]
-    if opcode == Opcode.BATCH_UPDATE_LEASE:
-        assert message_id == 2  # the plain response
-    else:
-        assert message_id == real_id
+    assert message_id == real_id
 
 
 def test_error_answers_carry_the_result_for_each_key() -> None:
@@ -155,7 +152,7 @@ def test_real_misses_and_our_misses_are_the_same_bytes() -> None:
 
 
 def test_an_answer_for_absurdly_many_keys_stays_within_a_frame() -> None:
-    for opcode in (Opcode.BATCH_QUERY, Opcode.BATCH_GET, Opcode.BATCH_IS_EXIST):
+    for opcode in (Opcode.BATCH_QUERY, Opcode.BATCH_GET, Opcode.BATCH_IS_EXIST, Opcode.BATCH_UPDATE_LEASE):
         assert len(framing.error_answer(opcode, 1, 2_600_000)) < framing.MAX_BODY_BYTES
 
 
@@ -180,6 +177,12 @@ def test_writes_in_recorded_answers() -> None:
     assert (
         framing.granted_keys(Opcode.BATCH_ALLOC, answer, framing.key_count(Opcode.BATCH_ALLOC, request)) == 2
     )
+
+
+def test_a_lease_is_a_read_of_its_keys() -> None:
+    request, answer = exchange(Opcode.BATCH_UPDATE_LEASE)
+    assert framing.request_keys(Opcode.BATCH_UPDATE_LEASE, request) == ([b"a", b"b"], [])
+    assert framing.granted_keys(Opcode.BATCH_UPDATE_LEASE, answer, 2) == 2
 
 
 @given(st.sampled_from(sorted(framing.LOOKUP_OPCODES)), st.binary(max_size=80), st.integers(0, 100))
