@@ -171,8 +171,6 @@ class Node:
         found += self.start_problems()
         if self.hugepages.problem:
             found.append(self.hugepages.problem.splitlines()[0])
-        if self.unused_hugepages:
-            found.append(self.unused_hugepages)
         found += self.cluster_problems
         found += self.gateway.problems()
         if self.exporter_problem:
@@ -192,7 +190,8 @@ class Node:
         """What an operator should know although nothing is wrong."""
         if self.plan is None:
             return []
-        return [*pending_notes(self.plan.pool), *upgrade_notes(self.plan, self.supervisor.running_digests())]
+        notes = [*pending_notes(self.plan.pool), *upgrade_notes(self.plan, self.supervisor.running_digests())]
+        return [*notes, self.unused_hugepages] if self.unused_hugepages else notes
 
     def _pool_remedies(self, views: tuple[UnitView, ...]) -> list[str]:
         """What only an operator can do for a pool that lacks memory while its MetaService is up."""

@@ -83,7 +83,7 @@ def test_the_free_pages_must_fall_by_the_pool_s_size(tmp_path, kernel, unit, tak
     memory.round(node.plan)
     memory.round(node.plan)
     assert event_messages(node, "hugepages.unused") == [InOrder("1 GiB", "only")] * named
-    assert any("of hugepages" in problem for problem in node._problems(())) == named
+    assert any("of hugepages" in note for note in node.snapshot().notes) == named
 
     node.supervisor.show(unit.id, "stopped", run="2", pid=None)
     memory.round(node.plan)
