@@ -124,6 +124,8 @@ class _Verification:
         cold = await self._step("cold")
         if self._stop(judge_cold(cold)):
             return
+        sample = await self._scrape()
+        self._l1_is_off = bool(sample and sample.l1_query_tokens == 0 and sample.l3_query_tokens)
         if self._l1_is_off:
             await self._prove_l3_alone(cold)
             return
@@ -324,7 +326,6 @@ class _Verification:
             await asyncio.sleep(0.1)
         if after is None or asked < tokens.prompt:
             return tokens
-        self._l1_is_off = not after.l1_query_tokens
         if asked > tokens.prompt + MAX_PROBE_TOKENS:  # more than an idle probe
             remark = "others used the engine meanwhile: its counters are of all requests together"
             if remark not in self.remarks:

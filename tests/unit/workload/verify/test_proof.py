@@ -148,8 +148,9 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, trait
 @pytest.mark.parametrize(
     ("faults", "code"), [((), None), (("wrong text",), "text-differs"), (("not persisted",), "not-persisted")]
 )
-async def test_with_prefix_caching_off_l3_is_proved_alone(faults, code):
-    engine = Engine("no l1", *faults, details=False)
+@pytest.mark.parametrize("details", [False, True])
+async def test_with_prefix_caching_off_l3_is_proved_alone(faults, code, details):
+    engine = Engine("no l1", *faults, details=details)
     proof = await run(engine, flush=None)
     assert (proof.fault and proof.fault.code) == code
     restored = 0 if code == "not-persisted" else 1000
