@@ -24,6 +24,7 @@ from kvtierd.plan.model import HttpCall, UnitSpec
 from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.provision.carry_out import sync_files
+from kvtierd.provision.homes import prepare_home
 from kvtierd.settings import load_settings
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.supervisor import Supervisor
@@ -75,6 +76,7 @@ def engine_spec(
     assert not [refusal for refusal in plan.refusals if refusal.code.startswith("engine.")]
     (unit,) = (unit for unit in plan.units if unit.kind == "engine")
     sync_files(tuple(file for file in plan.files if file.path in unit.files))
+    prepare_home(load_settings(settings, {}).paths.state, unit)
     return unit.model_copy(update={"after": ()})  # no MemCache here: its L3 is files
 
 
