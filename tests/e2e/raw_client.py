@@ -146,6 +146,10 @@ class Client:
         self.load = Load(self, prefix, size, threads, pause_seconds)
         return True
 
+    def written_so_far(self) -> list[str]:
+        assert self.load is not None
+        return list(self.load.written)
+
     def stop_load(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
         assert self.load is not None
         return self.load.stop(timeout_seconds)

@@ -462,6 +462,7 @@ def test_every_value_read_after_a_kill_under_load_is_right(purge, driver):
             client.call("start_load", prefix="x", size=512 * 1024, threads=2)
             time.sleep(4)  # 64 MiB are full, and keys are evicted
             meta = units(node)["meta-main"].pid
+            before = client.call("written_so_far")
             os.kill(meta, signal.SIGKILL)
             wait_until(
                 lambda: (
@@ -475,10 +476,7 @@ def test_every_value_read_after_a_kill_under_load_is_right(purge, driver):
                 assert load.get("gets_wrong", 0) == 0, "a value came back wrong"
             assert load["longest_seconds"] < 2.5
             written = load["written"]
-            before = written[
-                : len(written) // 3
-            ]  # a third of the time had passed at most: from before the kill
-            found = sum(client.call("exist_many", keys=before)) if before else 0
+            found = sum(client.call("exist_many", keys=before))
             events = [e.kind for e in node.client.events()]
             assert ("tier.purged" in events) == purge
             if purge:
