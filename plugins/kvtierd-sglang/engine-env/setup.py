@@ -5,8 +5,9 @@
 
 DIRECTORY defaults to ``$XDG_CACHE_HOME/kvtierd/engines/sglang-cpu-1.0.1`` (``~/.cache`` without XDG_CACHE_HOME).
 PyTorch, transformers and the like are borrowed from the vLLM environment (``--vllm``; kvtierd-vllm's
-``engine-env/setup.py`` makes it), so that this one costs about 1 minute and 0.8 GB. A second run with the same inputs
-does nothing.
+``engine-env/setup.py`` makes it), so that this one costs about 1 minute and 0.8 GB. A second run with the same
+requirements only renews the stand-in and ``DIRECTORY/engine.toml``: the settings with which the driver ``sglang`` runs
+this environment.
 
 Exit status: 0 the environment is there; 2 wrong usage; 3 it cannot be had here. Only the standard library is used.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import json
 import os
 import shutil
 import subprocess
@@ -29,8 +31,9 @@ CHECK_SECONDS = 180
 STAMP = ".kvtierd-stamp"
 HERE = Path(__file__).resolve().parent
 KERNELS = HERE / "sgl_kernel"
+SETTINGS = "engine.toml"
 
-# HiCache imports its copy kernels only for GPUs; the stand-in has the one that is needed.
+# HiCache imports its copy kernels only for GPUs; the stand-in has those that are needed.
 GPU_ONLY = "\nif _is_cuda or _is_hip:\n"
 HICACHE_FILES = ("pool_host/mha.py", "pool_host/unified.py", "memory_pool_host.py")
 
@@ -60,11 +63,9 @@ def cache_directory(name: str) -> Path:
 
 
 def fingerprint(vllm_stamp: str) -> str:
-    """A hash of everything that decides what gets installed."""
-    digest = hashlib.sha256(vllm_stamp.encode())
-    for path in sorted([HERE / "setup.py", HERE / "requirements.txt", *KERNELS.glob("*.py")]):
-        digest.update(path.name.encode() + b"\0" + path.read_bytes())
-    return digest.hexdigest()
+    """A hash of what gets installed, and of what is changed in the installed files."""
+    parts = [vllm_stamp, (HERE / "requirements.txt").read_text(), *HICACHE_FILES, TORCHVISION_OPERATORS]
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()
 
 
 def run(argv: list[str], seconds: float, what: str) -> str:
@@ -91,16 +92,25 @@ def run(argv: list[str], seconds: float, what: str) -> str:
     return done.stdout.strip()
 
 
-def purelib_of(python: str) -> Path:
-    """Where this interpreter's packages are."""
-    code = "import sysconfig; print(sysconfig.get_paths()['purelib'])"
-    return Path(run([python, "-c", code], CHECK_SECONDS, f"looking at {python}").splitlines()[-1])
+def purelib_of(environment: Path) -> Path:
+    """Where this environment's packages are."""
+    found = next(environment.glob("lib/python3*/site-packages"), None)
+    if found is None:
+        raise SetUpError(f"{environment} has no site-packages: make it again with --force")
+    return found
+
+
+def copy_own_files(directory: Path) -> None:
+    """Put the stand-in for the kernels and the engine's settings in place."""
+    kernels = purelib_of(directory) / KERNELS.name
+    shutil.rmtree(kernels, ignore_errors=True)
+    shutil.copytree(KERNELS, kernels, ignore=shutil.ignore_patterns("__pycache__"))
+    python = json.dumps(str(directory / "bin" / "python"), ensure_ascii=False)
+    (directory / SETTINGS).write_text(f"{(HERE / SETTINGS).read_text()}python = {python}\n")
 
 
 def adapt(purelib: Path) -> None:
-    """Put the stand-in for the kernels in place, and let HiCache and torchvision be imported without a GPU."""
-    shutil.rmtree(purelib / "sgl_kernel", ignore_errors=True)
-    shutil.copytree(KERNELS, purelib / "sgl_kernel", ignore=shutil.ignore_patterns("__pycache__"))
+    """Let HiCache and torchvision be imported without a GPU."""
     for name in HICACHE_FILES:
         path = purelib / "sglang" / "srt" / "mem_cache" / name
         text = path.read_text()
@@ -121,6 +131,7 @@ def set_up(directory: Path, vllm: Path, force: bool) -> None:
         ) from error
     stamp, wanted = directory / STAMP, fingerprint(vllm_stamp)
     if not force and stamp.exists() and stamp.read_text().strip() == wanted:
+        copy_own_files(directory)
         print(f"kvtierd: {directory} is up to date")
         return
     directory.parent.mkdir(parents=True, exist_ok=True)
@@ -136,8 +147,8 @@ def set_up(directory: Path, vllm: Path, force: bool) -> None:
         shutil.rmtree(directory)  # SGLang's files are changed in place: begin with fresh ones
     run([str(vllm / "bin" / "python"), "-m", "venv", str(directory)], CHECK_SECONDS, f"making {directory}")
     python = str(directory / "bin" / "python")
-    purelib = purelib_of(python)
-    (purelib / "zz-vllm-environment.pth").write_text(f"{purelib_of(str(vllm / 'bin' / 'python'))}\n")
+    purelib = purelib_of(directory)
+    (purelib / "zz-vllm-environment.pth").write_text(f"{purelib_of(vllm)}\n")
     pip = [
         python,
         "-m",
@@ -154,6 +165,7 @@ def set_up(directory: Path, vllm: Path, force: bool) -> None:
         f"installing sglang {SGLANG_VERSION} (0.8 GB)",
     )
     adapt(purelib)
+    copy_own_files(directory)
     version = run(
         [python, "-c", "import sglang.launch_server, sglang; print(sglang.__version__)"],
         CHECK_SECONDS,

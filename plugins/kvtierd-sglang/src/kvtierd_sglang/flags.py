@@ -39,7 +39,6 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
     "enable-hierarchical-cache": 'write l2 = "on" or l2 = "off"',
     "enable-hicache": 'write l2 = "on" or l2 = "off"',
     "hicache-size": 'it is per rank; write the host\'s budget instead: l2 = "64GiB" in [[engine]]',
-    "hicache-io-backend": "leave it out: on an NPU SGLang takes the only one that works there",
     "hicache-storage-backend": 'write l3 = "on" or l3 = "off"',
     "disaggregation-mode": 'write role = "prefill" or role = "decode" in [[engine]]',
     "node-rank": "kvtierd counts the engine's nodes",
