@@ -5,3 +5,6 @@ MemCache finds it. Only ``series = "emulated"`` uses this package: it is for dev
 
 This package imports nothing by itself: ``launch`` runs before every emulated unit and must start fast.
 """
+
+DEVICE_MEMORY_START = 0x1200_0000_0000
+"""Memory that a process maps here counts as the device's, as does every address from 16 to 24 TiB."""

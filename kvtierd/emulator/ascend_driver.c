@@ -11,13 +11,18 @@
  * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's.
  */
 #define _GNU_SOURCE
+#include <dirent.h>
+#include <fcntl.h>
 #include <netinet/in.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/mman.h>
+#include <sys/random.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 /* Error numbers as the real libraries use them: ACL's own and the driver's. */
@@ -30,6 +35,9 @@ enum {
 };
 
 #define HUGE_PAGE_BYTES ((size_t)2 << 20)
+#define DEVICE_MEMORY_START ((uint64_t)16 << 40)
+#define DEVICE_MEMORY_END ((uint64_t)24 << 40)
+#define SHARED_DIRECTORY "/dev/shm" /* all units of one emulation see the same, whatever their user or container */
 #define API __attribute__((visibility("default")))
 
 static void trace(const char *name)
@@ -246,8 +254,8 @@ API int32_t rtIpcSetMemoryName(const void *memory, uint64_t size, char *name, ui
 
 /*
  * ---- Memory: address ranges and physical handles ------------------------------------------------
- * Reserve gives addresses without memory, create gives memory without an address (a memfd), map
- * joins them. The driver frees by start address alone, so the sizes are remembered here.
+ * Reserve gives addresses without memory, create gives memory without an address (a file without
+ * a name), map joins them. The driver frees by start address alone, so the sizes are remembered here.
  */
 struct extent {
     char *start;
@@ -257,6 +265,8 @@ struct extent {
 struct physical {
     int fd;
     size_t size;
+    uint64_t number;
+    char path[64]; /* empty unless this process has exported it */
 };
 static pthread_mutex_t extents_lock = PTHREAD_MUTEX_INITIALIZER;
 static struct extent *reservations, *mappings;
@@ -322,11 +332,11 @@ API int halMemCreate(void **handle, size_t size, const void *properties, uint64_
 {
     TRACE();
     (void)properties, (void)flag;
-    struct physical *made = malloc(sizeof *made);
+    struct physical *made = calloc(1, sizeof *made);
     if (!made)
         return DRV_OUT_OF_MEMORY;
     made->size = size;
-    made->fd = memfd_create("ascend-emulator", MFD_CLOEXEC);
+    made->fd = open(SHARED_DIRECTORY, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
     if (made->fd < 0 || ftruncate(made->fd, (off_t)size) != 0) {
         if (made->fd >= 0)
             close(made->fd);
@@ -343,6 +353,8 @@ API int halMemRelease(void *handle)
     struct physical *made = handle;
     if (!made)
         return DRV_INVALID_VALUE;
+    if (made->path[0])
+        unlink(made->path);
     close(made->fd);
     free(made);
     return OK;
@@ -397,8 +409,159 @@ API int halHostRegister(void *host, uint64_t size, uint32_t flag, uint32_t devic
     return OK;
 }
 
-/* The caller's zeroed answer already says "ordinary memory of device 0". */
-API int drvMemGetAttribute(uint64_t address, void *attributes) { TRACE(); (void)address, (void)attributes; return OK; }
+/* MemFabric asks whose an address is before it copies. Its zeroed answer says "ordinary memory of device 0". */
+API int drvMemGetAttribute(uint64_t address, uint32_t *memory_type)
+{
+    TRACE();
+    enum { LOCKED_ON_DEVICE = 0x10 };
+    if (address >= DEVICE_MEMORY_START && address < DEVICE_MEMORY_END)
+        *memory_type = LOCKED_ON_DEVICE;
+    return OK;
+}
+
+/*
+ * ---- Memory shared between processes: protocol device_sdma --------------------------------------
+ * Exporting gives the memory's file a random name, and the shareable handle is that number. The owner
+ * locks the file. One without a lock has lost its owner, and the next export removes it.
+ */
+#define EXPORTED "ascend-memory-"
+
+static void exported_path(char *path, size_t room, const void *shareable)
+{
+    unsigned long long number;
+    memcpy(&number, shareable, sizeof number);
+    snprintf(path, room, SHARED_DIRECTORY "/" EXPORTED "%016llx", number);
+}
+
+static void remove_abandoned_exports(void)
+{
+    DIR *directory = opendir(SHARED_DIRECTORY);
+    if (!directory)
+        return;
+    for (struct dirent *entry; (entry = readdir(directory));) {
+        if (strncmp(entry->d_name, EXPORTED, strlen(EXPORTED)) != 0)
+            continue;
+        int fd = openat(dirfd(directory), entry->d_name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
+        if (fd < 0)
+            continue;
+        if (flock(fd, LOCK_EX | LOCK_NB) == 0)
+            unlinkat(dirfd(directory), entry->d_name, 0);
+        close(fd);
+    }
+    closedir(directory);
+}
+
+API int halMemExportToShareableHandleV2(struct physical *memory, int type, uint64_t flags, void *shareable)
+{
+    TRACE();
+    (void)type, (void)flags;
+    if (!memory->path[0]) {
+        char unnamed[32], path[sizeof memory->path];
+        remove_abandoned_exports();
+        if (getrandom(&memory->number, sizeof memory->number, 0) != sizeof memory->number)
+            return DRV_INVALID_VALUE;
+        exported_path(path, sizeof path, &memory->number);
+        snprintf(unnamed, sizeof unnamed, "/proc/self/fd/%d", memory->fd);
+        /* Ranks run as different users. */
+        if (flock(memory->fd, LOCK_SH) != 0 || fchmod(memory->fd, 0666) != 0 ||
+            linkat(AT_FDCWD, unnamed, AT_FDCWD, path, AT_SYMLINK_FOLLOW) != 0)
+            return DRV_INVALID_VALUE;
+        strcpy(memory->path, path);
+    }
+    memcpy(shareable, &memory->number, sizeof memory->number);
+    return OK;
+}
+
+API int halMemImportFromShareableHandleV2(int type, const void *shareable, uint32_t device, struct physical **memory)
+{
+    TRACE();
+    (void)type, (void)device;
+    char path[64];
+    struct stat status;
+    exported_path(path, sizeof path, shareable);
+    int fd = open(path, O_RDWR | O_NOFOLLOW | O_CLOEXEC);
+    if (fd < 0)
+        return DRV_INVALID_VALUE;
+    if (fstat(fd, &status) != 0 || !(*memory = calloc(1, sizeof **memory))) {
+        close(fd);
+        return DRV_OUT_OF_MEMORY;
+    }
+    (*memory)->fd = fd;
+    (*memory)->size = (size_t)status.st_size;
+    return OK;
+}
+
+/*
+ * ---- The device's task queues: protocol device_sdma ---------------------------------------------
+ * A task is carried out when it is sent, so a queue's head is always just past its last task. The
+ * structures are the driver's, as far as they are read here.
+ */
+enum { QUEUE_COUNT = 4096, QUEUE_DEPTH = 2048, TASK_TYPE_MASK = 0x3f, TASK_COPY = 11, PROPERTY_HEAD = 1 };
+
+struct task {
+    uint8_t type, unused_1[5];
+    uint16_t index;
+    uint8_t unused_2[20];
+    uint32_t size;
+    uint64_t from, to;
+    uint8_t unused_3[16];
+};
+_Static_assert(sizeof(struct task) == 64, "a queue's entry has 64 bytes");
+
+struct task_batch {
+    uint32_t type, scheduler, queue, timeout;
+    const struct task *tasks;
+    uint32_t count;
+};
+
+struct queue_query {
+    uint32_t type, scheduler, queue, completion_queue, property, value;
+};
+
+static uint32_t queue_heads[QUEUE_COUNT], next_queue;
+
+API int halResourceIdAlloc(uint32_t device, const void *request, uint32_t *id)
+{
+    TRACE();
+    (void)device, (void)request;
+    *id = 1;
+    return OK;
+}
+
+API int halSqCqAllocate(uint32_t device, const void *request, uint32_t ids[2])
+{
+    TRACE();
+    (void)device, (void)request;
+    uint32_t queue = __atomic_fetch_add(&next_queue, 1, __ATOMIC_RELAXED) % QUEUE_COUNT;
+    queue_heads[queue] = 0;
+    ids[0] = ids[1] = queue; /* for tasks and for completions */
+    return OK;
+}
+
+API int halSqTaskSend(uint32_t device, const struct task_batch *batch)
+{
+    TRACE();
+    (void)device;
+    if (batch->queue >= QUEUE_COUNT)
+        return DRV_INVALID_VALUE;
+    for (uint32_t i = 0; i < batch->count; i++) {
+        const struct task *task = &batch->tasks[i];
+        if ((task->type & TASK_TYPE_MASK) == TASK_COPY)
+            memmove((void *)task->to, (const void *)task->from, task->size);
+        queue_heads[batch->queue] = (task->index + 1u) % QUEUE_DEPTH;
+    }
+    return OK;
+}
+
+API int halSqCqQuery(uint32_t device, struct queue_query *query)
+{
+    TRACE();
+    (void)device;
+    if (query->queue >= QUEUE_COUNT)
+        return DRV_INVALID_VALUE;
+    query->value = query->property == PROPERTY_HEAD ? queue_heads[query->queue] : 0;
+    return OK;
+}
 
 /*
  * ---- The NPU's network card ---------------------------------------------------------------------
@@ -480,20 +643,14 @@ SUCCEEDS(rtStreamGetSqid)
 SUCCEEDS(drvNotifyIdAddrOffset)
 SUCCEEDS(halCqReportRecv)
 SUCCEEDS(halHostUnregisterEx)
-SUCCEEDS(halMemExportToShareableHandleV2)
-SUCCEEDS(halMemImportFromShareableHandleV2)
 SUCCEEDS(halMemRetainAllocationHandle)
 SUCCEEDS(halMemSetAccess)
 SUCCEEDS(halMemShareHandleSetAttribute)
 SUCCEEDS(halMemTransShareableHandle)
 SUCCEEDS(halResourceConfig)
 SUCCEEDS(halResourceDetailQuery)
-SUCCEEDS(halResourceIdAlloc)
 SUCCEEDS(halResourceIdFree)
-SUCCEEDS(halSqCqAllocate)
 SUCCEEDS(halSqCqFree)
-SUCCEEDS(halSqCqQuery)
-SUCCEEDS(halSqTaskSend)
 
 /* Driver internals that MemFabric reaches into: the heaps of the device memory manager. */
 API int g_devmm_mem_dev = -1; /* the memory manager's device file: none */

@@ -36,6 +36,8 @@ class PoolMemory:
         plan = self._node.plan
         if spec.kind != "pool" or plan is None or plan.pool.protocol != FABRIC_PROTOCOL:
             return None
+        if plan.series == "emulated":  # its fabric memory is ordinary pages
+            return None
         if self._compaction is None or self._compaction.done():
             run = spec.id, views[spec.id].instance
             if run in self._compacted_for:

@@ -83,7 +83,7 @@ def memcache_env(
         {"LD_LIBRARY_PATH": ":".join(install.library_dirs)} if install and install.library_dirs else {}
     )
     if toolchain.emulation is not None and series == "emulated":
-        return merge_env(toolchain.emulation.env, libraries)
+        return merge_env(toolchain.emulation.env, libraries, series_env(series, protocol))
     return merge_env(ascend, libraries, series_env(series, protocol))
 
 

@@ -32,7 +32,7 @@ _DEFAULTS: dict[Series, SeriesDefaults] = {
     "A3": SeriesDefaults("device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST)),
     "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST)),
     # device_rdma carries nothing between emulated ranks: it is for one rank of MemCache 1.0.0, which has no host_shm.
-    "emulated": SeriesDefaults("host_shm", False, "standalone", ("host_shm", "device_rdma")),
+    "emulated": SeriesDefaults("host_shm", False, "standalone", ("host_shm", "device_sdma", "device_rdma")),
 }
 
 
@@ -55,7 +55,8 @@ def needs_hugepages(series: Series, protocol: str) -> bool:
 def series_env(series: Series, protocol: str) -> dict[str, str]:
     """Environment that MemCache's ranks need on a series (vllm-ascend's KV pool guide, August 2026)."""
     if series == "emulated":
-        return {}
+        # MemFabric offers device_sdma on an A3 only; the emulated chip is an A2 unless it is told otherwise.
+        return {"KVTIERD_EMULATOR_SOC": "Ascend910_9391"} if protocol == "device_sdma" else {}
     env = {"ACL_OP_INIT_MODE": "1"}
     if protocol == "device_sdma":
         env["ASCEND_ENABLE_USE_FABRIC_MEM"] = "1"

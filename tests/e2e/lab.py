@@ -37,6 +37,7 @@ from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.emulator.launch import cleanup
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
+from kvtierd.plan.hardware import series_env
 from kvtierd.workload.demo import free_ports
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
@@ -216,6 +217,7 @@ class RealTier:
         meta_port, store_port, metrics_port: Where the MetaService is told to listen.
         client_meta_port, client_store_port: Where pool holders and clients are told to connect. Set them before
             starting clients to put something in between. ``client_host`` too.
+        protocol: MemCache's transport. Set it before the first rank starts.
         enter: What is put in front of every command that is started from now on, such as ``NetLab.enter(1)``.
     """
 
@@ -227,6 +229,7 @@ class RealTier:
         self.client_meta_port, self.client_store_port = self.meta_port, self.store_port
         self.client_host = "127.0.0.1"
         self.world_size = 16
+        self.protocol = "host_shm"
         self.enter: list[str] = []
         self.units: list[Unit] = []
 
@@ -239,6 +242,7 @@ class RealTier:
         log = self.work / f"{name}-{len(self.units)}.log"
         launcher = [sys.executable, "-m", "kvtierd.emulator.launch", "--root", str(self.root), "--"]
         passed_on = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+        passed_on |= series_env("emulated", self.protocol)
         with log.open("w") as output:
             process = subprocess.Popen(
                 [*self.enter, *launcher, *argv],
@@ -341,7 +345,7 @@ class RealTier:
             "ock.mmc.meta_service_url": f"tcp://{self.client_host}:{self.client_meta_port}",
             "ock.mmc.local_service.config_store_url": f"tcp://{self.client_host}:{self.client_store_port}",
             "ock.mmc.local_service.world_size": str(self.world_size),
-            "ock.mmc.local_service.protocol": "host_shm",
+            "ock.mmc.local_service.protocol": self.protocol,
             "ock.mmc.local_service.dram.size": dram,
             "ock.mmc.local_service.max.dram.size": max_dram,
             "ock.mmc.log_level": "info",

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import mmap
 import os
 import random
 import sys
@@ -22,10 +23,23 @@ from typing import Any
 from memcache_hybrid import DistributedObjectStore
 
 OK, MISS, WRONG = "ok", "miss", "wrong"
+DEVICE_TO_POOL, POOL_TO_DEVICE = 0, 1
 
 
 def value_of(key: str, size: int, version: int = 0) -> bytes:
     return random.Random(f"{key}\0{version}").randbytes(size)
+
+
+def map_memory(address: int, size: int) -> None:
+    """Maps zeroed memory at this address; Python's ``mmap`` cannot choose one."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.mmap.restype = ctypes.c_void_p
+    access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+    if (
+        libc.mmap(ctypes.c_void_p(address), ctypes.c_size_t(size), access, flags, -1, ctypes.c_long(0))
+        != address
+    ):
+        raise OSError(ctypes.get_errno(), f"cannot map memory at {address:#x}")
 
 
 class Load:
@@ -85,6 +99,7 @@ class Client:
     def __init__(self) -> None:
         self.store = DistributedObjectStore()
         self.load: Load | None = None
+        self.device_memory = 0
 
     def init(self, device: int = 0, init_bm: bool = True) -> int:
         return int(self.store.init(device, init_bm=init_bm))
@@ -117,6 +132,40 @@ class Client:
         return [
             MISS if result != 0 else OK if buffer.raw == value_of(key, size, version) else WRONG
             for key, buffer, result in zip(keys, buffers, results, strict=True)
+        ]
+
+    def register_device_memory(self, address: int, size: int) -> int:
+        """What an engine does with its KV cache. ``save_many`` and ``load_many`` copy from and to it."""
+        map_memory(address, size)
+        self.device_memory = address
+        return int(self.store.register_buffer(address, size))
+
+    def _layers(self, blocks: int, size: int, layers: int) -> tuple[list[list[int]], list[list[int]]]:
+        """The addresses and sizes of each block's layers. As in a KV cache, a layer's blocks lie together."""
+        part = size // layers
+        addresses = [
+            [self.device_memory + (layer * blocks + block) * part for layer in range(layers)]
+            for block in range(blocks)
+        ]
+        return addresses, [[part] * layers] * blocks
+
+    def save_many(self, keys: list[str], size: int, layers: int = 4) -> list[int]:
+        addresses, sizes = self._layers(len(keys), size, layers)
+        part = size // layers
+        for key, block in zip(keys, addresses, strict=True):
+            value = value_of(key, size)
+            for layer, address in enumerate(block):
+                ctypes.memmove(address, value[layer * part :], part)
+        return [int(r) for r in self.store.batch_put_from_layers(keys, addresses, sizes, DEVICE_TO_POOL)]
+
+    def load_many(self, keys: list[str], size: int, layers: int = 4) -> list[str]:
+        addresses, sizes = self._layers(len(keys), size, layers)
+        ctypes.memset(self.device_memory, 0, len(keys) * size)
+        results = self.store.batch_get_into_layers(keys, addresses, sizes, POOL_TO_DEVICE)
+        values = [b"".join(ctypes.string_at(at, size // layers) for at in block) for block in addresses]
+        return [
+            MISS if result != 0 else OK if value == value_of(key, size) else WRONG
+            for key, value, result in zip(keys, values, results, strict=True)
         ]
 
     def exist_many(self, keys: list[str]) -> list[int]:

@@ -23,9 +23,9 @@ def kernel(tmp_path):
     return FakeKernel(tmp_path / "root")
 
 
-def stopped_node(tmp_path, *units, **pool):
+def stopped_node(tmp_path, *units, series="A3", **pool):
     node = make_node(tmp_path, *units)
-    change_plan(node, pool=PoolPlan(**pool))
+    change_plan(node, series=series, pool=PoolPlan(**pool))
     for unit in node.plan.units:
         node.supervisor.show(unit.id, "stopped", pid=None)
     return node
@@ -46,9 +46,16 @@ async def test_one_compaction_comes_before_each_start_of_the_holders(tmp_path, k
     assert (kernel.compactions, event_kinds(node)) == (2, [])
 
 
-@pytest.mark.parametrize(("unit", "protocol"), [(ENGINE.id, "device_sdma"), (HOLDERS[0], "device_rdma")])
-async def test_nothing_else_waits_for_one(tmp_path, kernel, unit, protocol):
-    node = stopped_node(tmp_path, unit, protocol=protocol)
+@pytest.mark.parametrize(
+    ("unit", "protocol", "series"),
+    [
+        (ENGINE.id, "device_sdma", "A3"),
+        (HOLDERS[0], "device_rdma", "A3"),
+        (HOLDERS[0], "device_sdma", "emulated"),
+    ],
+)
+async def test_nothing_else_waits_for_one(tmp_path, kernel, unit, protocol, series):
+    node = stopped_node(tmp_path, unit, series=series, protocol=protocol)
     assert PoolMemory(node, kernel).why_wait(node.plan.unit(unit), node.units()) is None
 
 
