@@ -97,9 +97,10 @@ test-observe: setup  ## dashboards, alerts and the status page in the real Prome
 test-workload: setup  ## bench run and compare, and hit rates by size, over the real pool (minutes)
 	$(BIN)/pytest -rs $(WORKLOAD) $(PYTEST_ARGS)
 
-test-engines: setup  ## real vLLM and real SGLang on the CPU; installs them into a cache outside the checkout (minutes, GBs)
-	-$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py
-	-$(BIN)/python plugins/kvtierd-sglang/engine-env/setup.py
+test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=5); installs them into a cache (GBs)
+	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py --vllm 0.35.0
+	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
+	$(BIN)/python plugins/kvtierd-sglang/engine-env/setup.py
 	$(BIN)/pytest -rs tests/engines $(PYTEST_ARGS)
 
 test-aisbench: setup  ## kvtierctl bench and the real AISBench side by side; installs it into a cache outside the checkout (minutes, GBs)

@@ -1,8 +1,8 @@
 """Generates a language model with random weights offline, for the demo, tests and benchmarks.
 
-    python -m kvtierd_vllm.tiny_model DIRECTORY [--size tiny|100m]
+    python -m kvtierd_vllm.tiny_model DIRECTORY [--size tiny|100m] [--seed NUMBER]
 
-It has Qwen3's form and a tokenizer in which one byte of ASCII is one token, so a prompt's length in tokens is known. Run
+It has Llama's form and a tokenizer in which one byte of ASCII is one token, so a prompt's length in tokens is known. Run
 it with the interpreter of the engine: it needs torch, transformers and tokenizers from there. The same options give the
 same weights, and a directory that is complete already is left alone.
 """
@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Final
 
 STAMP: Final = "kvtierd-model.json"
+# With smaller weights attention is an average over the prompt, and a wrong block of KV would hardly change an answer.
+_WEIGHT_SCALE: Final = 1.5
 _SPECIAL: Final = ("<|endoftext|>", "<|im_start|>", "<|im_end|>")
 _CHAT: Final = (
     "{% for m in messages %}<|im_start|>{{ m['role'] }}\n{{ m['content'] }}<|im_end|>\n{% endfor %}"
@@ -53,7 +55,7 @@ SHAPES: Final = {
 
 def make(directory: Path, shape: Shape) -> bool:
     """Writes the model atomically; False if it already exists."""
-    wanted = json.dumps(dataclasses.asdict(shape), sort_keys=True)
+    wanted = json.dumps({**dataclasses.asdict(shape), "scale": _WEIGHT_SCALE}, sort_keys=True)
     stamp = directory / STAMP
     if stamp.is_file() and stamp.read_text(encoding="ascii") == wanted:
         return False
@@ -75,7 +77,7 @@ def _write(directory: Path, shape: Shape) -> None:
     # Imported late: every kvtierctl may import this package, and these are heavy and not in its interpreter.
     import torch
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-    from transformers import PreTrainedTokenizerFast, Qwen3Config, Qwen3ForCausalLM
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
     from transformers.utils import logging
 
     logging.disable_progress_bar()
@@ -93,7 +95,7 @@ def _write(directory: Path, shape: Shape) -> None:
     )
     fast.chat_template = _CHAT
     torch.manual_seed(shape.seed)
-    config = Qwen3Config(
+    config = LlamaConfig(
         vocab_size=320,  # the symbols, rounded up
         hidden_size=shape.hidden,
         intermediate_size=3 * shape.hidden,
@@ -102,12 +104,13 @@ def _write(directory: Path, shape: Shape) -> None:
         num_key_value_heads=shape.kv_heads,
         head_dim=shape.head_size,
         max_position_embeddings=shape.context,
+        initializer_range=_WEIGHT_SCALE / shape.hidden**0.5,
         tie_word_embeddings=True,
         bos_token_id=0,
         eos_token_id=0,
         pad_token_id=0,
     )
-    model = Qwen3ForCausalLM(config).to(torch.bfloat16)
+    model = LlamaForCausalLM(config).to(torch.bfloat16)
     model.save_pretrained(directory)
     fast.save_pretrained(directory)
 
@@ -119,9 +122,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("directory", type=Path)
     parser.add_argument("--size", choices=sorted(SHAPES), default="tiny")
+    parser.add_argument(
+        "--seed", type=int, default=0, help="another seed gives other weights of the same shape"
+    )
     options = parser.parse_args(arguments)
+    shape = dataclasses.replace(SHAPES[options.size], seed=options.seed)
     try:
-        made = make(options.directory.absolute(), SHAPES[options.size])
+        made = make(options.directory.absolute(), shape)
     except ImportError as error:
         print(f"kvtierd: {sys.executable} lacks {error.name}: use the engine's interpreter", file=sys.stderr)
         return 1

@@ -1,0 +1,241 @@
+"""Nodes under the real daemon whose engines use upstream's connectors, on a CPU over the emulated driver.
+
+    with ConnectorLab([Wanted("bulk", "bulk"), Wanted("async", "async")]) as lab:
+        computed = lab["bulk"].ask(prompt(1))
+        assert lab["async"].ask(prompt(1)).same_as(computed)
+
+To keep such a node running until Ctrl-C or SIGTERM:
+
+    .venv/bin/python tests/engines/connector_lab.py bulk layer async sglang [--placement engine]
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import http.client
+import json
+import random
+import signal
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.workload.demo import free_ports
+
+HERE = Path(__file__).resolve().parent
+sys.path[:0] = [str(HERE), str(HERE.parent / "cluster")]
+from cluster_lab import Cluster, ClusterNode  # noqa: E402
+from environments import SGLANG, VLLM_ASCEND, environment, make_model  # noqa: E402
+
+BLOCK_TOKENS = 128
+ANSWER_TOKENS = 4
+LOGPROB_TOLERANCE = 0.001  # float32 sums in another order; a wrong block changes a hundred times as much
+READY_SECONDS = 900.0  # several engines at once on a busy machine
+REQUEST_SECONDS = 90.0
+
+# Without vLLM's own prefix cache, all cached tokens are the pool's.
+_VLLM = {"args.max-model-len": 4096, "args.enable-prefix-caching": False}
+_SYNCHRONOUS = _VLLM | {"args.async-scheduling": False}  # or failed loads cannot be computed again
+CONNECTORS: dict[str, tuple[str, dict[str, Any]]] = {
+    "bulk": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.load_async": False}),
+    "layer": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.use_layerwise": True}),
+    "async": (VLLM_ASCEND, _VLLM | {"args.kv-transfer.load_async": True}),
+    "sglang": (SGLANG, {}),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Wanted:
+    """An engine that the lab is to run.
+
+    Attributes:
+        connector: A key of ``CONNECTORS``.
+        model: Where its model is put, below the lab's directory.
+        seed: Of the model's weights.
+        settings: Further keys of its ``[[engine]]`` table, dotted: ``{"args.max-num-seqs": 1}``.
+    """
+
+    name: str
+    connector: str
+    node: str = "a"
+    model: str = "tiny"
+    seed: int = 0
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass(frozen=True)
+class Answer:
+    """The generated tokens, their log-probabilities, and how many of the prompt's tokens came from the pool."""
+
+    tokens: tuple[object, ...]
+    logprobs: tuple[float, ...]
+    pool_tokens: int
+
+    def same_as(self, computed: Answer) -> bool:
+        """Whether it is the same text with the same probabilities. After a tie for a token, texts may part."""
+        for i, logprob in enumerate(computed.logprobs):
+            if not abs(self.logprobs[i] - logprob) <= LOGPROB_TOLERANCE:
+                return False
+            if self.tokens[i] != computed.tokens[i]:
+                return i > 0
+        return True
+
+
+class RequestError(Exception):
+    """The engine gave no answer."""
+
+
+def prompt(seed: int | str, blocks: int = 4) -> list[int]:
+    """Tokens for so many whole blocks and a few more. Prompts of one seed begin alike."""
+    return random.Random(seed).choices(range(3, 259), k=blocks * BLOCK_TOKENS + 8)
+
+
+class Engine:
+    """A running engine of the lab."""
+
+    def __init__(self, wanted: Wanted, node: ClusterNode) -> None:
+        self.name, self.connector, self.node = wanted.name, wanted.connector, node
+        (self.port,) = free_ports(1)
+        self.pauses = node.directory / "pauses" / wanted.name  # see pausing/sitecustomize.py
+        self.pauses.mkdir(parents=True)
+
+    def request(self, method: str, path: str, body: Any = None) -> bytes:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_SECONDS)
+        try:
+            with contextlib.closing(connection):
+                text = None if body is None else json.dumps(body)
+                connection.request(method, path, text, {"Content-Type": "application/json"})
+                response = connection.getresponse()
+                content = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise RequestError(f"{self.name}: {error!r}") from error
+        if response.status != 200:
+            raise RequestError(f"{self.name}: HTTP {response.status}: {content[:200]!r}")
+        return content
+
+    def ask(self, tokens: Sequence[int]) -> Answer:
+        return self._ask_sglang(tokens) if self.connector == "sglang" else self._ask_vllm(tokens)
+
+    def _ask_vllm(self, tokens: Sequence[int]) -> Answer:
+        body = {"prompt": tokens, "max_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True}
+        body |= {"logprobs": 0, "return_tokens_as_token_ids": True}
+        got = json.loads(self.request("POST", "/v1/completions", body))
+        logprobs = got["choices"][0]["logprobs"]
+        if got["choices"][0]["finish_reason"] != "length":
+            raise RequestError(f"{self.name}: {got['choices'][0]}")
+        cached = (got["usage"].get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+        return Answer(tuple(logprobs["tokens"]), tuple(logprobs["token_logprobs"]), cached)
+
+    def _ask_sglang(self, tokens: Sequence[int]) -> Answer:
+        sampling = {"max_new_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True}
+        body = {"input_ids": tokens, "sampling_params": sampling, "return_logprob": True}
+        told = json.loads(self.request("POST", "/generate", body))["meta_info"]
+        if told["finish_reason"]["type"] != "length":
+            raise RequestError(f"{self.name}: {told['finish_reason']}")
+        logprobs, ids, _texts = zip(*told["output_token_logprobs"], strict=True)
+        return Answer(ids, logprobs, (told.get("cached_tokens_details") or {}).get("storage") or 0)
+
+    @property
+    def unit(self) -> pb.Unit:
+        return next(unit for unit in self.node.status().units if unit.id == f"kvtier-engine-{self.name}")
+
+    def log(self) -> str:
+        """Of all its starts."""
+        file = self.node.directory / "logs" / "units" / f"kvtier-engine-{self.name}.log"
+        return file.read_text(errors="replace")
+
+
+class ConnectorLab:
+    """One node, or a cluster of the nodes a and b with a as its master. Use it as a context manager.
+
+    ``pool`` has keys of ``[pool]``, and ``extra`` is TOML for the end of each node's settings.
+    """
+
+    def __init__(self, wanted: Sequence[Wanted], *, extra: str = "", **pool: Any) -> None:
+        pool = {"dram": "1GiB", "protocol": "device_sdma", **pool}
+        count = len({each.node for each in wanted})
+        self.cluster = Cluster(count, 'mode = "static"\nmaster = "a"', net=31, pool=pool.pop("dram"))
+        self.node = self.cluster["a"]
+        try:
+            self.engines = {each.name: Engine(each, self.cluster[each.node]) for each in wanted}
+            for node in self.cluster.nodes.values():
+                head, _, rest = node.settings.read_text().partition("[[engine]]")
+                here = [each for each in wanted if each.node == node.name]
+                node.settings.write_text(
+                    head.replace("[pool]\n", f"[pool]\n{_lines(pool)}")
+                    + "".join(self._table(each, device) for device, each in enumerate(here))
+                    + (rest[rest.index("[cluster]") :] if count > 1 else "")
+                    + extra
+                )
+        except BaseException:
+            self.cluster.close()
+            raise
+
+    def _table(self, wanted: Wanted, device: int) -> str:
+        name, options = CONNECTORS[wanted.connector]
+        engine = self.engines[wanted.name]
+        keys = dict(_dotted(tomllib.loads((environment(name) / "engine.toml").read_text())))
+        model = make_model(self.cluster.memory / wanted.model, seed=wanted.seed)
+        keys |= {"name": wanted.name, "model": str(model), "port": engine.port, "devices": [device]}
+        keys |= {"env.PYTHONPATH": str(HERE / "pausing"), "env.LAB_PAUSES": str(engine.pauses)}
+        return f"[[engine]]\n{_lines({**keys, **options, **wanted.settings})}\n"
+
+    def __getitem__(self, name: str) -> Engine:
+        return self.engines[name]
+
+    def __enter__(self) -> ConnectorLab:
+        self.cluster.__enter__()
+        try:
+            self.wait_ready()
+        except BaseException:
+            self.cluster.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.cluster.close()
+
+    def wait_ready(self) -> None:
+        """Until all units are ready and no node reports a problem."""
+        for node in self.cluster.nodes.values():
+            node._ready_seconds = READY_SECONDS
+            node.wait_ready()
+
+
+def _dotted(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from _dotted(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", value
+
+
+def _lines(keys: Mapping[str, Any]) -> str:
+    return "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Keep a node with upstream's connectors running.")
+    parser.add_argument(
+        "engines", nargs="+", help=f"{', '.join(CONNECTORS)}; more of one as layer-2, layer-3"
+    )
+    parser.add_argument("--placement", default="standalone")
+    parser.add_argument("--protocol", default="device_sdma")
+    options = parser.parse_args()
+    wanted = [Wanted(name, name.partition("-")[0]) for name in options.engines]
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    lab = ConnectorLab(wanted, placement=options.placement, protocol=options.protocol)
+    print(f"kvtierctl --settings {lab.node.settings} status", flush=True)
+    with contextlib.suppress(KeyboardInterrupt), lab:
+        for engine in lab.engines.values():
+            print(f"{engine.name} is ready on http://127.0.0.1:{engine.port}", flush=True)
+        signal.pause()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,34 @@
+"""The cached environments of the real engines, and the generated models that they serve."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+from kvtierd_vllm import tiny_model
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "engines"
+VLLM_CPU = "vllm-cpu-0.32.0"
+VLLM_ASCEND = "vllm-ascend-cpu-0.30"
+SGLANG = "sglang-cpu-1.0.1"
+
+
+def environment(name: str) -> Path:
+    """Its directory. A test fails without it: a skip would hide that nothing was tested."""
+    directory = CACHE / name
+    assert (directory / ".kvtierd-stamp").exists(), f"{directory} is not set up; make test-engines does that"
+    return directory
+
+
+def python_of(name: str) -> Path:
+    return environment(name) / "bin" / "python"
+
+
+def make_model(directory: Path, *, seed: int = 0) -> Path:
+    """Puts the tiny model there. Models of different seeds differ in their weights only."""
+    cached = CACHE / "models" / f"tiny-{seed}"
+    command = [python_of(VLLM_CPU), "-P", tiny_model.__file__, cached, "--seed", str(seed)]
+    subprocess.run(command, check=True, timeout=300, stdout=subprocess.DEVNULL)
+    return Path(shutil.copytree(cached, directory, dirs_exist_ok=True))
