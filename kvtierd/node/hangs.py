@@ -111,7 +111,10 @@ class _InstanceWatch:
             node.settings.policy.engine_hung_busy,
             next((e.idle_probe for e in node.settings.engine if e.name == spec.name), 0.0),
         )
-        activity = await asyncio.to_thread(self._processes.activity) if detector.stalled else Activity()
+        activity = Activity()
+        if detector.stalled:
+            engines = [(v.id, v.pid) for v in node.supervisor.views() if v.kind == "engine" and v.pid]
+            activity = await asyncio.to_thread(self._processes.activity, engines)
         if node.plan is None or not node.plan.emulated:  # an NPU may compute while the host sleeps
             activity = dataclasses.replace(activity, busy=True)
         seen = await self._observation(

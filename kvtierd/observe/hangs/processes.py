@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sysconfig
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,7 @@ DUMP_SECONDS: Final = 20.0  # for all processes together: the restart waits for 
 PY_SPY_SECONDS: Final = 5.0
 MAX_STACK_CHARS: Final = 256 * 1024
 MAX_DUMPS: Final = 5  # of one engine
+_FLOCK_HOLDER: Final = re.compile(r": FLOCK +ADVISORY +WRITE +(\d+) ")
 
 
 class EngineProcesses:
@@ -39,16 +41,23 @@ class EngineProcesses:
         self._root: int | None = None
         self._usage = (0.0, 0.0)  # when, processor seconds
 
-    def activity(self) -> Activity:
-        """Samples their activity. Runnable threads, disk waits and processes that cannot be found all count as busy."""
-        processes = self._processes()
+    def activity(self, engines: Iterable[tuple[str, int]] = ()) -> Activity:
+        """Samples their activity. Runnable threads, disk waits and processes that cannot be found all count as busy.
+
+        So does the work of another engine (unit id, main process) under a file lock. Engines share the caches of their
+        compilers, and one sleeps while another compiles what both need. It polls, so its waiting does not show.
+        """
+        table = procfs.process_table()
+        processes, locking = self._processes(table), _lock_holders()
+        holders = [pid for engine in engines for pid in unit_processes(*engine, table) if pid in locking]
+        awaited = [process for pid in holders for process in procfs.process_tree(pid, table)]
         now, used = time.monotonic(), sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
         (then, used_then), self._usage = self._usage, (now, used)
         return Activity(
             stopped=next((_name(p) for p in processes if p.state == "T"), ""),
             busy=not processes
             or used - used_then >= BUSY_SHARE * (now - then)
-            or any(thread.state in "RD" for p in processes for thread, _ in _threads(p.pid)),
+            or any(thread.state in "RD" for p in processes + awaited for thread, _ in _threads(p.pid)),
         )
 
     def dump_stacks(self, logs: Path, reason: str) -> Path:
@@ -59,7 +68,7 @@ class EngineProcesses:
         """
         deadline = time.monotonic() + DUMP_SECONDS
         lines = [f"{self._spec.id}: {reason}"]
-        for process in self._processes():
+        for process in self._processes(procfs.process_table()):
             lines += ["", f"== {_name(process)}, state {process.state}"]
             lines.append(self._python_stacks(process.pid, deadline - time.monotonic()))
             lines += [f"thread {t.pid} {t.comm}: {t.state} {wchan}" for t, wchan in _threads(process.pid)]
@@ -72,9 +81,9 @@ class EngineProcesses:
             old.unlink(missing_ok=True)
         return path
 
-    def _processes(self) -> list[procfs.Stat]:
+    def _processes(self, table: procfs.ProcessTable) -> list[procfs.Stat]:
         self._root = self._root or root_pid(self._spec.argv, self._main_pid)
-        return list(unit_processes(self._spec.id, self._root, procfs.process_table()).values())
+        return list(unit_processes(self._spec.id, self._root, table).values())
 
     def _python_stacks(self, pid: int, left_seconds: float) -> str:
         beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
@@ -101,6 +110,13 @@ class EngineProcesses:
 
 def _name(process: procfs.Stat) -> str:
     return f"{readable(process.comm)} (pid {process.pid})"
+
+
+def _lock_holders() -> set[int]:
+    try:
+        return set(map(int, _FLOCK_HOLDER.findall(Path("/proc/locks").read_text(encoding="ascii"))))
+    except OSError:
+        return set()
 
 
 def _threads(pid: int) -> Iterator[tuple[procfs.Stat, str]]:

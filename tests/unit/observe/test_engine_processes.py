@@ -36,6 +36,43 @@ def test_idle_busy_and_stopped(child):
     assert str(child.pid) in processes.activity().stopped
 
 
+# As torch.compile does: it takes a lock in the cache that all engines share, and runs the compiler as a child.
+COMPILING = """
+import fcntl, subprocess, sys
+with open(sys.argv[1], "w") as lock:
+    print(flush=True), input()
+    fcntl.flock(lock, fcntl.LOCK_EX), print(flush=True), input()
+    compiler = subprocess.Popen([sys.executable, "-c", "while True: pass"], start_new_session=True)
+    print(flush=True), sys.stdin.readline()
+print(flush=True), sys.stdin.readline()
+compiler.kill()
+"""
+
+
+def test_an_engine_is_busy_while_it_or_another_compiles_under_a_lock(child, tmp_path):
+    command = [sys.executable, "-c", COMPILING, tmp_path / "cache.lock"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as other:
+        waiting, compiling = EngineProcesses(SPEC, child.pid), EngineProcesses(SPEC, other.pid)
+        engines = [(SPEC.id, child.pid), ("kvtier-engine-other", other.pid)]
+
+        def goes_idle(processes, engines, samples):
+            return any(not processes.activity(engines).busy for _ in range(samples))
+
+        def step():
+            other.stdin.write(b"\n")
+            other.stdout.readline()
+
+        other.stdout.readline()
+        step()
+        assert goes_idle(waiting, engines, 1000), "the lock is held, but nothing is done"
+        step()
+        assert not goes_idle(compiling, [], 20)
+        assert not goes_idle(waiting, engines, 20)
+        assert goes_idle(waiting, engines[:1], 1000), "other programs do not count"
+        step()
+        assert goes_idle(waiting, engines, 1000), "the other engine works without a lock"
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may read any process and become another user")
 def test_py_spy_runs_as_the_units_user(child, tmp_path):
     text = EngineProcesses(SPEC, child.pid).dump_stacks(tmp_path, "why").read_text()
