@@ -23,12 +23,12 @@ SLOW_CALL_SECONDS = {
     "PreviewApply": 600.0,
     "ResetPolicy": 300.0,
     "SwitchL3": 90.0,  # the engine joins or leaves the pool after the wait
-    "Purge": 60.0,
+    "Purge": 70.0,
     "Promote": 30.0,
     # These three may first quiesce the MetaService.
-    "ControlUnit": 20.0,
-    "StopAll": 20.0,
-    "Switchover": 20.0,
+    "ControlUnit": 30.0,
+    "StopAll": 30.0,
+    "Switchover": 30.0,
 }
 DRAIN_STOP_SECONDS = 90.0  # for the stop that follows a drain
 

@@ -1,12 +1,17 @@
-"""Sums up what a set of links is doing, to decide whether a quiesce is complete. Pure."""
+"""Sums up what a set of links is doing, to decide whether a drain or a quiesce is complete. Pure."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtierd.endpoint.relay.actions import LinkState
 from kvtierd.endpoint.relay.link import Link
+
+# An engine reads what a lookup has found in its next step. So long after the last hit it has done so:
+LOAD_SECONDS = 2.0  # if some read has followed
+LATE_LOAD_SECONDS = 5.0  # if none has
 
 
 class ActivitySummary(NamedTuple):
@@ -17,6 +22,9 @@ class ActivitySummary(NamedTuple):
     plain: bool = False
     traffic_at: float = 0.0
     unfinished_traffic_at: float | None = None  # of links with an uncompleted put or get
+    copying_until: float = -math.inf  # see ``Link``
+    hit_at: float = -math.inf
+    read_at: float = -math.inf
 
     def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
         """Whether no request was in flight and no client in the middle of a put or get.
@@ -39,4 +47,14 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
         any(link.state is LinkState.PLAIN for link in links),
         max((link.traffic_at for link in links), default=0.0),
         max((link.traffic_at for link in links if link.unfinished), default=None),
+        max((link.copying_until for link in links), default=-math.inf),
+        max((link.hit_and_read_at[0] for link in links), default=-math.inf),
+        max((link.hit_and_read_at[1] for link in links), default=-math.inf),
     )
+
+
+def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
+    """Whether no layer-wise save or load is open, and no load will follow an earlier lookup."""
+    hit_at, read_at = max(s.hit_at for s in summaries), max(s.read_at for s in summaries)
+    loaded_at = hit_at + (LOAD_SECONDS if read_at > hit_at else LATE_LOAD_SECONDS)
+    return all(not s.in_flight and s.taken_at >= max(loaded_at, s.copying_until) for s in summaries)

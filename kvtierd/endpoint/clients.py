@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
+from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame
 
 MAX_CARRIED_ANSWERS = 1024
@@ -18,6 +19,7 @@ MAX_TABLE_ENTRIES = 256
 MAX_MISSING = 1024
 MAX_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
 GUESS_AHEAD = 8
+RESUME_AHEAD = 512  # a killed endpoint had not accounted for its last batch of frames
 
 ClientKind = Literal["P", "F", "S", "?"]
 
@@ -75,14 +77,20 @@ class SequenceTracker:
     an answer. The process has one counter for all threads and links, so such a request leaves a gap.
     """
 
-    __slots__ = ("_highest", "_missing")
+    __slots__ = ("_ahead", "_highest", "_missing")
 
     def __init__(self) -> None:
         self._highest = 0
+        self._ahead = GUESS_AHEAD
         self._missing: dict[int, float] = {}  # number -> when the gap was noticed
+
+    def resume(self, unanswered: int) -> None:
+        """Continues after a killed endpoint, which may have lost the requests from this number on; 0 is unknown."""
+        self._highest, self._ahead = max(0, unanswered - 1), RESUME_AHEAD
 
     def note(self, number: int, now: float) -> None:
         """A request with this number arrived."""
+        self._ahead = GUESS_AHEAD
         step = number - self._highest
         if step == 1:
             self._highest = number
@@ -93,6 +101,11 @@ class SequenceTracker:
             self._highest = number
         else:
             self._missing.pop(number, None)
+
+    @property
+    def oldest_unseen(self) -> int:
+        """The lowest number that has not arrived yet."""
+        return min(self._missing, default=self._highest + 1)
 
     @property
     def gaps(self) -> bool:
@@ -110,7 +123,7 @@ class SequenceTracker:
 
     def next_ones(self) -> range:
         """The numbers after the highest received, which may have been taken without being sent."""
-        return range(self._highest + 1, self._highest + 1 + GUESS_AHEAD) if self._highest else range(0)
+        return range(self._highest + 1, self._highest + 1 + self._ahead) if self._highest else range(0)
 
 
 @dataclasses.dataclass(slots=True)
@@ -121,6 +134,7 @@ class ClientTraffic:
     numbers: SequenceTracker = dataclasses.field(default_factory=SequenceTracker)
     provider: bool = False
     seen_data_request: bool = False
+    layerwise: bool = False  # it has saved or loaded layer by layer
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -160,6 +174,7 @@ class ClientProcess:
     carried_requests: list[tuple[Frame, int, float]] = dataclasses.field(default_factory=list)  # held ones
     deliver: Callable[[bytes], None] | None = None
     log_accesses: Callable[[list[bytes]], None] | None = None  # not for other nodes' clients
+    record_unanswered: Callable[[int, int], None] | None = None  # likewise; see ``number_file``
     _deliverer: object = None
     _traffic: ClientTraffic = dataclasses.field(default_factory=ClientTraffic)
     _account_batch: Callable[[], None] | None = None
@@ -221,8 +236,20 @@ class ClientProcess:
             return "S"
         return "F" if self.traffic.seen_data_request else "P"
 
+    def harmless(self, answer: bytes) -> bytes:
+        """The frame to send in place of this one: a layer-wise save that cannot be finished is reported as finished.
+
+        Its keys are then absent, as after an eviction. vLLM Ascend would end the engine for the error.
+        """
+        return (
+            framing.as_success(answer)
+            if framing.is_failed_finish(answer) and self.traffic.layerwise
+            else answer
+        )
+
     def carry(self, answer: bytes, now: float) -> None:
         """Answers a request that arrived behind our FIN: on the process's live link, or on its next one."""
+        answer = self.harmless(answer)
         self.counters.synthetic_answers += 1
         if self.deliver is not None:
             self.deliver(answer)
@@ -249,6 +276,7 @@ class ClientProcess:
             "waiting": self.waiting,
             "rank": self.rank,
             "provider": self.provider,
+            "layerwise": self.traffic.layerwise,
             "stranded": self.fenced,
             "connected_since_unix_seconds": self.connected_unix_seconds,
             **self.counters.as_dict(),
@@ -264,6 +292,7 @@ class ClientTable:
 
     def __init__(self, limit: int = MAX_TABLE_ENTRIES) -> None:
         self.log_accesses: Callable[[list[bytes]], None] | None = None  # given to new entries
+        self.record_unanswered: Callable[[int, int], None] | None = None  # likewise
         self._limit = limit
         self._clients: dict[Identity, ClientProcess] = {}
         self._dropped = ClientCounters()
@@ -283,7 +312,7 @@ class ClientTable:
         if client is None:
             self._evict()
             client = ClientProcess(identity, name=name, connected_unix_seconds=unix_seconds)
-            client.log_accesses = self.log_accesses
+            client.log_accesses, client.record_unanswered = self.log_accesses, self.record_unanswered
             self._clients[identity] = client
         return client
 

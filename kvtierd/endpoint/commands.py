@@ -18,6 +18,7 @@ from kvtierd.endpoint.targets import AnyTarget, PeerTarget, parse_target, target
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
+DRAIN_SHARE = 2 / 3  # of the time for a quiesce; the rest is for the calls in flight
 _Command = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
@@ -185,7 +186,11 @@ class Commands:
         started = time.monotonic()
         self._quiescing = True
         try:
-            state.quiesce(started)
+            mode = state.mode
+            await service.drain(timeout_seconds * DRAIN_SHARE)
+            drained = time.monotonic()
+            if state.mode is mode:  # else the MetaService has died meanwhile
+                state.quiesce(drained)
             service.mode_changed()
             while (now := time.monotonic()) - started < timeout_seconds:
                 if state.mode is not Mode.QUIESCE:
@@ -194,7 +199,7 @@ class Commands:
                         why=state.mode_reason,
                         code="endpoint.not-quiet",
                     )
-                if service.is_quiet(now, started, quiet_seconds, settled_seconds):
+                if service.is_quiet(now, drained, quiet_seconds, settled_seconds):
                     state.mark_quiesced()
                     return {"mode": state.mode.value, "took_seconds": now - started}
                 await asyncio.sleep(POLL_SECONDS)
@@ -215,7 +220,7 @@ class Commands:
         state = self._service.state
         if state.mode is Mode.QUIESCE and not state.quiesced:
             state.serve()
-            self._service.mode_changed()
+        self._service.mode_changed()
 
 
 def _seconds(arguments: dict[str, Any], name: str, default: float | None, limit: float) -> float:

@@ -203,7 +203,7 @@ class EndpointControl:
     async def quiesce(
         self, timeout_seconds: float, *, quiet_seconds: float = 0.5, settled_seconds: float | None = None
     ) -> float:
-        """Holds new requests until all are answered and it has been quiet. Returns how long it took.
+        """Lets loads and saves end, then holds new requests until it has been quiet. Returns how long it took.
 
         ``quiet_seconds`` is for clients in the middle of a put or a get; ``settled_seconds`` for the others. Both must cover
         the 200 ms after which the MetaService tells the pools what it wrote and evicted: killed before that, a pool replays

@@ -300,6 +300,7 @@ class PeerRelay:
         try:
             try:
                 handshake = await read_handshake(connection, self._times.handshake_seconds)
+                client.has_rank = framing.parse_client_handshake(handshake) is not None
             except framing.FramingError as error:
                 if self._mode in (Mode.RECOVER, Mode.HOLD):
                     raise LinkRefusal("plain-in-recover") from None  # it cannot be filtered

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from kvtierd.endpoint.access_log import AccessLog
-from kvtierd.endpoint.activity import summarize
+from kvtierd.endpoint.activity import ActivitySummary, is_drained, summarize
 from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
 from kvtierd.endpoint.config import EndpointConfig, load_config
 from kvtierd.endpoint.control import CommandServer
@@ -21,6 +21,7 @@ from kvtierd.endpoint.dial import Dialer
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
+from kvtierd.endpoint.number_file import NumberFile
 from kvtierd.endpoint.peers.certificates import Certificates
 from kvtierd.endpoint.relay.actions import LinkState, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
@@ -35,9 +36,11 @@ from kvtierd.errors import EndpointError
 _log = logging.getLogger(__name__)
 MIN_TICK_SECONDS = 0.001  # the resolution of uvloop's timers
 IDLE_TICK_SECONDS = 0.1
-DRAIN_POLL_SECONDS = 0.02
-DRAIN_SECONDS = 1.0
+POLL_SECONDS = 0.02
+CLOSE_SECONDS = 1.0
+DRAIN_SECONDS = 10.0
 SETTLED_SECONDS = 0.3  # the MetaService tells the pools of what it wrote and evicted within 0.2 s
+_OVERRIDES = {Mode.HOLD: "switchover", Mode.DRAIN: "before a planned action"}
 
 
 class EndpointService:
@@ -71,6 +74,8 @@ class EndpointService:
         )
         self.access_log = AccessLog()
         self.state.clients.log_accesses = self.access_log.append
+        self._numbers = NumberFile(config.control_socket.with_suffix(".numbers"))
+        self.state.clients.record_unanswered = self._numbers.write
         self._saver = StateSaver(config.state_file, self.state)
         self._control: CommandServer | None = None
         self._connections: set[ClientConnection] = set()
@@ -79,6 +84,7 @@ class EndpointService:
         self._background: set[asyncio.Task[None]] = set()
         self._epoch_lock = asyncio.Lock()
         self._stopping = asyncio.Event()
+        self._drained_for_stop = False
         self._wake_ticker = asyncio.Event()  # a deadline of milliseconds has begun
         self.started_unix_seconds = time.time()
         self.refused = 0
@@ -93,6 +99,7 @@ class EndpointService:
         """Restores the state and opens the control socket and both ports (meta, config store)."""
         self._saver.restore()
         self.state.clients.forget_ended(is_alive)
+        self._numbers.open(self.state.clients)
         self._applied_mode = self.state.link_mode
         self.peer_listener.relays.set_mode(self._applied_mode)
         if control is not None:
@@ -121,13 +128,16 @@ class EndpointService:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
+            await self.drain(DRAIN_SECONDS)
+            self._drained_for_stop = True
             await self._finish_replication()
         finally:
             for server in self._servers:
                 server.close()
             listening.cancel()
             self.peer_listener.close()
-            await self._drain()
+            await self._close_links()
+            self._numbers.close()
             for task in (*tasks, *self._background):
                 task.cancel()
             await asyncio.gather(*tasks, listening, *self._background, return_exceptions=True)
@@ -139,26 +149,43 @@ class EndpointService:
     def stop(self) -> None:
         self._stopping.set()
 
+    async def drain(self, timeout_seconds: float) -> None:
+        """Lets the loads and saves under way end while no new ones begin, for at most so long.
+
+        The caller must set the next mode before it awaits anything, and call ``mode_changed``.
+        """
+        deadline = time.monotonic() + timeout_seconds
+        self.state.drains += 1
+        try:
+            self.mode_changed()
+            while self.state.link_mode is Mode.DRAIN and (now := time.monotonic()) < deadline:
+                summaries = self._summaries(now)
+                if summaries and is_drained(summaries):
+                    return
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            self.state.drains -= 1
+
     async def _finish_replication(self) -> None:
         """Answers misses until the MetaService has nothing to replicate: it hangs if the reply's link is closed."""
+        self.mode_changed()
         if not isinstance(self.state.target, Target):
             return  # the master's endpoint replies for our clients
-        self.mode_changed()
-        deadline = time.monotonic() + DRAIN_SECONDS
+        deadline = time.monotonic() + CLOSE_SECONDS
         while (now := time.monotonic()) < deadline:
-            if self.is_quiet(now, 0.0, DRAIN_SECONDS):
+            if self.is_quiet(now, 0.0, CLOSE_SECONDS):
                 return
-            await asyncio.sleep(DRAIN_POLL_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
-    async def _drain(self) -> None:
+    async def _close_links(self) -> None:
         for admission in list(self._admissions.values()):
             admission.cancel()
         for connection in list(self._connections):
             connection.cut(shutdown=True)
-        deadline = time.monotonic() + DRAIN_SECONDS
+        deadline = time.monotonic() + CLOSE_SECONDS
         while self._connections and time.monotonic() < deadline:
             pause = self._tick()
-            await asyncio.sleep(min(pause, DRAIN_POLL_SECONDS))
+            await asyncio.sleep(min(pause, POLL_SECONDS))
         for connection in list(self._connections):
             connection.transport.abort()
         await asyncio.sleep(0)
@@ -244,11 +271,11 @@ class EndpointService:
 
     def mode_changed(self) -> None:
         """Propagates the mode to all links and wakes the connections that wait for admission."""
-        stopping = self._stopping.is_set()
+        stopping = self._drained_for_stop
         mode = Mode.RECOVER if stopping else self.state.link_mode
         if mode is not self._applied_mode:
             self._applied_mode = mode
-            override = "stopping" if stopping else "switchover" if mode is Mode.HOLD else "no master"
+            override = "stopping" if stopping else _OVERRIDES.get(mode, "no master")
             _log.warning("mode %s: %s", mode, self.state.mode_reason if mode is self.state.mode else override)
             now = time.monotonic()
             self.peer_listener.relays.set_mode(mode)
@@ -261,13 +288,16 @@ class EndpointService:
         self, now: float, started: float, quiet_seconds: float, settled_seconds: float = SETTLED_SECONDS
     ) -> bool:
         """Whether all links are quiet (see ``ActivitySummary``). Poll it: relay processes report for the next call."""
+        summaries = self._summaries(now)
+        return bool(summaries) and all(s.is_quiet(started, quiet_seconds, settled_seconds) for s in summaries)
+
+    def _summaries(self, now: float) -> list[ActivitySummary]:
+        """What the links of this process and of each relay process do; nothing until all have the present mode."""
         reports = self.peer_listener.relays.reports()
         self.peer_listener.relays.request_reports()
-        own = summarize([link for _, link in self.links()], now)
-        return all(report.mode is self._applied_mode for report in reports) and all(
-            activity.is_quiet(started, quiet_seconds, settled_seconds)
-            for activity in (own, *(report.activity for report in reports))
-        )
+        if any(report.mode is not self._applied_mode for report in reports):
+            return []
+        return [summarize([link for _, link in self.links()], now), *(report.activity for report in reports)]
 
     def cut(self) -> int:
         """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""

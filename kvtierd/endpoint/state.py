@@ -89,6 +89,7 @@ class EndpointState:
         self.clients = ClientTable()
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
+        self.drains = 0  # planned actions that wait for loads and saves; not saved
         self.likely_meta_pid: int | None = None  # spares the search of all processes for a new MetaService
         self.revision = 0
         self._purge_on_unclean = purge_on_unclean
@@ -107,10 +108,12 @@ class EndpointState:
 
     @property
     def link_mode(self) -> Mode:
-        """What links do: the mode, ``hold`` in a switchover, or ``recover`` while they may not relay."""
+        """What links do: the mode, ``hold`` in a switchover, ``recover`` while they may not relay, or ``drain``."""
         if self.held_until is not None:
             return Mode.HOLD
-        return self.mode if self.may_relay else Mode.RECOVER
+        if not self.may_relay:
+            return Mode.RECOVER
+        return Mode.DRAIN if self.drains and self.mode is Mode.SERVE else self.mode
 
     # -- the MetaService comes and goes ----------------------------------------------------------
 

@@ -44,6 +44,8 @@ _ALLOC_OPTIONS = struct.Struct(
     "<QIHQ"
 )  # size, copies, medium, number of preferred ranks; then those and flags, u32
 _ALLOC_UNIT_BYTES = 4096
+_CALLER_COPIES = 0x100  # among the flags of an allocation: the caller copies by itself, layer by layer
+_RESULTS_AT = HEADER_BYTES + 16  # in the answer to BATCH_UPDATE
 
 
 class Opcode(enum.IntEnum):
@@ -82,6 +84,7 @@ class Opcode(enum.IntEnum):
 # Plain numbers: an enum member costs a slow comparison for every frame that is looked up.
 _IS_EXIST, _BATCH_IS_EXIST, _QUERY = map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY))
 _GET, _ALLOC, _LEASE = map(int, (Opcode.GET, Opcode.ALLOC, Opcode.BATCH_UPDATE_LEASE))
+_BATCH_ALLOC, _BATCH_UPDATE = int(Opcode.BATCH_ALLOC), int(Opcode.BATCH_UPDATE)
 LOOKUP_OPCODES = frozenset(
     map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY, Opcode.BATCH_QUERY))
 )
@@ -261,6 +264,37 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
     except (KeyError, OverflowError, struct.error):
         return [], []
     return (keys, sizes) if at <= len(raw) else ([], [])
+
+
+def begins_layerwise_copy(opcode: int, raw: bytes) -> bool:
+    """Whether the request takes leases or allocates for ``batch_alloc``. The copies that follow send no frames."""
+    if opcode != _BATCH_ALLOC:
+        return opcode == _LEASE and key_count(opcode, raw) > 0
+    try:
+        _keys, at = _strings(raw, HEADER_BYTES + 16, key_count(opcode, raw))
+        at += _ALLOC_OPTIONS.size + 4 * _ALLOC_OPTIONS.unpack_from(raw, at)[3]
+        return bool(_U32.unpack_from(raw, at)[0] & _CALLER_COPIES)
+    except struct.error:
+        return False
+
+
+def finished_keys(opcode: int, raw: bytes) -> int:
+    """For how many keys a request ends a copy: BATCH_UPDATE does, and so does giving leases back."""
+    if opcode == _BATCH_UPDATE:
+        return key_count(opcode, raw)
+    if opcode != _LEASE or key_count(opcode, raw):
+        return 0
+    return int.from_bytes(raw[HEADER_BYTES + 8 : HEADER_BYTES + 16], "little")
+
+
+def is_failed_finish(answer: bytes) -> bool:
+    """Whether a whole frame answers BATCH_UPDATE with an error for some key."""
+    return answer[2] == _BATCH_UPDATE and any(answer[_RESULTS_AT:])
+
+
+def as_success(answer: bytes) -> bytes:
+    """The answer to BATCH_UPDATE without its errors."""
+    return answer[:_RESULTS_AT].ljust(len(answer), b"\0")
 
 
 def _strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:

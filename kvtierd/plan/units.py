@@ -84,7 +84,7 @@ def endpoint_unit(toolchain: Toolchain, address: MetaAddress, config_path: str) 
             probes=tuple(TcpProbe(port=port) for port in ports), deadline_seconds=15, liveness_seconds=None
         ),
         restart=RestartPolicy(first_seconds=0.1, longest_seconds=5, limit=30),
-        stop=StopPolicy(timeout_seconds=5),
+        stop=StopPolicy(timeout_seconds=15),  # it first lets loads and saves end
     )
 
 

@@ -26,7 +26,7 @@ from kvtierd.tier.machine import Action, TierInputs, TierMachine, TierView
 from kvtierd.tier.meta_check import tls_files
 
 PURGE_SECONDS = 30.0
-QUIESCE_SECONDS = 5.0
+QUIESCE_SECONDS = 15.0
 NO_REMOVAL_SECONDS = 1.0  # five replication intervals
 NO_REMOVAL_TRIES = 4
 LAST_WRITES_SECONDS = 0.005  # of silence after their replication; one that comes later is only a miss
@@ -62,6 +62,14 @@ class Endpoint(Protocol):
     async def quiesce(self, timeout_seconds: float, *, settled_seconds: float | None = None) -> object:
         """Holds new requests; returns when nothing is in flight."""
         ...
+
+
+async def _mode_of(endpoint: Endpoint) -> str | None:
+    """``None`` if it does not answer."""
+    try:
+        return str((await endpoint.status())["mode"])
+    except KvtierError:
+        return None
 
 
 class TierKeeper:
@@ -151,7 +159,7 @@ class TierKeeper:
         return counts if counts.get("memcache_evict_running") == "0" else None
 
     async def quiesce(self, removals: dict[str, str] | None = None) -> bool:
-        """Holds new requests at the endpoint until nothing is in flight: before a planned stop. False: not quiet.
+        """Lets loads and saves end and holds new requests, before a planned action. False: it did not get quiet.
 
         A provider that has not heard of a removal would replay a key whose memory was reused, so replication is
         waited for in full unless ``removals``, from ``wait_for_no_removals``, still hold afterwards.
@@ -170,18 +178,19 @@ class TierKeeper:
         return True
 
     async def purge(self) -> float:
-        """Empties the pool; the seconds it took.
+        """Empties the pool when the loads and saves under way have ended. Returns how long the removal took.
 
         Raises:
             MemcacheError: the MetaService refused, or did not answer in time.
         """
         async with self._one_purge:
-            if self._endpoint is None or self.view.phase != "serving" or not await self._flushed():
+            if self._endpoint is None or self.view.phase != "serving":
                 return await self._remove_all()
-            # A block on its way to an SSD outlives the purge, and is read in place of its key's next value.
-            ours = self._quiesces + 1 if (await self._endpoint.status())["mode"] == "serve" else None
+            ours = self._quiesces + 1 if await _mode_of(self._endpoint) == "serve" else None
             try:
-                if not (await self.quiesce() and await self._wait_for_flushes()):
+                quiet = await self.quiesce()
+                # A block on its way to an SSD outlives the purge, and is read in place of its key's next value.
+                if await self._flushed() and not (quiet and await self._wait_for_flushes()):
                     raise MemcacheError(
                         "the pool was not purged: writes to its SSDs did not end",
                         hint="try again, or restart the pool holders, which empties their disks",
@@ -190,7 +199,7 @@ class TierKeeper:
                 return await self._remove_all()
             finally:
                 # Not if a stop or a recovery of the MetaService has begun meanwhile.
-                if (await self._endpoint.status())["mode"] == "quiesce" and (
+                if await _mode_of(self._endpoint) == "quiesce" and (
                     self._quiesces == ours and self.view.phase == "serving"
                 ):
                     await self._endpoint.serve()

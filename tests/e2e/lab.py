@@ -229,6 +229,7 @@ class RealTier:
         self.client_meta_port, self.client_store_port = self.meta_port, self.store_port
         self.client_host = "127.0.0.1"
         self.world_size = 16
+        self.local_keys: dict[str, str] = {}  # further keys for the clients that start from now on
         self.protocol = "host_shm"
         self.enter: list[str] = []
         self.units: list[Unit] = []
@@ -349,6 +350,7 @@ class RealTier:
             "ock.mmc.local_service.dram.size": dram,
             "ock.mmc.local_service.max.dram.size": max_dram,
             "ock.mmc.log_level": "info",
+            **self.local_keys,
         }
         return self._write_conf(f"{name}.conf", keys)
 

@@ -24,6 +24,7 @@ from memcache_hybrid import DistributedObjectStore
 
 OK, MISS, WRONG = "ok", "miss", "wrong"
 DEVICE_TO_POOL, POOL_TO_DEVICE = 0, 1
+HOST_TO_POOL = 3
 
 
 def value_of(key: str, size: int, version: int = 0) -> bytes:
@@ -100,6 +101,7 @@ class Client:
         self.store = DistributedObjectStore()
         self.load: Load | None = None
         self.device_memory = 0
+        self.allocated: dict[str, int] = {}
 
     def init(self, device: int = 0, init_bm: bool = True) -> int:
         return int(self.store.init(device, init_bm=init_bm))
@@ -174,6 +176,22 @@ class Client:
     def alloc_many(self, keys: list[str], size: int) -> list[int]:
         """Allocates without ever finishing the write: what a client that died in a put leaves behind."""
         return [int(r) for r in self.store.batch_alloc(keys, [size] * len(keys))]
+
+    def begin_layerwise_save(self, keys: list[str], size: int) -> list[bool]:
+        addresses = self.store.batch_alloc(keys, [size] * len(keys), 1, 300_000)
+        self.allocated |= dict(zip(keys, addresses, strict=True))
+        return [address > 0 for address in addresses]
+
+    def end_layerwise_save(self, keys: list[str], size: int) -> list[int]:
+        """The result of the copy, then that of the finish for each key. vLLM Ascend raises unless all are 0."""
+        values = [ctypes.create_string_buffer(value_of(key, size), size) for key in keys]
+        targets, sources = [self.allocated[key] for key in keys], list(map(ctypes.addressof, values))
+        copied = self.store.batch_copy(targets, sources, [size] * len(keys), HOST_TO_POOL)
+        return [int(copied), *map(int, self.store.batch_write_finish(keys, [0] * len(keys)))]
+
+    def readable_many(self, keys: list[str]) -> list[bool]:
+        """The lookup of a layer-wise scheduler, and the first call of a layer-wise load."""
+        return [info is not None and info.size() > 0 for info in self.store.batch_get_key_info(keys)]
 
     def lease_many(self, keys: list[str]) -> list[int]:
         """How a layer-wise load begins."""

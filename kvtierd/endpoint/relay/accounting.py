@@ -8,6 +8,8 @@ accounts for the batch first.
 from __future__ import annotations
 
 import dataclasses
+import itertools
+import math
 import struct
 
 from kvtierd.endpoint.clients import ClientCounters, ClientProcess, ClientTraffic
@@ -27,7 +29,7 @@ SERVER_TO_CLIENT = 3
 
 ACCESS_TIME = struct.Struct("<d")  # before each frame in the access log
 _LOGGED_OPCODES = LOOKUP_OPCODES | READ_OPCODES | WRITE_OPCODES | {int(Opcode.REMOVE_ALL)}
-_REGISTER, _BATCH_UPDATE, _LEASE = map(int, (Opcode.REGISTER, Opcode.BATCH_UPDATE, Opcode.BATCH_UPDATE_LEASE))
+_REGISTER = int(Opcode.REGISTER)
 
 
 @dataclasses.dataclass(slots=True)
@@ -38,7 +40,10 @@ class LinkActivity:
     forwarded_at: float  # when the last request went to the server
     requests: InFlightRequests = dataclasses.field(default_factory=InFlightRequests)
     server_requests: set[Key] = dataclasses.field(default_factory=set)  # that the client has not answered
-    begun_keys: int = 0  # of puts and gets that the client has not completed
+    begun_keys: int = 0  # of puts, gets and leases that the client has not completed
+    layerwise_at: float = -math.inf  # when the last layer-wise save or load began
+    hit_at: float = -math.inf  # when a lookup last found a key, which a read may follow
+    read_at: float = -math.inf
     last_register: Key | None = None  # the request that ends the client's registration
     last_lookup: Key | None = None
     last_lookup_at: float = 0.0
@@ -88,10 +93,11 @@ class FrameAccounting:
             if event == SERVER_TO_CLIENT:
                 keys = in_flight.pop(key, None)
                 if keys is not None:
+                    hits = traffic.counters.lookup_hits
                     activity.begun_keys += _count_answer(traffic.counters, opcode, frame, keys)
-                    if opcode == _BATCH_UPDATE:
-                        activity.begun_keys = max(0, activity.begun_keys - keys)
-                    elif key == activity.last_lookup:
+                    if traffic.counters.lookup_hits != hits:
+                        activity.hit_at = at
+                    if key == activity.last_lookup:
                         traffic.counters.timed_lookups += 1
                         traffic.counters.lookup_microseconds += round(1e6 * (at - activity.last_lookup_at))
                 elif len(server_requests) < MAX_IN_FLIGHT:
@@ -103,6 +109,7 @@ class FrameAccounting:
                 if event != FORWARDED:
                     traffic.numbers.note(sequence, at)
                     _count_request(traffic, opcode, frame, keys)
+                    activity.begun_keys = max(0, activity.begun_keys - framing.finished_keys(opcode, frame))
                 if event != RECEIVED:
                     if not in_flight:
                         activity.busy_since = at
@@ -110,6 +117,10 @@ class FrameAccounting:
                     in_flight[key] = keys
                     if opcode in LOOKUP_OPCODES:
                         activity.last_lookup, activity.last_lookup_at = key, at
+                    elif opcode in READ_OPCODES:
+                        activity.read_at = at
+                    if framing.begins_layerwise_copy(opcode, frame):
+                        activity.layerwise_at, traffic.layerwise = at, True
                     if log_accesses is not None and opcode in _LOGGED_OPCODES:
                         accesses += ACCESS_TIME.pack(at), frame
                     elif opcode == _REGISTER and framing.ends_registration(frame):
@@ -117,6 +128,12 @@ class FrameAccounting:
         if accesses and log_accesses is not None:
             log_accesses(accesses)
         self.near_limit = len(in_flight) + MAX_BATCH_FRAMES > MAX_IN_FLIGHT
+        if self._client.record_unanswered is not None:
+            waiting = [frame.sequence for frame, _, _ in activity.requests.held[:1]]
+            waiting += [sequence for sequence, _ in itertools.islice(in_flight, 1)]
+            self._client.record_unanswered(
+                self._client.identity.pid, min([*waiting, traffic.numbers.oldest_unseen])
+            )
 
 
 def _count_request(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int) -> None:
@@ -133,7 +150,7 @@ def _count_request(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int)
 
 
 def _count_answer(counters: ClientCounters, opcode: int, frame: bytes, keys: int) -> int:
-    """Returns for how many keys the client has begun a copy that it will end with BATCH_UPDATE."""
+    """Returns for how many keys the client has begun a copy that it will end with a further request."""
     granted = 0
     if opcode in LOOKUP_OPCODES:
         counters.lookup_hits += framing.lookup_hits(opcode, frame, keys)
@@ -143,4 +160,4 @@ def _count_answer(counters: ClientCounters, opcode: int, frame: bytes, keys: int
     elif opcode in READ_OPCODES:
         granted = framing.granted_keys(opcode, frame, keys)
         counters.read_hits += granted
-    return 0 if opcode == _LEASE else granted
+    return granted

@@ -10,6 +10,7 @@ class Mode(enum.StrEnum):
     """What the whole endpoint does with data requests. Registration traffic always passes."""
 
     SERVE = "serve"
+    DRAIN = "drain"  # lookups miss and no layer-wise save begins; the loads and saves under way go on
     QUIESCE = "quiesce"  # requests are held for a moment, then answered as misses
     RECOVER = "recover"  # requests are answered at once as misses
     HOLD = "hold"  # a switchover: like QUIESCE, but held requests follow the client to its next link
@@ -80,6 +81,7 @@ class LinkTimes:
 
     silence: float = 0.9  # data requests in flight and not a byte from the server
     registration_silence: float = 10.0  # then the connection is given up; registration may take seconds
+    layerwise: float = 10.0  # a layer-wise save or load lasts one forward pass; after so long it was given up
     hold: float = 0.08  # longest time a request is held in quiesce: a miss costs less than a wait
     reconnect: float = 0.02  # from FIN until the next link can answer
     next_call: float = 0.04  # how long a caller that was answered with a miss may take to call again

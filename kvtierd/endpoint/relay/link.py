@@ -12,6 +12,9 @@ new ones at once, and the connection is kept. When the server speaks again every
 to what was given up are dropped. The connection is given up only after a long silence, because a pool holder that loses
 it and comes back may not be taken back by the others (measured; see ``peers.hop``).
 
+A layer-wise save or load copies for a whole forward pass without a frame. A client is not sent to the next MetaService
+meanwhile, since that one would give the memory to others as soon as all survivors are back.
+
 An ORPHAN keeps its client: every request is answered at once, so no caller blocks while the MetaService is
 away. Only when a MetaService is there again is the client sent to it, by closing the connection (clients
 dial again within milliseconds of a FIN and register again). The close happens when the client is quiet. If it
@@ -50,7 +53,7 @@ from kvtierd.endpoint.relay.in_flight import URGENT_OPCODES, InFlightRequests, m
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
 
-_BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
+_BATCH_UPDATE, _BATCH_QUERY = int(Opcode.BATCH_UPDATE), int(Opcode.BATCH_QUERY)
 _RELAY, _SERVE = LinkState.RELAY, Mode.SERVE  # enum members are slow to look up
 
 
@@ -86,6 +89,7 @@ class Link:
         self._has_server = connected
         self._deliveries: list[bytes] = []
         self._shutdown = False
+        self._cut_due = False  # as soon as the client's layer-wise copy has ended
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
         self._created_at = now
         # Whether the numbers behind the last one were tried: only on a link that follows another, and not where
@@ -108,7 +112,7 @@ class Link:
             return times.fast_tick
         if self.state is LinkState.PLAIN:
             return math.inf
-        waits = self.pending or self.state is LinkState.LEFT or not self._guessed
+        waits = self.pending or self.state is LinkState.LEFT or self._cut_due or not self._guessed
         seconds = times.tick if waits or self._mode in (Mode.QUIESCE, Mode.HOLD) else math.inf
         if self._settles_at is not None:
             seconds = min(seconds, self._settles_at - now)
@@ -127,6 +131,18 @@ class Link:
         """The client may be copying KV right now: it has not completed a put, a get or a request of the server."""
         activity = self._accounting.activity
         return activity.begun_keys > 0 or bool(activity.server_requests)
+
+    @property
+    def copying_until(self) -> float:
+        """Until when at the latest a layer-wise save or load goes on; in the past if there is none."""
+        activity = self._accounting.activity
+        return activity.layerwise_at + self._times.layerwise if activity.begun_keys else -math.inf
+
+    @property
+    def hit_and_read_at(self) -> tuple[float, float]:
+        """When a lookup last found a key, and when the last read began."""
+        activity = self._accounting.activity
+        return activity.hit_at, activity.read_at
 
     @property
     def registered(self) -> bool:
@@ -192,7 +208,7 @@ class Link:
         if frame is None:
             return False
         if frame:
-            send(frame)
+            send(self.client.harmless(frame) if frame[2] == _BATCH_UPDATE else frame)
             self._accounting.record(SERVER_TO_CLIENT, frame, now)
             self._bytes.bytes_to_client += len(frame)
         self._server_spoke_at = now
@@ -265,7 +281,9 @@ class Link:
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
-        if self.state in (LinkState.RELAY, LinkState.ORPHAN) and (shutdown or not self.client.left):
+        if self.state is LinkState.ORPHAN and not shutdown and now < self.copying_until:
+            self._cut_due = True
+        elif self.state in (LinkState.RELAY, LinkState.ORPHAN) and (shutdown or not self.client.left):
             self._enter(LinkState.LEAVING, now)
         return []
 
@@ -316,6 +334,8 @@ class Link:
                 actions += self._expire_held(now)
             case LinkState.ORPHAN:
                 actions += self._expire_held(now)
+                if self._cut_due:
+                    actions += self.cut(now)
             case LinkState.LEAVING:
                 quiet = now - max(self._client_spoke_at, self._entered_at)
                 if self._mode is Mode.HOLD:
@@ -371,7 +391,7 @@ class Link:
         if self.state is LinkState.LEFT:
             self.client.carry(miss(frame, keys), now)
             return []
-        if frame.opcode in framing.DATA_OPCODES:
+        if frame.opcode in framing.DATA_OPCODES and not framing.finished_keys(frame.opcode, frame.raw):
             return self._data_request(frame, keys, now)
         return self._forward(frame, keys, now)
 
@@ -379,9 +399,18 @@ class Link:
         holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
         if holds or self.state is LinkState.HOLDING:
             return self._hold(frame, keys, now)
-        if self._mode is Mode.SERVE and not self.client.ranks_stale:
+        passes = self._mode is Mode.SERVE or (self._mode is Mode.DRAIN and not self._begins_work(frame))
+        if passes and not self.client.ranks_stale:
             return self._forward(frame, keys, now)
         return [self._synthetic(miss(frame, keys))]
+
+    def _begins_work(self, frame: Frame) -> bool:
+        """Whether a request leads to a new load or layer-wise save. A worker's BATCH_QUERY is part of a load."""
+        if frame.opcode in framing.LOOKUP_OPCODES:
+            return not (frame.opcode == _BATCH_QUERY and self.client.has_rank)
+        return frame.opcode in framing.WRITE_OPCODES and framing.begins_layerwise_copy(
+            frame.opcode, frame.raw
+        )
 
     def _adopt_requests(self, now: float) -> list[Action]:
         """Takes over the requests that the client's previous link held; their time runs on."""
@@ -403,7 +432,8 @@ class Link:
             return [self._synthetic(miss(frame, keys))]
         if self.silent and frame.opcode in URGENT_OPCODES:
             answer = self._synthetic(miss(frame, keys))
-            if frame.opcode == _BATCH_UPDATE and self._flight.give_up(frame.sequence, frame.opcode):
+            finishes = frame.opcode == _BATCH_UPDATE or framing.finished_keys(frame.opcode, frame.raw)
+            if finishes and self._flight.give_up(frame.sequence, frame.opcode):
                 return [SendServer(frame.raw), answer]  # it ends what the server has begun
             return [answer]
         self._accounting.record(FORWARDED, frame.raw, now)
@@ -413,7 +443,7 @@ class Link:
         if self._abandoned and self._flight.pop_abandoned(frame.sequence, frame.opcode):
             return []
         self._accounting.record(SERVER_TO_CLIENT, frame.raw, now)
-        return [self._to_client(frame.raw)] if self.open else []
+        return [self._to_client(self.client.harmless(frame.raw))] if self.open else []
 
     def _go_plain(self, reason: str, now: float) -> list[Action]:
         self.plain_reason = reason
@@ -477,7 +507,7 @@ class Link:
 
     def _send_answers(self, answers: list[bytes]) -> list[Action]:
         self.client.counters.synthetic_answers += len(answers)
-        return [self._to_client(b"".join(answers))] if answers else []
+        return [self._to_client(b"".join(map(self.client.harmless, answers)))] if answers else []
 
     def _expire_held(self, now: float, early: float = 0.0) -> list[Action]:
         held = self._flight.held
@@ -489,7 +519,7 @@ class Link:
 
     def _synthetic(self, answer: bytes) -> Action:
         self.client.counters.synthetic_answers += 1
-        return self._to_client(answer)
+        return self._to_client(self.client.harmless(answer))
 
     def _to_client(self, data: bytes) -> SendClient:
         self._bytes.bytes_to_client += len(data)

@@ -199,6 +199,10 @@ class SwitchoverSteps:
         match step:
             case "check":
                 await endpoint.release(serve=False)  # an older endpoint refuses the command
+                if any(c.get("layerwise") and c["connected"] for c in (await endpoint.status())["clients"]):
+                    raise ClusterError(
+                        "the saves of a layer-wise engine must end first", code="cluster.not-fit"
+                    )
                 if meta_pid is not None:
                     await endpoint.start_relays()
             case "preconnect":

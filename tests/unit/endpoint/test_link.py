@@ -86,7 +86,7 @@ def test_a_put_is_unfinished_until_it_is_reported_done() -> None:
         assert link.unfinished
         body = prefix + struct.pack("<Q", done) + b"\0" * 40
         link.client_data(framing.encode_frame(Opcode.BATCH_UPDATE, sequence, body), 1.2)
-        assert link.unfinished  # said, not heard
+        assert link.in_flight  # which a quiesce waits for too
         link.server_data(framing.encode_frame(Opcode.BATCH_UPDATE, sequence, prefix), 1.3)
     assert not link.unfinished
 

@@ -1,0 +1,1 @@
+RECONNECT_KEYS = {"ock.mmc.client.retry_milliseconds": "4500"}

@@ -1,0 +1,96 @@
+"""Faults and planned actions while a load or a layer-wise save is under way, with the real MetaService and clients.
+
+The clients make the calls of vLLM Ascend's connector, which ends its engine for any error of a layer-wise save.
+"""
+
+import concurrent.futures
+import signal
+import time
+
+import pytest
+from kvtierd_vllm.layerwise import RECONNECT_KEYS
+from lab import wait_until
+from test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
+
+pytestmark = [pytest.mark.real, pytest.mark.slow]
+
+
+@pytest.fixture
+def front(real_tier, endpoint):  # noqa: F811
+    return endpoint()
+
+
+@pytest.fixture
+def meta(real_tier, front):
+    unit = real_tier.start_meta()
+    real_tier.start_pool()
+    return unit
+
+
+def test_a_quiesce_lets_loads_and_saves_end_and_no_new_ones_begin(real_tier, front, meta):
+    worker, scheduler = real_tier.client(), real_tier.client(init_bm=False)
+    assert worker.put_many(["a", "b"], size=SIZE) == [0, 0]
+    assert worker.call("begin_layerwise_save", keys=["open"], size=SIZE) == [True]
+    assert scheduler.readable_many(["a", "b"]) == [True, True]
+    with concurrent.futures.ThreadPoolExecutor(1) as threads:
+        quiet = threads.submit(front.do, "quiesce", 15.0)
+        wait_until(lambda: scheduler.readable_many(["a"]) == [False], 5, "lookups miss")
+        assert worker.exist_many(["a"]) == [0]
+        assert worker.call("begin_layerwise_save", keys=["late"], size=SIZE) == [False]
+        assert worker.get_many(["a"], size=SIZE) == ["ok"]
+        assert worker.readable_many(["b"]) == [True]
+        assert worker.lease_many(["b"]) == [0]
+        assert worker.call("end_layerwise_save", keys=["open"], size=SIZE) == [0, 0]
+        assert not concurrent.futures.wait([quiet], 3.0).done, "the load still has its lease"
+        assert worker.release_many(["b"]) == 0
+        quiet.result(5)
+    front.do("serve")
+    assert worker.get_many(["open"], size=SIZE) == ["ok"]
+
+
+def test_a_save_that_a_purge_has_overtaken_ends_as_a_miss(real_tier, front, meta):
+    worker = real_tier.client()
+    assert worker.call("begin_layerwise_save", keys=["open"], size=SIZE) == [True]
+    assert real_tier.purge().wait(15) == 0
+    assert worker.call("end_layerwise_save", keys=["open"], size=SIZE) == [0, 0]
+    assert worker.get_many(["open"], size=SIZE) == ["miss"]
+
+
+def test_the_next_metaservice_waits_for_a_save_that_outlives_its_own(real_tier, front, meta):
+    """It would give the memory to others while the save still writes to it."""
+    worker = real_tier.client()
+    assert worker.call("begin_layerwise_save", keys=["open"], size=SIZE) == [True]
+    meta.kill()
+    real_tier.start_meta()
+    front.await_back(1)
+    time.sleep(3.0)  # longer than a survivor takes
+    assert front.status()["survivors"] == {"expected": 2, "back": 1}
+    assert worker.call("end_layerwise_save", keys=["open"], size=SIZE) == [0, 0]
+    front.await_back(2, 5.0)
+
+
+def test_a_killed_endpoint_leaves_no_caller_waiting(real_tier, endpoint):  # noqa: F811
+    """The client's own timeout is 60 s. One without a rank sends nothing when it reconnects."""
+    front = endpoint(silence_seconds=30.0)
+    meta = real_tier.start_meta()
+    real_tier.start_pool()
+    clients = [real_tier.client(), real_tier.client(init_bm=False)]
+    assert [client.exist_many(["a"]) for client in clients] == [[0], [0]]
+    time.sleep(1.0)  # the endpoint has saved its clients
+    meta.signal(signal.SIGSTOP)
+    calls = [client.submit("exist_many", keys=["a"]) for client in clients]
+    wait_until(lambda: front.status()["totals"]["lookups"] == 4, 5, "both are in flight")
+    front.close()
+    meta.signal(signal.SIGCONT)
+    front.launch()
+    assert [1 in call.result(15)["result"] for call in calls] == [False, False]
+
+
+def test_a_layerwise_engine_gets_no_error_while_the_endpoint_restarts(real_tier, front, meta):
+    real_tier.local_keys = dict(RECONNECT_KEYS)
+    worker = real_tier.client()
+    front.process.terminate()
+    assert front.process.wait(15) == 0
+    call = worker.submit("exist_many", keys=["a"])
+    front.launch()
+    assert call.result(15)["result"] == [0]
