@@ -186,10 +186,10 @@ class Commands:
         started = time.monotonic()
         self._quiescing = True
         try:
-            mode = state.mode
+            before = state.mode, state.backend.connection_generation
             await service.drain(timeout_seconds * DRAIN_SHARE)
             drained = time.monotonic()
-            if state.mode is mode:  # else the MetaService has died meanwhile
+            if (state.mode, state.backend.connection_generation) == before:  # no link broke meanwhile
                 state.quiesce(drained)
             service.mode_changed()
             while (now := time.monotonic()) - started < timeout_seconds:
