@@ -72,7 +72,7 @@ class Wanted:
 class Answer:
     """The generated tokens, their log-probabilities, and how many of the prompt's tokens came from the pool."""
 
-    tokens: tuple[object, ...]
+    tokens: tuple[int, ...]
     logprobs: tuple[float, ...]
     pool_tokens: int
 
@@ -98,8 +98,9 @@ def prompt(seed: int | str, blocks: int = 4) -> list[int]:
 class Engine:
     """A running engine of the lab."""
 
-    def __init__(self, wanted: Wanted, node: ClusterNode) -> None:
+    def __init__(self, wanted: Wanted, node: ClusterNode, models: Path) -> None:
         self.name, self.connector, self.node = wanted.name, wanted.connector, node
+        self.model = make_model(models / wanted.model, seed=wanted.seed)
         (self.port,) = free_ports(1)
         self.pauses = node.directory / "pauses" / wanted.name  # see pausing/sitecustomize.py
         self.pauses.mkdir(parents=True)
@@ -129,7 +130,8 @@ class Engine:
         if got["choices"][0]["finish_reason"] != "length":
             raise RequestError(f"{self.name}: {got['choices'][0]}")
         cached = (got["usage"].get("prompt_tokens_details") or {}).get("cached_tokens") or 0
-        return Answer(tuple(logprobs["tokens"]), tuple(logprobs["token_logprobs"]), cached)
+        ids = tuple(int(token.removeprefix("token_id:")) for token in logprobs["tokens"])
+        return Answer(ids, tuple(logprobs["token_logprobs"]), cached)
 
     def _ask_sglang(self, tokens: Sequence[int]) -> Answer:
         sampling = {"max_new_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True}
@@ -162,7 +164,9 @@ class ConnectorLab:
         self.cluster = Cluster(count, 'mode = "static"\nmaster = "a"', net=31, pool=pool.pop("dram"))
         self.node = self.cluster["a"]
         try:
-            self.engines = {each.name: Engine(each, self.cluster[each.node]) for each in wanted}
+            self.engines = {
+                each.name: Engine(each, self.cluster[each.node], self.cluster.memory) for each in wanted
+            }
             for node in self.cluster.nodes.values():
                 head, _, rest = node.settings.read_text().partition("[[engine]]")
                 here = [each for each in wanted if each.node == node.name]
@@ -180,8 +184,7 @@ class ConnectorLab:
         name, options = CONNECTORS[wanted.connector]
         engine = self.engines[wanted.name]
         keys = dict(_dotted(tomllib.loads((environment(name) / "engine.toml").read_text())))
-        model = make_model(self.cluster.memory / wanted.model, seed=wanted.seed)
-        keys |= {"name": wanted.name, "model": str(model), "port": engine.port, "devices": [device]}
+        keys |= {"name": wanted.name, "model": str(engine.model), "port": engine.port, "devices": [device]}
         keys |= {"env.PYTHONPATH": str(HERE / "pausing"), "env.LAB_PAUSES": str(engine.pauses)}
         return f"[[engine]]\n{_lines({**keys, **options, **wanted.settings})}\n"
 

@@ -1,0 +1,200 @@
+"""Faults of the pool and planned actions on it, and what they cost each connector."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import dataclasses
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from cluster_lab import ClusterNode
+from connector_lab import CONNECTORS, ConnectorLab, Engine
+from connector_load import Conversation, Load, Request
+from lab import wait_until
+from reference_model import Reference
+
+STOPPED_SECONDS = 6.0  # longer than a request may stall
+HELD_SECONDS = 2.0  # of an engine between two calls, from the fault on
+NEXT_HIT_SECONDS = 120.0  # time enough to start an engine again
+Routes = Mapping[str, Sequence[Engine]]
+
+
+def _kill(unit: str) -> Callable[[ClusterNode], None]:
+    return lambda node: os.kill(_pid(node, unit), signal.SIGKILL)
+
+
+def _pid(node: ClusterNode, unit: str) -> int:
+    return wait_until(lambda: node.pid(unit), 30, f"{unit} runs")
+
+
+def _stop_meta(node: ClusterNode) -> None:
+    pid = _pid(node, "meta-main")
+    os.kill(pid, signal.SIGSTOP)
+    time.sleep(STOPPED_SECONDS)
+    with contextlib.suppress(ProcessLookupError):  # kvtierd has replaced it
+        os.kill(pid, signal.SIGCONT)
+
+
+def _restart(unit: str) -> Callable[[ClusterNode], None]:
+    def restart(node: ClusterNode) -> None:
+        restarted = node.client.control_unit(unit, "ACTION_RESTART", 60).unit
+        assert restarted.state == "ready", restarted
+
+    return restart
+
+
+FAULTS: dict[str, Callable[[ClusterNode], object]] = {
+    "kill -9 MetaService": _kill("meta-main"),
+    "kill -9 endpoint": _kill("endpoint-main"),
+    "kill -9 pool holder": _kill("pool-0"),
+    "MetaService stopped": _stop_meta,
+}
+PLANNED: dict[str, Callable[[ClusterNode], object]] = {
+    "purge": lambda node: node.client.purge(),
+    "restart meta": _restart("meta"),
+    "restart endpoint": _restart("endpoint"),
+}
+ACTIONS = FAULTS | PLANNED
+
+# The call of MemCache before which each connector is held. Only use_layerwise makes several calls for one load or save.
+PLACES = {
+    "after lookup": {
+        "bulk": "batch_get_into_layers",
+        "async": "batch_get_into_layers",
+        "layer": "batch_add_lease",
+        "sglang": "batch_get_into",
+    },
+    "within a load": {"layer": "batch_copy"},
+    "within a save": {"layer": "batch_write_finish"},
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Cost:
+    """What one connector made of a fault.
+
+    Attributes:
+        stall_seconds: The longest request, without the time for which the test held it.
+        next_hit_seconds: From the fault until a new prompt was stored and hit; the longest of all rounds.
+    """
+
+    requests: int
+    errors: tuple[str, ...]
+    wrong: int
+    restarts: int
+    stall_seconds: float
+    next_hit_seconds: float
+
+
+class Trial:
+    """One row of the table: does something to a lab's node, and counts."""
+
+    def __init__(self, lab: ConnectorLab, routes: Routes) -> None:
+        lab.wait_ready()
+        self._lab, self._routes = lab, routes
+        self._pids = {engine: engine.unit.pid for engine in lab.engines.values()}
+        self._requests: list[Request] = []
+        self._next_hit_seconds = dict.fromkeys(routes, 0.0)
+
+    def under_load(self, action: str, rounds: int) -> None:
+        with Load(self._routes, clients=2) as load:
+            self._await_hits(load, 0.0)
+            for _ in range(rounds):
+                began = time.monotonic()
+                ACTIONS[action](self._lab.node)
+                self._note_next_hits(load, began)
+        self._requests += load.requests
+
+    def placed(self, action: str, methods: Mapping[str, str]) -> None:
+        """Holds a request of each connector before a call, and lets it go on after the fault.
+
+        The request loads a beginning and stores the rest. Afterwards the beginning is stored again and all is loaded:
+        that would show blocks that were computed from a failed load.
+        """
+        conversations = [Conversation(self._routes[connector], self._requests) for connector in methods]
+        with concurrent.futures.ThreadPoolExecutor(len(methods) + 1) as threads:
+            held = [
+                self._hold(self._routes[connector][1], method, conversation, threads)
+                for (connector, method), conversation in zip(methods.items(), conversations, strict=True)
+            ]
+            began = time.monotonic()
+            acting = threads.submit(ACTIONS[action], self._lab.node)
+            time.sleep(HELD_SECONDS)
+            released = time.monotonic()
+            for connector in methods:
+                (self._routes[connector][1].pauses / "paused").unlink()
+            for request in (future.result() for future in held):
+                self._requests[self._requests.index(request)] = dataclasses.replace(request, began=released)
+            acting.result()
+        with Load({connector: self._routes[connector] for connector in methods}, clients=1) as load:
+            self._note_next_hits(load, began)
+        self._requests += load.requests
+        for conversation in conversations:
+            conversation.store_beginning()
+            conversation.load_all()
+
+    def _hold(
+        self, engine: Engine, method: str, conversation: Conversation, threads: concurrent.futures.Executor
+    ) -> concurrent.futures.Future[Request]:
+        conversation.store_beginning()
+        time.sleep(0.5)  # on a busy machine the save takes longer
+        (engine.pauses / method).touch()
+        held = threads.submit(conversation.extend)
+        try:
+            wait_until((engine.pauses / "paused").exists, 20, f"{engine.name} calls {method}")
+        finally:
+            (engine.pauses / method).unlink(missing_ok=True)
+        return held
+
+    def _await_hits(self, load: Load, since: float) -> None:
+        for connector in load.connectors:
+            wait_until(lambda c=connector: load.hits(c, since), NEXT_HIT_SECONDS, f"{connector} hits")
+
+    def _note_next_hits(self, load: Load, began: float) -> None:
+        acted = time.monotonic()
+        self._await_hits(load, acted)
+        for connector in load.connectors:
+            seconds = load.hits(connector, acted)[0].ended - began
+            self._next_hit_seconds[connector] = max(self._next_hit_seconds[connector], seconds)
+
+    def costs(self, reference: Reference) -> dict[str, Cost]:
+        """By connector, once everything is ready again."""
+        self._lab.wait_ready()
+        restarted = [engine.connector for engine, pid in self._pids.items() if engine.unit.pid != pid]
+        costs = {}
+        for connector in CONNECTORS:
+            requests = [request for request in self._requests if request.engine.connector == connector]
+            if self._next_hit_seconds[connector]:
+                costs[connector] = Cost(
+                    requests=len(requests),
+                    errors=tuple(request.error for request in requests if request.error),
+                    wrong=sum(request.is_wrong(reference) for request in requests),
+                    restarts=restarted.count(connector),
+                    stall_seconds=max(request.ended - request.began for request in requests),
+                    next_hit_seconds=self._next_hit_seconds[connector],
+                )
+        return costs
+
+
+ROWS: list[tuple[str, dict[str, Cost]]] = []
+
+
+def table() -> list[str]:
+    """``ROWS`` as lines: a column for each connector."""
+    rows = [["WHAT WAS DONE", *(connector.upper() for connector in CONNECTORS)]]
+    rows += [[what, *(_cell(costs.get(connector)) for connector in CONNECTORS)] for what, costs in ROWS]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    requests = sum(cost.requests for _, costs in ROWS for cost in costs.values())
+    legend = "failed requests / wrong answers / engine restarts, longest stall, time until the next hit"
+    return [*lines, f"Each cell: {legend}. {requests} requests in all."]
+
+
+def _cell(cost: Cost | None) -> str:
+    if cost is None:
+        return "-"
+    counts = f"{len(cost.errors)}/{cost.wrong}/{cost.restarts}"
+    return f"{counts} {cost.stall_seconds:4.1f} s {cost.next_hit_seconds:4.1f} s"

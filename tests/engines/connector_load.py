@@ -1,0 +1,104 @@
+"""Clients that keep the engines of a lab storing and loading, and what became of their requests."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+
+from connector_lab import Answer, Engine, RequestError, prompt
+from reference_model import Reference
+
+SAVE_SECONDS = 0.25  # saves go on behind the answer
+
+
+@dataclasses.dataclass(frozen=True)
+class Request:
+    """``new_at``: when its prompt was made. ``error`` says why there is no answer."""
+
+    engine: Engine
+    prompt: list[int]
+    new_at: float
+    began: float
+    ended: float
+    answer: Answer | None
+    error: str = ""
+
+    @property
+    def hit(self) -> bool:
+        return self.answer is not None and self.answer.pool_tokens > 0
+
+    def is_wrong(self, reference: Reference) -> bool:
+        answer = self.answer
+        return answer is not None and not reference.agrees(
+            self.engine.model, self.prompt, answer.tokens, answer.logprobs
+        )
+
+
+class Conversation:
+    """A new prompt's way over three engines.
+
+    The first stores its beginning, the second loads that and stores the rest, and the third loads all of it. One
+    engine could not do that: with use_layerwise it remembers its own miss for 30 s, and SGLang would hit in its L1.
+    """
+
+    def __init__(self, engines: Sequence[Engine], requests: list[Request], blocks: int = 4) -> None:
+        self._engines, self._requests, self._blocks = engines, requests, blocks
+        self._seed, self._new_at = uuid.uuid4().hex, time.monotonic()
+
+    def store_beginning(self) -> Request:
+        return self._ask(self._engines[0], self._blocks // 2)
+
+    def extend(self) -> Request:
+        return self._ask(self._engines[1], self._blocks)
+
+    def load_all(self) -> Request:
+        return self._ask(self._engines[2], self._blocks)
+
+    def _ask(self, engine: Engine, blocks: int) -> Request:
+        tokens, began = prompt(self._seed, blocks), time.monotonic()
+        try:
+            answer, error = engine.ask(tokens), ""
+        except RequestError as failure:
+            answer, error = None, str(failure)
+        request = Request(engine, tokens, self._new_at, began, time.monotonic(), answer, error)
+        self._requests.append(request)
+        time.sleep(SAVE_SECONDS)
+        return request
+
+
+class Load:
+    """While it is entered, ``clients`` threads for each connector hold one conversation after the other."""
+
+    def __init__(self, routes: Mapping[str, Sequence[Engine]], *, clients: int, blocks: int = 4) -> None:
+        self.connectors = tuple(routes)
+        self.requests: list[Request] = []
+        self._stopping = threading.Event()
+        self._threads = [
+            threading.Thread(target=self._run, args=(engines, blocks), daemon=True)
+            for engines in routes.values()
+            for _ in range(clients)
+        ]
+
+    def _run(self, engines: Sequence[Engine], blocks: int) -> None:
+        while not self._stopping.is_set():
+            conversation = Conversation(engines, self.requests, blocks)
+            conversation.store_beginning()
+            conversation.extend()
+            conversation.load_all()
+
+    def __enter__(self) -> Load:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopping.set()
+        for thread in self._threads:
+            thread.join()
+
+    def hits(self, connector: str, since: float = 0.0) -> list[Request]:
+        """The hits on prompts that were new after that moment."""
+        return [r for r in self.requests if r.engine.connector == connector and r.hit and r.new_at > since]

@@ -1,0 +1,108 @@
+"""Upstream's connectors on one node with a pool holder: right answers, ``verify``, and faults of the pool.
+
+ROUNDS in the environment says how often each planned action is repeated under load.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+
+import pytest
+from connector_faults import ACTIONS, PLACES, PLANNED, ROWS, Cost, Routes, Trial
+from connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Wanted, prompt
+from connector_load import Load
+from lab import wait_until
+from reference_model import Reference
+
+ROUNDS = int(os.environ.get("ROUNDS") or 5)
+MAX_STALL_SECONDS = 5.0
+# The engines of each connector's conversations. bulk and async have the same keys.
+ROUTES = {
+    "bulk": ("async", "bulk", "async"),
+    "layer": ("layer-2", "layer", "layer-3"),
+    "async": ("bulk", "async", "bulk"),
+    "sglang": ("sglang-2", "sglang", "sglang-2"),
+}
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500 + 30 * ROUNDS)]
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[ConnectorLab]:
+    names = sorted({name for route in ROUTES.values() for name in route})
+    with ConnectorLab([Wanted(name, name.partition("-")[0]) for name in names]) as started:
+        yield started
+
+
+@pytest.fixture
+def routes(lab: ConnectorLab) -> Routes:
+    return {connector: [lab[name] for name in route] for connector, route in ROUTES.items()}
+
+
+def test_the_reference_notices_one_wrong_block(lab: ConnectorLab, reference: Reference) -> None:
+    engine, tokens = lab["bulk"], prompt("reference", blocks=16)
+    answer = engine.ask(tokens)
+    assert reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs)
+    for start in range(0, 16 * BLOCK_TOKENS, BLOCK_TOKENS):
+        other = list(tokens)
+        other[start : start + BLOCK_TOKENS] = prompt(start)[:BLOCK_TOKENS]
+        assert not reference.agrees(engine.model, other, answer.tokens, answer.logprobs)
+
+
+@pytest.mark.parametrize("connector", CONNECTORS)
+def test_long_prompts_of_several_clients_come_right_from_the_pool(
+    routes: Routes, reference: Reference, connector: str
+) -> None:
+    blocks = 16
+    with Load({connector: routes[connector]}, clients=4, blocks=blocks) as load:
+
+        def enough() -> bool:
+            loaded = [request.answer.pool_tokens for request in load.hits(connector)]
+            return sum(tokens >= blocks // 2 * BLOCK_TOKENS for tokens in loaded) >= 8
+
+        wait_until(enough, 120, "eight requests load eight blocks or more")
+    assert [request.error for request in load.requests if request.error] == []
+    assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
+
+
+@pytest.mark.parametrize("connector", CONNECTORS)
+def test_kvtierctl_verify_proves_it(lab: ConnectorLab, connector: str) -> None:
+    """The engines of vLLM have no prefix cache, as in the guide's command for two hosts."""
+    done = lab.node.kvtierctl("verify", connector, "--yes", "--json")
+    proof = json.loads(done.stdout)
+    assert proof["ok"], proof
+    from_pool = {step["name"]: step["l3"] for step in proof["steps"]}
+    assert from_pool["cold"] == 0
+    assert from_pool["restored"] >= 16 * BLOCK_TOKENS
+
+
+def assert_only_misses(what: str, costs: dict[str, Cost]) -> None:
+    ROWS.append((what, costs))
+    harmed = {
+        connector: cost
+        for connector, cost in costs.items()
+        if cost.errors or cost.wrong or cost.restarts or cost.stall_seconds > MAX_STALL_SECONDS
+    }
+    assert harmed == {}
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_a_fault_under_load_costs_only_misses(
+    lab: ConnectorLab, routes: Routes, reference: Reference, action: str
+) -> None:
+    rounds = ROUNDS if action in PLANNED else 1
+    trial = Trial(lab, routes)
+    trial.under_load(action, rounds)
+    assert_only_misses(f"{rounds} x {action}, under load", trial.costs(reference))
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize("place", PLACES)
+def test_a_fault_between_two_calls_costs_only_misses(
+    lab: ConnectorLab, routes: Routes, reference: Reference, place: str, action: str
+) -> None:
+    trial = Trial(lab, routes)
+    trial.placed(action, PLACES[place])
+    assert_only_misses(f"{action}, {place}", trial.costs(reference))
