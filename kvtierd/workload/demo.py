@@ -64,6 +64,7 @@ class DemoNode:
     Args:
         say: called with what is being waited for.
         pool: size of the pool.
+        protocol: the pool's transport.
         extra: further settings, as TOML appended to the demo's.
         wait: wait until every unit is ready.
         engine: the engine's settings, TOML lines; its port is written by the demo.
@@ -77,6 +78,7 @@ class DemoNode:
         say: Say,
         *,
         pool: str = "512MiB",
+        protocol: str = "auto",
         extra: str = "",
         wait: bool = True,
         orderly: bool = True,
@@ -96,7 +98,7 @@ class DemoNode:
         self.port, self.store_port = ports[0], ports[1]
         self.metrics_port, self.engine_port = ports[4], ports[5]
         self.settings.write_text(
-            _settings(self.directory, ports, pool, engine, backend) + extra, encoding="utf-8"
+            _settings(self.directory, ports, pool, protocol, engine, backend) + extra, encoding="utf-8"
         )
         self._log = self.directory / "kvtierd.log"
         self._daemon: subprocess.Popen[bytes] | None = None
@@ -254,7 +256,7 @@ def _waiting_for(reply: pb.StatusReply) -> str:
     return reply.problems[0] if reply.problems else "kvtierd is planning"
 
 
-def _settings(directory: Path, ports: list[int], pool: str, engine: str, backend: str) -> str:
+def _settings(directory: Path, ports: list[int], pool: str, protocol: str, engine: str, backend: str) -> str:
     return f"""# made by kvtierctl demo
 [node]
 name = "demo"
@@ -267,6 +269,7 @@ logs = "{directory}/logs"
 
 [pool]
 dram = "{pool}"
+protocol = "{protocol}"
 host_reserve = "256MiB"
 host_free = "256MiB"
 
