@@ -68,6 +68,7 @@ class DemoNode:
         extra: further settings, as TOML appended to the demo's.
         wait: wait until every unit is ready.
         engine: the engine's settings, TOML lines; its port is written by the demo.
+        engine_name: its name in the settings.
         ready_seconds: how long everything may take to be ready.
         backend: the unit backend; shims do not collide with the systemd units of a real kvtierd.
         orderly: stop units as kvtierd would; else kill them, which spares the tests ten seconds.
@@ -84,6 +85,7 @@ class DemoNode:
         orderly: bool = True,
         backend: Literal["shim", "systemd"] = "shim",
         engine: str = REFERENCE_ENGINE,
+        engine_name: str = ENGINE,
         ready_seconds: float = READY_SECONDS,
     ) -> None:
         self._say = say
@@ -91,15 +93,16 @@ class DemoNode:
         self._orderly = orderly
         self._backend = backend
         self._ready_seconds = ready_seconds
+        self._engine_name = engine_name
         # Short, since a unix socket's path must be; private, since it holds the control socket.
         self.directory = Path(tempfile.mkdtemp(prefix="kvtierd-demo-"))
         self.settings = self.directory / "kvtierd.toml"
         ports = free_ports(7)
         self.port, self.store_port = ports[0], ports[1]
         self.metrics_port, self.engine_port = ports[4], ports[5]
-        self.settings.write_text(
-            _settings(self.directory, ports, pool, protocol, engine, backend) + extra, encoding="utf-8"
-        )
+        settings = _settings(self.directory, ports, pool, protocol, backend)
+        settings += f'[[engine]]\nname = "{engine_name}"\n{engine}port = {self.engine_port}\n{extra}'
+        self.settings.write_text(settings, encoding="utf-8")
         self._log = self.directory / "kvtierd.log"
         self._daemon: subprocess.Popen[bytes] | None = None
         self.client = ControlClient(self.directory / "run" / "kvtierd.sock")
@@ -150,7 +153,7 @@ class DemoNode:
 
     def restart_engine(self) -> None:
         """Restarts the engine and waits until it is ready."""
-        unit = self.client.control_unit(ENGINE, "ACTION_RESTART", self._ready_seconds).unit
+        unit = self.client.control_unit(self._engine_name, "ACTION_RESTART", self._ready_seconds).unit
         if unit.state != "ready":
             raise KvtierError(
                 f"the engine did not come back: it is {unit.state}: {unit.reason}",
@@ -251,12 +254,14 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
 
 def _waiting_for(reply: pb.StatusReply) -> str:
     for unit in reply.units:
+        if unit.kind == "engine" and unit.state == "starting":  # its reason is the last line of its log
+            return f"{unit.id.removeprefix('kvtier-')} is starting"
         if unit.state != "ready":
             return f"{unit.id.removeprefix('kvtier-')} is {unit.state}{f': {unit.reason}' if unit.reason else ''}"
     return reply.problems[0] if reply.problems else "kvtierd is planning"
 
 
-def _settings(directory: Path, ports: list[int], pool: str, protocol: str, engine: str, backend: str) -> str:
+def _settings(directory: Path, ports: list[int], pool: str, protocol: str, backend: str) -> str:
     return f"""# made by kvtierctl demo
 [node]
 name = "demo"
@@ -286,7 +291,4 @@ exporter = "127.0.0.1:{ports[6]}"
 [daemon]
 backend = "{backend}"
 
-[[engine]]
-name = "{ENGINE}"
-{engine}port = {ports[5]}
 """
