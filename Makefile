@@ -159,9 +159,10 @@ bench: setup  ## the benchmarks, printed as a table
 bench-load: setup  ## what the load generator of kvtierctl bench carries on one core, and how exact it is
 	$(BIN)/python -m bench.workload_load
 
-bench-engines: setup  ## TTFT of the real vLLM on the CPU; installs it into a cache outside the checkout
-	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py
-	$(BIN)/python -m bench.real_vllm
+bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same started by hand, on the CPU; BENCH_ARGS="--help" (14 minutes)
+	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
+	$(BIN)/python plugins/kvtierd-sglang/engine-env/setup.py
+	$(BIN)/python -m bench.connectors $(BENCH_ARGS)
 
 bench-hangs: setup  ## how soon a hung real vLLM is found, and that a busy one is left alone (about an hour)
 	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py

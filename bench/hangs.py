@@ -24,7 +24,7 @@ from pathlib import Path
 
 import psutil
 
-from bench.real_vllm import PYTHON, SOURCE
+from bench.environments import PYTHON, SOURCE
 from bench.report import Row, print_table
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.workload.demo import DemoNode

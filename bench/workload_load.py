@@ -21,7 +21,7 @@ from pathlib import Path
 
 import uvloop
 
-from bench.real_vllm import CACHE, PYTHON
+from bench.environments import CACHE, PYTHON
 from bench.report import Row, print_table
 from kvtierd.workload.demo import free_ports
 from kvtierd.workload.load.client import Dialect, OpenAiClient

@@ -1,0 +1,279 @@
+"""``python -m bench.connectors``: what kvtierd costs an engine with upstream's connector, beside one started by hand.
+
+Every figure comes from pairs: the same work for both engines, one right after the other, in random order.
+docs/benchmarks.md describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import json
+import random
+import signal
+import statistics
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair
+from bench.environments import PYTHON, SGLANG, VLLM_ASCEND
+from bench.intervals import Estimate, mean_of, ratio_of
+from bench.report import Row, print_table
+from kvtierd.cli.demo import CPU_SETTINGS, HUB_MODEL
+from kvtierd.cli.progress import progress
+
+T = TypeVar("T")
+Pairs = list[tuple[float, float]]
+
+BLOCK_TOKENS = 128
+POOL_TOKENS = 16 * BLOCK_TOKENS
+PROMPT_TOKENS = POOL_TOKENS + 1  # an engine computes at least one token
+ROUND_PROMPT_TOKENS = 2000  # 80 of them are in no whole block
+CLIENTS = 8
+SHARED_TOKENS = 4 * BLOCK_TOKENS
+NEW_TOKENS = 8
+TRIM = 0.1  # of the ratios of TTFT, at each end
+PARTS = ("ttft", "throughput", "restart")
+
+
+@dataclasses.dataclass(frozen=True)
+class Connector:
+    """An engine and its connector.
+
+    Attributes:
+        settings: Lines of the ``[[engine]]`` table, beside those of the environment.
+        rounds: Both engines are killed and start again between two rounds.
+        stored_after_seconds: From a prompt's first answer until the engine finds it in the pool.
+        against_cold: Whether a hit is also compared with computing the prompt.
+    """
+
+    title: str
+    environment: Path
+    api: type[Server]
+    settings: str = ""
+    rounds: int = 4
+    stored_after_seconds: float = 1.0
+    against_cold: bool = False
+
+
+_VLLM = "args.max-model-len = 4096\nargs.enable-prefix-caching = false\n"
+CONNECTORS = {
+    "vllm-ascend": Connector("vllm-ascend", VLLM_ASCEND, Vllm, _VLLM, against_cold=True),
+    # It restarts as the one above does. It remembers a miss for 30 s.
+    "layerwise": Connector(
+        "vllm-ascend with use_layerwise", VLLM_ASCEND, Vllm, f"{_VLLM}args.kv-transfer.use_layerwise = true\n",
+        rounds=1, stored_after_seconds=31.0,
+    ),
+    "sglang": Connector("SGLang", SGLANG, Sglang),
+}  # fmt: skip
+
+
+@dataclasses.dataclass
+class Samples:
+    """Seconds. In a pair, kvtierd's come first and those by hand second, unless it says otherwise."""
+
+    ttft: Pairs = dataclasses.field(default_factory=list)
+    batches: Pairs = dataclasses.field(default_factory=list)
+    restarts: Pairs = dataclasses.field(default_factory=list)
+    until_started: list[float] = dataclasses.field(default_factory=list)
+    pool_and_cold: dict[int, Pairs] = dataclasses.field(default_factory=dict)  # by the prompt's length
+    hits: list[bool] = dataclasses.field(default_factory=list)  # of each request that was timed as one
+
+
+def _tokens(count: int) -> list[int]:
+    return random.choices(range(3, 259), k=count)
+
+
+def _together(work: Callable[[T], float], items: Sequence[T]) -> list[float]:
+    threads = ThreadPoolExecutor(len(items))
+    try:
+        return list(threads.map(work, items))
+    finally:
+        threads.shutdown(wait=False)  # after Ctrl-C the requests end with their engines
+
+
+def _by_turns(pair: Pair, measure: Callable[[Server], float]) -> tuple[float, float]:
+    seconds = {side: measure(side.server) for side in random.sample(pair, 2)}
+    return seconds[pair.kvtierd], seconds[pair.by_hand]
+
+
+def _repeat(one_pair: Callable[[], tuple[float, float]], seconds: float) -> Pairs:
+    """For so long, and at least twice. The first pair warms the engines up and does not count."""
+    deadline, pairs = time.monotonic() + seconds, Pairs()
+    one_pair()
+    while len(pairs) < 2 or time.monotonic() < deadline:
+        pairs.append(one_pair())
+    return pairs
+
+
+class Round:
+    """Measurements with one prompt, which is in both pools."""
+
+    def __init__(self, pair: Pair, connector: Connector, samples: Samples) -> None:
+        self._pair, self._connector, self._samples = pair, connector, samples
+        self._prompt = _tokens(PROMPT_TOKENS)
+        if connector.against_cold:  # alone, as the hits are
+            self._cold_seconds, _ = _by_turns(pair, lambda server: server.ask(self._prompt).seconds)
+        else:
+            self._cold_seconds, _ = _together(lambda side: side.server.ask(self._prompt).seconds, pair)
+        time.sleep(connector.stored_after_seconds)
+
+    def ttft(self, seconds: float) -> None:
+        pairs = _repeat(lambda: _by_turns(self._pair, self._hit), seconds)
+        self._samples.ttft += pairs
+        if self._connector.against_cold:
+            shorter = [self._hit(self._pair.kvtierd.server, ROUND_PROMPT_TOKENS) for _ in range(3)]
+            for length, times in ((PROMPT_TOKENS, [p[0] for p in pairs]), (ROUND_PROMPT_TOKENS, shorter)):
+                both = statistics.median(times), self._cold_seconds
+                self._samples.pool_and_cold.setdefault(length, []).append(both)
+
+    def throughput(self, seconds: float) -> None:
+        self._samples.batches += _repeat(self._batches, seconds)
+
+    def _hit(self, server: Server, length: int = PROMPT_TOKENS) -> float:
+        server.forget()
+        answer = server.ask(self._prompt[:length])
+        self._samples.hits.append(answer.pool_tokens == length // BLOCK_TOKENS * BLOCK_TOKENS)
+        return answer.seconds
+
+    def _batches(self) -> tuple[float, float]:
+        """One client brings a new block, which is saved; the others ask about four blocks in the pool."""
+        prompts = [self._prompt[:SHARED_TOKENS] + _tokens(4) for _ in range(CLIENTS - 1)]
+        prompts.append(_tokens(BLOCK_TOKENS + 1))
+
+        def measure(server: Server) -> float:
+            server.forget()
+            started = time.perf_counter()
+            _together(lambda prompt: server.ask(prompt, NEW_TOKENS).seconds, prompts)
+            return time.perf_counter() - started
+
+        return _by_turns(self._pair, measure)
+
+
+def _restart(pair: Pair, samples: Samples) -> None:
+    """Both at the same moment, so that they start under the same load."""
+
+    def until_a_token(side: Side) -> float:
+        started = time.perf_counter()
+        side.kill()
+        side.wait_for_a_token()
+        return time.perf_counter() - started
+
+    pair.kvtierd.prepare_kill()
+    killed_at = time.time()
+    kvtierd, by_hand = _together(until_a_token, pair)
+    samples.restarts.append((kvtierd, by_hand))
+    pair.kvtierd.node.wait_ready()
+    samples.until_started.append(pair.kvtierd.started_at_unix_seconds() - killed_at)
+
+
+def measure(connector: Connector, model: Path, options: argparse.Namespace) -> Samples:
+    settings = (connector.environment / CPU_SETTINGS).read_text() + connector.settings
+    settings += f"model = {json.dumps(str(model))}\n"
+    samples, rounds = Samples(), options.rounds or connector.rounds
+    with progress(quiet=False) as say, running_pair(settings, connector.api, say) as pair:
+        for number in range(1, rounds + 1):
+            where = f"{connector.title}, round {number} of {rounds}"
+            if number > 1 and "restart" in options.part:
+                say(f"{where}: kill -9")
+                _restart(pair, samples)
+            if set(options.part) == {"restart"}:
+                continue
+            say(f"{where}: a new prompt")
+            this_round = Round(pair, connector, samples)
+            if "ttft" in options.part:
+                say(f"{where}: TTFT")
+                this_round.ttft(options.seconds / rounds)
+            if "throughput" in options.part:
+                say(f"{where}: {CLIENTS} clients")
+                this_round.throughput(options.seconds / rounds)
+    return samples
+
+
+def _medians(pairs: Pairs, shown: Callable[[float], str]) -> str:
+    first, second = (shown(statistics.median(column)) for column in zip(*pairs, strict=True))
+    return f"{first} to {second}, n = {len(pairs)}"
+
+
+def _times(ratio: Estimate) -> str:
+    return f"{ratio.value:.3f} x [{ratio.low:.3f}, {ratio.high:.3f}]"
+
+
+def _more(seconds: Estimate) -> str:
+    return f"{seconds.value:+.1f} s [{seconds.low:+.1f}, {seconds.high:+.1f}]"
+
+
+def _milliseconds(seconds: float) -> str:
+    return f"{seconds * 1000:.1f} ms"
+
+
+def rows_of(title: str, samples: Samples) -> list[Row]:
+    rows = []
+    if samples.ttft:
+        ratio, medians = ratio_of(samples.ttft, trim=TRIM), _medians(samples.ttft, _milliseconds)
+        rows.append(Row(f"TTFT from the pool ({medians})", _times(ratio), "<= 1.02 x", ratio.at_most(1.02)))
+        hits = f"{sum(samples.hits)} of {len(samples.hits)}"
+        rows.append(Row("requests with all whole blocks from the pool", hits, "all", all(samples.hits)))
+    for length, pairs in samples.pool_and_cold.items():
+        ratio, what = ratio_of(pairs), f"pool to cold at {length:,} tokens ({_medians(pairs, _milliseconds)})"
+        rows.append(Row(what, _times(ratio), "<= 0.02 x", ratio.at_most(0.02)))
+    if samples.batches:
+        rates = [
+            (CLIENTS * NEW_TOKENS / first, CLIENTS * NEW_TOKENS / second) for first, second in samples.batches
+        ]
+        ratio, medians = ratio_of(rates), _medians(rates, "{:.1f}".format)
+        rows.append(
+            Row(f"tokens/s, {CLIENTS} clients ({medians})", _times(ratio), ">= 0.99 x", ratio.at_least(0.99))
+        )
+    if samples.restarts:
+        more = mean_of([first - second for first, second in samples.restarts])
+        what = f"kill -9 to a token ({_medians(samples.restarts, '{:.1f} s'.format)})"
+        rows.append(Row(what, _more(more), "<= +3 s", more.at_most(3.0)))
+        waited = mean_of(samples.until_started)
+        rows.append(Row("kill -9 to kvtierd's new start", _more(waited), "<= +3 s", waited.at_most(3.0)))
+    return [dataclasses.replace(row, what=f"{title}: {row.what}") for row in rows]
+
+
+def _directory_of(model: str) -> Path:
+    """A model of huggingface.co is fetched once, so that no start waits for the network."""
+    if Path(model).is_dir():
+        return Path(model).absolute()
+    code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
+    command = [PYTHON, "-c", code, model, "*.json", "*.txt", "*.safetensors"]
+    return Path(
+        subprocess.run(command, check=True, timeout=900, stdout=subprocess.PIPE, text=True).stdout.strip()
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.connectors", description=__doc__)
+    parser.add_argument("--connector", nargs="+", choices=CONNECTORS, default=list(CONNECTORS))
+    parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument(
+        "--seconds", type=float, default=36.0, help="for a connector's TTFT, and for its throughput"
+    )
+    parser.add_argument(
+        "--rounds", type=int, help="a kill lies between two; the default is 4, for layerwise 1"
+    )
+    parser.add_argument("--model", default=HUB_MODEL, help="a directory, or a name on huggingface.co")
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    started, model, rows = time.monotonic(), _directory_of(options.model), list[Row]()
+    try:
+        for name in options.connector:
+            rows += rows_of(CONNECTORS[name].title, measure(CONNECTORS[name], model, options))
+    finally:  # also what was measured before an error
+        if rows:
+            print_table(rows)
+            print(
+                "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."
+            )
+            print(f"Model: {options.model}. {(time.monotonic() - started) / 60:.1f} minutes.")
+
+
+if __name__ == "__main__":
+    main()
