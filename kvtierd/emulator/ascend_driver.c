@@ -1,19 +1,20 @@
 /*
  * An emulated Ascend driver: lets the unmodified MemCache pool run on a host without an NPU.
  *
- * Device memory is ordinary host memory, copies are memmove, and a device is a number. Every other
- * entry point that MemCache and MemFabric look up answers success and does nothing. One shared object
- * serves under all the library names that they open (see build.py).
+ * Device memory is ordinary host memory, copies are memmove, and a device is a number. An address
+ * from 16 to 24 TiB counts as the device's. The protocols host_shm and device_sdma are carried here,
+ * device_rdma in ascend_rdma.c. Every other entry point that MemCache and MemFabric look up answers
+ * success and does nothing. One shared object serves under all the library names that they open (see
+ * build.py).
  *
- * It is for development and tests. It emulates no timing, no transport and no error of real hardware.
+ * It is for development and tests. It emulates neither the timing nor the errors of real hardware.
  *
  * KVTIERD_EMULATOR_TRACE=1 in the environment prints the name of every call to stderr.
- * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's.
+ * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's, and device_sdma needs an A3's.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <fcntl.h>
-#include <netinet/in.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -23,11 +24,13 @@
 #include <sys/mman.h>
 #include <sys/random.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
+
+#include "ascend_driver.h"
 
 /* Error numbers as the real libraries use them: ACL's own and the driver's. */
 enum {
-    OK = 0,
     ACL_INVALID_PARAM = 107000,
     ACL_OUT_OF_MEMORY = 207001,
     DRV_INVALID_VALUE = 3,
@@ -37,18 +40,6 @@ enum {
 #define HUGE_PAGE_BYTES ((size_t)2 << 20)
 #define DEVICE_MEMORY_START ((uint64_t)16 << 40)
 #define DEVICE_MEMORY_END ((uint64_t)24 << 40)
-#define SHARED_DIRECTORY "/dev/shm" /* all units of one emulation see the same, whatever their user or container */
-#define API __attribute__((visibility("default")))
-
-static void trace(const char *name)
-{
-    static int enabled = -1; /* racing threads compute the same value */
-    if (enabled < 0)
-        enabled = getenv("KVTIERD_EMULATOR_TRACE") != NULL;
-    if (enabled)
-        fprintf(stderr, "ascend emulator: %s\n", name);
-}
-#define TRACE() trace(__func__)
 
 /*
  * ---- Devices, versions, contexts ----------------------------------------------------------------
@@ -337,7 +328,9 @@ API int halMemCreate(void **handle, size_t size, const void *properties, uint64_
         return DRV_OUT_OF_MEMORY;
     made->size = size;
     made->fd = open(SHARED_DIRECTORY, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
-    if (made->fd < 0 || ftruncate(made->fd, (off_t)size) != 0) {
+    struct statvfs room; /* what cannot fit would end the process with SIGBUS, long after this call */
+    if (made->fd < 0 || fstatvfs(made->fd, &room) != 0 || (room.f_blocks && size / room.f_frsize > room.f_blocks) ||
+        ftruncate(made->fd, (off_t)size) != 0) {
         if (made->fd >= 0)
             close(made->fd);
         free(made);
@@ -564,52 +557,10 @@ API int halSqCqQuery(uint32_t device, struct queue_query *query)
 }
 
 /*
- * ---- The NPU's network card ---------------------------------------------------------------------
- * It has an address and carries nothing. That is enough for a pool of one rank with device_rdma.
- */
-struct interface { /* only the start of the caller's structure */
-    int family, scope;
-    struct in_addr address;
-    char rest_of_address[12], mask[4], name[16];
-};
-
-struct card {
-    uint32_t device;
-    int family;
-    struct in6_addr address;
-};
-
-API int RaSocketInit(int mode, struct card card, void **socket)
-{
-    TRACE();
-    (void)mode, (void)card;
-    *socket = &the_context;
-    return OK;
-}
-
-API int RaRdevGetHandle(uint32_t device, void **card) { TRACE(); (void)device; *card = &the_context; return OK; }
-API int RaGetIfnum(const void *which, uint32_t *count) { TRACE(); (void)which; *count = 1; return OK; }
-
-API int RaGetIfaddrs(const uint32_t *device, struct interface *first, uint32_t *count)
-{
-    TRACE();
-    *first = (struct interface){.family = AF_INET, .address = {htonl(INADDR_LOOPBACK)}};
-    snprintf(first->name, sizeof first->name, "eth%u", *device);
-    *count = 1;
-    return OK;
-}
-
-API int ra_rdev_get_handle(uint32_t, void **) __attribute__((alias("RaRdevGetHandle")));
-API int ra_socket_init(int, struct card, void **) __attribute__((alias("RaSocketInit")));
-API int ra_get_ifnum(const void *, uint32_t *) __attribute__((alias("RaGetIfnum")));
-API int ra_get_ifaddrs(const uint32_t *, struct interface *, uint32_t *) __attribute__((alias("RaGetIfaddrs")));
-
-/*
  * ---- Entry points that only have to exist -------------------------------------------------------
- * MemFabric refuses a library that lacks any of them, and either calls none of them with protocol
- * host_shm or is content with success. They take no parameters here: the callee never reads them.
+ * MemFabric refuses a library that lacks any of them. With the emulated protocols it either does not
+ * call them or is content with success.
  */
-#define SUCCEEDS(name) API int name(void) { TRACE(); return OK; }
 
 /* Kernel launches, tensors, peers: the copy kernels of the device protocols. */
 SUCCEEDS(aclCreateTensor)
@@ -686,34 +637,6 @@ SUCCEEDS(dcmiv2_init)
 
 /* The task scheduler on the device. */
 SUCCEEDS(TsdOpen)
-
-/* RDMA of the NPU's own network card (libra): protocol device_rdma. Old and new spelling. */
-#define SUCCEEDS_TWICE(camel, snake) SUCCEEDS(camel) SUCCEEDS(snake)
-SUCCEEDS_TWICE(RaAiQpCreate, ra_ai_qp_create)
-SUCCEEDS_TWICE(RaDeregisterMr, ra_deregister_mr)
-SUCCEEDS_TWICE(RaGetNotifyBaseAddr, ra_get_notify_base_addr)
-SUCCEEDS_TWICE(RaGetNotifyMrInfo, ra_get_notify_mr_info)
-SUCCEEDS_TWICE(RaGetQpStatus, ra_get_qp_status)
-SUCCEEDS_TWICE(RaGetSockets, ra_get_sockets)
-SUCCEEDS_TWICE(RaInit, ra_init)
-SUCCEEDS_TWICE(RaQpConnectAsync, ra_qp_connect_async)
-SUCCEEDS_TWICE(RaQpCreate, ra_qp_create)
-SUCCEEDS_TWICE(RaQpCreateWithAttrs, ra_qp_create_with_attrs)
-SUCCEEDS_TWICE(RaQpDestroy, ra_qp_destroy)
-SUCCEEDS_TWICE(RaRdevInitV2, ra_rdev_init_v2)
-SUCCEEDS_TWICE(RaRegisterMr, ra_register_mr)
-SUCCEEDS_TWICE(RaSendWr, ra_send_wr)
-SUCCEEDS_TWICE(RaSendWrV2, ra_send_wr_v2)
-SUCCEEDS_TWICE(RaSetQpAttrQos, ra_set_qp_attr_qos)
-SUCCEEDS_TWICE(RaSocketBatchClose, ra_socket_batch_close)
-SUCCEEDS_TWICE(RaSocketBatchConnect, ra_socket_batch_connect)
-SUCCEEDS_TWICE(RaSocketDeinit, ra_socket_deinit)
-SUCCEEDS_TWICE(RaSocketListenStart, ra_socket_listen_start)
-SUCCEEDS_TWICE(RaSocketListenStop, ra_socket_listen_stop)
-SUCCEEDS_TWICE(RaSocketWhiteListAdd, ra_socket_white_list_add)
-SUCCEEDS_TWICE(RaSocketWhiteListDel, ra_socket_white_list_del)
-SUCCEEDS(RaRdevInit)
-SUCCEEDS(RaSocketBatchConnectLegacy)
 
 /* Collective communication (libhccl, libhcomm): protocols device_urma and device_uboe. */
 SUCCEEDS(HcclCommDestroy)

@@ -34,7 +34,7 @@ so that the loader maps a single instance and all names share its state."""
 VERSION_INFO = "Innerversion=V100R001C23SPC005B219\n"
 """The content of driver/version.info: MemFabric parses it and picks the symbols it looks up by it."""
 
-_SOURCE_NAME = "ascend_driver.c"
+_SOURCE_NAMES = ("ascend_driver.h", "ascend_driver.c", "ascend_rdma.c")
 _DIGEST = "library.sha256"
 _FLAGS = ("-std=gnu11", "-O2", "-shared", "-fPIC", "-fvisibility=hidden", "-Wall", "-pthread")
 _BUILD_TIMEOUT_SECONDS = 60.0
@@ -65,11 +65,11 @@ class EmulatedDriver:
 
 def locate_driver(cache_dir: Path) -> EmulatedDriver:
     """Where the driver for this machine is, or will be: its directory is known before it is built."""
-    return EmulatedDriver(cache_dir.absolute() / driver_directory_name(_source()))
+    return EmulatedDriver(cache_dir.absolute() / driver_directory_name(b"".join(map(_source, _SOURCE_NAMES))))
 
 
-def _source() -> bytes:
-    return resources.files(__package__).joinpath(_SOURCE_NAME).read_bytes()
+def _source(name: str) -> bytes:
+    return resources.files(__package__).joinpath(name).read_bytes()
 
 
 def ensure_driver(cache_dir: Path) -> EmulatedDriver:
@@ -90,7 +90,7 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
     except OSError as error:
         raise _cache_error(cache_dir, error) from error
     try:
-        _build_into(building, _source(), compiler)
+        _build_into(building, compiler)
         if not _is_whole(home):
             shutil.rmtree(home, ignore_errors=True)
         _publish(building, home)
@@ -123,13 +123,13 @@ def _find_compiler() -> list[str]:
     )
 
 
-def _build_into(directory: Path, source: bytes, compiler: list[str]) -> None:
+def _build_into(directory: Path, compiler: list[str]) -> None:
     libraries = directory / "lib64"
     libraries.mkdir()
-    source_file = directory / _SOURCE_NAME
-    source_file.write_bytes(source)
+    for name in _SOURCE_NAMES:
+        (directory / name).write_bytes(_source(name))
     first = libraries / LIBRARY_NAMES[0]
-    argv = [*compiler, *_FLAGS, "-o", str(first), str(source_file)]
+    argv = [*compiler, *_FLAGS, "-o", str(first), *sorted(map(str, directory.glob("*.c")))]
     try:
         result = subprocess.run(
             argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_TIMEOUT_SECONDS, check=False

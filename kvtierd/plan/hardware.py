@@ -31,7 +31,6 @@ _DEFAULTS: dict[Series, SeriesDefaults] = {
     "800I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
     "A3": SeriesDefaults("device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST)),
     "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST)),
-    # device_rdma carries nothing between emulated ranks: it is for one rank of MemCache 1.0.0, which has no host_shm.
     "emulated": SeriesDefaults("host_shm", False, "standalone", ("host_shm", "device_sdma", "device_rdma")),
 }
 

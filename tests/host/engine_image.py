@@ -40,7 +40,7 @@ INSTRUCTIONS = (
     'CMD ["/bin/bash"]',
 )
 _PROFILE = ROOT / "plugins/kvtierd-vllm/src/kvtierd_vllm/profiles/vllm-ascend-0.23.0.post1.json"
-_EMULATOR = ROOT / "kvtierd/emulator/ascend_driver.c"
+_EMULATOR = ROOT / "kvtierd/emulator"
 _REFENGINE = ROOT / "plugins/kvtierd-refengine/src/kvtierd_refengine"
 _QUANTITIES = ROOT / "kvtierd/quantities.py"  # all that the reference engine's server takes from kvtierd
 _LEFT_OUT = ("./usr/share/doc", "./usr/share/locale", "./usr/share/man", "./var/cache", "./var/lib/apt")
@@ -49,7 +49,7 @@ _LEFT_OUT = ("./usr/share/doc", "./usr/share/locale", "./usr/share/man", "./var/
 def built() -> Path:
     """A directory with ``image.tar``, the libraries, and in ``added`` what the image has beyond Debian."""
     libraries = sorted(closure(["memcache-hybrid", "prometheus-client", "numpy", "aiohttp", "pydantic"]))
-    sources = [Path(__file__), _PROFILE, _EMULATOR, _QUANTITIES, *_REFENGINE.glob("*.py")]
+    sources = [Path(__file__), _PROFILE, *_EMULATOR.glob("*.[ch]"), _QUANTITIES, *_REFENGINE.glob("*.py")]
     sources += [*STAND_INS.glob("driver/*.c"), *STAND_INS.glob("cann/*"), *STAND_INS.glob("engine/*.py")]
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in sorted(sources)))
     digest.update(repr([importlib.metadata.version(name) for name in libraries]).encode())
@@ -100,7 +100,7 @@ def _add_cann(root: Path) -> None:
     home = root / CANN.lstrip("/")
     first, *others = (home / "lib64" / name for name in LIBRARY_NAMES)
     renamed = ("-DWITH_CANN", "-DaclrtSetDevice=emulatedSetDevice", "-Wl,-Bsymbolic")
-    _compile(first, *renamed, _EMULATOR, STAND_INS / "driver/hal.c")
+    _compile(first, *renamed, *_EMULATOR.glob("*.c"), STAND_INS / "driver/hal.c")
     for other in others:
         other.hardlink_to(first)
     (home / "opp").mkdir()

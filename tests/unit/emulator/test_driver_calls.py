@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import shutil
 import subprocess
 import sys
 from ctypes import byref, c_char_p, c_int32, c_size_t, c_void_p
@@ -14,6 +15,7 @@ from kvtierd.emulator.build import EmulatedDriver, ensure_driver
 
 INVALID_PARAM = 107000
 DRV_INVALID_VALUE = 3
+DRV_OUT_OF_MEMORY = 6
 PAGES = 2 * 1024**2
 
 
@@ -87,6 +89,11 @@ def test_reserve_map_unmap_free(acl: ctypes.CDLL) -> None:
     assert acl.halMemRelease(handle) == 0
     assert acl.halMemAddressFree(address) == 0
     assert acl.halMemAddressFree(address) == DRV_INVALID_VALUE
+
+
+def test_memory_that_cannot_fit_is_refused_at_once(acl: ctypes.CDLL) -> None:
+    size = shutil.disk_usage("/dev/shm").total + PAGES
+    assert acl.halMemCreate(byref(c_void_p()), c_size_t(size), None, 0) == DRV_OUT_OF_MEMORY
 
 
 def test_all_library_names_share_one_state(built: EmulatedDriver, acl: ctypes.CDLL) -> None:

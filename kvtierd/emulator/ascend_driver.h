@@ -1,0 +1,22 @@
+/* What the files of the emulated Ascend driver have in common. */
+#pragma once
+#include <stdio.h>
+#include <stdlib.h>
+
+#define API __attribute__((visibility("default")))
+#define SHARED_DIRECTORY "/dev/shm" /* all units of one emulation see the same, whatever their user or container */
+
+enum { OK = 0 };
+
+static inline void trace(const char *name)
+{
+    static int enabled = -1; /* racing threads compute the same value */
+    if (enabled < 0)
+        enabled = getenv("KVTIERD_EMULATOR_TRACE") != NULL;
+    if (enabled)
+        fprintf(stderr, "ascend emulator: %s\n", name);
+}
+#define TRACE() trace(__func__)
+
+/* An entry point that only has to exist. It takes no parameters here, since it never reads them. */
+#define SUCCEEDS(name) API int name(void) { TRACE(); return OK; }
