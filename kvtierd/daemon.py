@@ -37,6 +37,7 @@ from kvtierd.memcache import traces
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.engine_monitor import EngineMonitor
 from kvtierd.node.gating import Gates, make_start_checks
+from kvtierd.node.keys import KeyKeeper
 from kvtierd.node.metrics_server import MetricsServer
 from kvtierd.node.policy.actions import NodeActions
 from kvtierd.node.policy.controller import PolicyController
@@ -100,6 +101,8 @@ class NodeDaemon:
         self._sources = NodeSources(node)
         node.observer.adjust = self._sources.hangs.without_probes
         node.gateway.hung = self._sources.hangs.reason
+        self._keys = KeyKeeper(node)
+        node.supervisor.prepare = self._prepare
         node.supervisor.stop_gate = node.gateway.why_not_stop
         node.current_snapshot = self._sources.observer.current
         self._actions = NodeActions(node, self._applier, self._verbs)
@@ -121,7 +124,6 @@ class NodeDaemon:
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
         )
-        supervisor.prepare = functools.partial(homes.prepare_home, settings.paths.state)
         events = EventLog(Path(settings.paths.state))
         return Node(
             settings_file=settings_file,
@@ -137,6 +139,10 @@ class NodeDaemon:
             adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
             witness=witness,
         )
+
+    async def _prepare(self, spec: UnitSpec) -> UnitSpec:
+        await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
+        return await self._keys.prepare(spec)
 
     # -- start and stop
 
@@ -290,6 +296,7 @@ class NodeDaemon:
         await self.node.mastership.round()
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
         self._gates.cards.observe(self._sources.observer.npus)
+        self._keys.round(plan)
         self._ssd.round()
         self.node.gateway.round()
         await self._tier.round(steady=self._is_steady())

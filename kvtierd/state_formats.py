@@ -94,6 +94,11 @@ GATEWAY_WORKERS = StateFormat(
     holds="the engines that each node last reported for the gateway",
     when_lost="engines are listed again when their nodes have proven and reported them",
 )
+IDENTITIES = StateFormat(
+    "identities.json",
+    holds="fingerprints of weight files, and the identity in each engine's keys",
+    when_lost="the files are read again, and an engine needs a restart before its L3 can be attached",
+)
 
 # In [paths] runtime, gone after a reboot
 STOPPED = StateFormat(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from kvtierd.plan.units import resolve_unit
 from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.plugins import PluginSet
 from kvtierd.provision.carry_out import HugepageState
+from kvtierd.provision.identities import Identities
 from kvtierd.settings import Settings
 from kvtierd.tier.keeper import TierKeeper
 from kvtierd.tier.machine import NO_POOL, TierView
@@ -93,12 +94,15 @@ class Node:
     mastership: Mastership = dataclasses.field(init=False)
     gateway: GatewayMembership = dataclasses.field(init=False)
     recovery: ClientRecovery = dataclasses.field(default_factory=ClientRecovery)
+    identities: Identities = dataclasses.field(init=False)
+    key_notes: Sequence[str] = ()
     unused_hugepages: str = ""
     start_problems: Callable[[], list[str]] = list
     current_snapshot: Callable[[], Snapshot] = lambda: Snapshot(0.0, "")
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def __post_init__(self) -> None:
+        self.identities = Identities(self.state, self.events.damaged)
         self.gateway = GatewayMembership(self)
         self.restarts = RestartQueue(
             self.units, lambda view: self.recovery.connected(view.id, view.instance), self.gateway
@@ -191,7 +195,7 @@ class Node:
         if self.plan is None:
             return []
         notes = [*pending_notes(self.plan.pool), *upgrade_notes(self.plan, self.supervisor.running_digests())]
-        return [*notes, self.unused_hugepages] if self.unused_hugepages else notes
+        return [*notes, *self.key_notes, *filter(None, [self.unused_hugepages])]
 
     def _pool_remedies(self, views: tuple[UnitView, ...]) -> list[str]:
         """What only an operator can do for a pool that lacks memory while its MetaService is up."""

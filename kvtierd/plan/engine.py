@@ -14,6 +14,7 @@ from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
+    IDENTITY_MARK,
     FileSpec,
     HttpCall,
     Note,
@@ -30,6 +31,7 @@ from kvtierd.plan.samples import Sample, only_samples, read_buckets, read_sample
 __all__ = [
     "API_VERSION",
     "ENGINE_BASE_ENV",
+    "IDENTITY_MARK",
     "OLDEST_API_VERSION",
     "EngineContext",
     "EngineDriver",
@@ -37,6 +39,7 @@ __all__ = [
     "EngineObservation",
     "EngineProfile",
     "HttpCall",
+    "KvInputs",
     "PrefillEngine",
     "ProfileSource",
     "Remarks",
@@ -128,6 +131,19 @@ class EngineContext(Record):
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         return f"http://[{host}]:{self.port}" if ":" in host else f"http://{host}:{self.port}"
 
+    @property
+    def model_link(self) -> str:
+        """A path of the model whose last part is the identity; kvtierd makes this symlink if the launch has it."""
+        parts = (part for part in self.model.split("/") if part not in {"", ".", ".."})
+        return "/".join((self.work_dir, "link-to", *parts, IDENTITY_MARK))
+
+
+class KvInputs(Record):
+    """What an engine's KV depends on besides the tokens, as far as its own keys lack it."""
+
+    weights: tuple[str, ...] = ()  # the model and its adapters, as the engine is given them
+    options: dict[str, Any] = Field(default_factory=dict)  # JSON values that are the same on every host
+
 
 class EngineLaunch(Record):
     """How to run the engine, as returned by its driver. ``env`` is complete, nothing is inherited."""
@@ -144,6 +160,7 @@ class EngineLaunch(Record):
     follows_conf: bool = (
         False  # all its MemCache clients are full ones and read local_conf_path: a change in it reaches them
     )
+    kv_inputs: KvInputs | None = None  # what IDENTITY_MARK stands for; None: it cannot separate keys
     readiness: Readiness = Readiness()
     restart: RestartPolicy = RestartPolicy()
     stop: StopPolicy = StopPolicy()

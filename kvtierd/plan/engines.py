@@ -13,11 +13,13 @@ from kvtierd.plan.docker import client_env, container_env, docker_argv, renumber
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plan.environment import merge_env
+from kvtierd.plan.keys import plan_keys
 from kvtierd.plan.model import (
     NO_RESOURCES,
     EngineTalk,
     FileSpec,
     HttpCall,
+    KeyPlan,
     Resources,
     StopPolicy,
     Tier,
@@ -80,6 +82,7 @@ class PlannedEngine:
     launch: EngineLaunch
     metrics_url: str | None
     talk: EngineTalk
+    keys: KeyPlan | None = None
     home: str | None = None
     workdir: str | None = None
 
@@ -123,7 +126,9 @@ def plan_engine(
     )
     env = container_env(launch.env, engine.devices) if renumbers_dies(engine) else launch.env
     launch = launch.model_copy(update={"files": files, "env": env})
-    return PlannedEngine(engine, context, launch, metrics_url, talk)
+    return PlannedEngine(
+        engine, context, launch, metrics_url, talk, plan_keys(engine, context, launch, remarks)
+    )
 
 
 def _check_arguments(
@@ -254,6 +259,7 @@ def engine_unit(
         plugin=engine.plugin,
         metrics_url=planned.metrics_url,
         talk=planned.talk,
+        kv_keys=planned.keys,
         group=engine.group,
         uses_pool=launch.clients != 0,
         l2_bytes=engine.l2,

@@ -20,6 +20,8 @@ UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway"]
 
 SECRET_MARK: Final = "<secret>"  # noqa: S105 - a placeholder
 """Placeholder in a file's content for a random token that exists only in the file on disk."""
+IDENTITY_MARK: Final = "<kvtierd-identity>"
+"""Placeholder in an engine's argv, env and L3 calls for the identity of its KV, which is found at each start."""
 
 
 class FileSpec(Record):
@@ -207,6 +209,16 @@ class Resources(Record):
 NO_RESOURCES = Resources()
 
 
+class KeyPlan(Record):
+    """What an engine's ``IDENTITY_MARK`` is made from."""
+
+    weights: tuple[str, ...] = ()  # paths of this host, or names; none: its driver cannot separate keys
+    image: str = ""
+    stated: str = ""  # [[engine]] weights_id
+    options: str = ""  # a hash
+    link: tuple[str, str] | None = None  # a symlink to make, and its target
+
+
 class UnitSpec(Record):
     """A supervised process, complete: nothing else is needed to start it.
 
@@ -250,6 +262,8 @@ class UnitSpec(Record):
     disks: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     # The digest of a process that differs from this specification only by an upgrade, and so needs no restart.
     earlier_digest: str = Field(default="", exclude_if=lambda value: not value)
+    kv_keys: KeyPlan | None = Field(default=None, exclude_if=lambda value: value is None)
+    planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down
     )
@@ -264,7 +278,10 @@ class UnitSpec(Record):
             relevant["resources"] = self.resources.model_dump()
         if self.guard_file is not None:
             relevant["guard_file"] = self.guard_file
-        return hashlib.sha256(json.dumps(relevant, sort_keys=True).encode()).hexdigest()[:16]
+        if self.kv_keys and self.kv_keys.weights and self.kv_keys.stated:
+            relevant["weights_id"] = self.kv_keys.stated
+        text = json.dumps(relevant, sort_keys=True)
+        return self.planned_digest or hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def accepts(self, digest: str) -> bool:
         """Whether a process that was started with this digest needs no restart."""
@@ -456,7 +473,7 @@ class GatewayPlan(Record):
 
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
-    "units": {"__all__": {"earlier_digest"}},
+    "units": {"__all__": {"earlier_digest", "kv_keys"}},
 }
 
 

@@ -21,6 +21,12 @@ class EngineSettings(RunnerSettings):
     model: str = Field(
         "", description="model path or name, as the engine takes it", examples=["/data/weights/Qwen3-32B"]
     )
+    weights_id: str | None = Field(
+        None,
+        pattern=r"^[ -~]{1,200}$",
+        description="identity of the weights and adapters in the KV keys; default: a hash of samples of their files",
+        examples=["qwen3-32b-legal-v7"],
+    )
     nodes: tuple[UnitName, ...] = Field(
         (),
         description="nodes that run the engine; default: every node that reads this file",

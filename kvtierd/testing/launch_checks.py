@@ -14,7 +14,7 @@ from unittest import mock
 
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineContext, EngineLaunch, ProfileSource
 from kvtierd.plan.engine_profile import argument_problems
-from kvtierd.plan.model import Note, Refusal
+from kvtierd.plan.model import IDENTITY_MARK, Note, Refusal
 from kvtierd.plugins import members_of, warnings_about
 from kvtierd.redact import redact
 from kvtierd.testing.contexts import engine_context
@@ -333,6 +333,22 @@ def profile(subject: Subject) -> None:
     expect(not wrong, f"the engine would stop at what the driver passes: {'; '.join(wrong)}")
 
 
+def keys(subject: Subject) -> None:
+    """A launch that declares weights has IDENTITY_MARK in argv or env, and its options are those of no host or path."""
+    for situation, context, launch in launches(subject):
+        inputs, marked = launch.kv_inputs, IDENTITY_MARK in " ".join((*launch.argv, *launch.env.values()))
+        expect(
+            not any(IDENTITY_MARK in f.content for f in launch.files), "IDENTITY_MARK is not filled in files"
+        )
+        if inputs is None or not inputs.weights:
+            expect(not marked, f"with {situation}: IDENTITY_MARK needs the weights in kv_inputs")
+        elif not launch.refusals:
+            expect(marked or launch.clients == 0, f"with {situation}: IDENTITY_MARK is not in argv or env")
+            moved = context.model_copy(update={"model": "/copy", "name": "e9", "port": 9, "work_dir": "/e9"})
+            other = ask("launch()", functools.partial(subject.driver.launch, moved)).kv_inputs
+            expect(other and other.options == inputs.options, f"with {situation}: a copy has other options")
+
+
 CHECKS = (
     ConformanceRule("members", members),
     ConformanceRule("api-version", api_version),
@@ -348,6 +364,7 @@ CHECKS = (
     ConformanceRule("launch-no-secrets", no_secrets),
     ConformanceRule("launch-ports", ports),
     ConformanceRule("launch-files", files),
+    ConformanceRule("launch-keys", keys),
     ConformanceRule("launch-readiness", readiness),
     ConformanceRule("launch-ending", ending),
     ConformanceRule("launch-remarks", remarks),

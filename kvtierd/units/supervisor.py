@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -73,7 +73,7 @@ class Supervisor:
 
     Attributes:
         stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
-        prepare: Called in a thread before each start of a unit; ``None``: there is nothing to prepare.
+        prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Supervisor:
         self._rng = rng or random.Random()
         self._gate = gate
         self.stop_gate: Callable[[str], str | None] = lambda _unit_id: None
-        self.prepare: Callable[[UnitSpec], None] | None = None
+        self.prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -517,7 +517,7 @@ class Supervisor:
                 case StartProcess():
                     self._set_started_spec(managed, spec)
                     if self.prepare is not None:
-                        await asyncio.to_thread(self.prepare, spec)
+                        spec = await self.prepare(spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
                     managed.in_place_restarts, managed.in_place_declined = 0, False

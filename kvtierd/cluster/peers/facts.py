@@ -6,6 +6,7 @@ import dataclasses
 from collections import deque
 from typing import NamedTuple
 
+OLD_KEYS = "old"
 MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
@@ -35,6 +36,17 @@ class EnginePart(NamedTuple):
     unit: str
     state: str  # "l3-on" or "l3-off" while it runs, else "waiting"
     pool_ready: bool
+
+
+class EngineKeys(NamedTuple):
+    """The weights in an engine's keys; see peers.proto."""
+
+    unit: str
+    running: str = ""
+    on_disk: str = ""
+    unchecked: str = ""
+    stated: str = ""
+    problem: str = ""
 
 
 class OwnRank(NamedTuple):
@@ -93,6 +105,7 @@ class NodeFacts:
     engines: tuple[EngineFacts, ...] = ()
     busy_groups: tuple[str, ...] = ()
     engine_parts: tuple[EnginePart, ...] = ()
+    engine_keys: tuple[EngineKeys, ...] = ()
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts) -> tuple[str, ...]:
@@ -109,6 +122,24 @@ def differences(mine: NodeFacts, theirs: NodeFacts) -> tuple[str, ...]:
         if mine_is and theirs_is and mine_is != theirs_is:
             found.append(f"{name} is {theirs_is} there and {mine_is} here: {matters}")
     return tuple(found)
+
+
+def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
+    """Names the engines that share no blocks, and those whose keys may clash. Each comes with its node."""
+    named = {f"{keys.unit} on {node}": keys for node, keys in engines}
+    unread = "shares no blocks until a restart can read its weights, or it has a weights_id"
+    notes = [f"{name} {unread}: {keys.problem}" for name, keys in named.items() if keys.problem]
+    old = ", ".join(name for name, keys in named.items() if keys.running == OLD_KEYS)
+    if old and any(keys.running not in {"", OLD_KEYS} for keys in named.values()):
+        notes.append(f"engines with old and new keys share no blocks; these get new keys at a restart: {old}")
+    for unchecked in sorted({keys.unchecked for keys in named.values()} - {""}):
+        stated = {name: keys.stated or name for name, keys in named.items() if keys.unchecked == unchecked}
+        if len(set(stated.values())) > 1:
+            advice = "if their weights are equal, give them one weights_id, else use separate pools"
+            notes.append(
+                f"{', '.join(stated)} may share blocks, and their weights are not compared; {advice}"
+            )
+    return notes
 
 
 class _Sample(NamedTuple):

@@ -22,7 +22,7 @@ from kvtierd.cluster.election.messages import (
     Willing,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
-from kvtierd.cluster.peers.facts import EngineFacts, EnginePart, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.facts import EngineFacts, EngineKeys, EnginePart, HostMemory, NodeFacts, OwnRank
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 
@@ -267,6 +267,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         ],
         busy_groups=facts.busy_groups[:MAX_ENGINES],
         engine_parts=[pb.EnginePart(**part._asdict()) for part in facts.engine_parts[:MAX_ENGINES]],
+        engine_keys=[pb.EngineKeys(**keys._asdict()) for keys in facts.engine_keys[:MAX_ENGINES]],
     )  # fmt: skip
 
 
@@ -317,6 +318,10 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         engine_parts=tuple(
             EnginePart(text("unit", p.unit), text("state", p.state), p.pool_ready)
             for p in bounded("engine parts", wire.engine_parts, MAX_ENGINES)
+        ),
+        engine_keys=tuple(
+            EngineKeys(*(text(name, getattr(keys, name)) for name in EngineKeys._fields))
+            for keys in bounded("engine keys", wire.engine_keys, MAX_ENGINES)
         ),
     )
 

@@ -17,7 +17,7 @@ from kvtierd.cluster.client_recovery import MetaServiceState
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
-from kvtierd.cluster.peers.facts import EnginePart, NodeFacts
+from kvtierd.cluster.peers.facts import EngineKeys, EnginePart, NodeFacts
 from kvtierd.cluster.reconcile import (
     ArmGuard,
     EndpointSample,
@@ -90,6 +90,7 @@ class Mastership:
         self.handing_over = False
         self.clean_epoch = 0
         self.engine_parts: tuple[EnginePart, ...] = ()
+        self.engine_keys: tuple[EngineKeys, ...] = ()
         self.ended_instance: str | None = None
         self._lease_file = str(node.runtime / LEASE_FILE)
         self._armed_until_seconds = 0.0
@@ -308,6 +309,7 @@ class Mastership:
             survivors_missing=missing_survivors(endpoint) + self.clients.missing,
             clean_epoch=self.clean_epoch,
             engine_parts=self.engine_parts,
+            engine_keys=self.engine_keys,
         )
         return self.extend_facts(facts)
 

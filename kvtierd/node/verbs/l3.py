@@ -40,7 +40,7 @@ class L3Verbs:
         if spec is None:
             raise UnitError(f"{unit_id} is not in the plan", code="unit.unknown")
         spec = node.supervisor.running_spec(spec)
-        calls = calls_of(spec, on=on)
+        calls = tuple(node.identities.fill_call(spec, call) for call in calls_of(spec, on=on))
         lock = self._locks.setdefault(unit_id, asyncio.Lock())
         if lock.locked():
             raise UnitError(

@@ -13,6 +13,7 @@ from kvtierd_sglang.plugin import SglangCpuDriver, SglangDriver
 from sglang_contexts import GIB, context, pool, value_of
 
 from kvtierd.hookspecs import ENTRY_POINT_GROUP
+from kvtierd.plan.engine import IDENTITY_MARK
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, LogProbe
 from kvtierd.workload.compare.modes import modes_for
@@ -77,6 +78,7 @@ def test_the_three_tiers_by_default() -> None:
         "dram_size": "50GB",
         "max_dram_size": "50GB",
         "prefetch_threshold": 1,
+        "extra_backend_tag": IDENTITY_MARK,
     }
     assert {"--enable-metrics", "--enable-cache-report"} <= set(argv)
     assert launch.clients == 2
@@ -425,7 +427,10 @@ def test_the_cpu_driver_uses_no_memcache() -> None:
     assert value_of(launch.argv, "--hicache-storage-backend") == "file"
     assert value_of(launch.argv, "--hicache-io-backend") == "direct"
     assert value_of(launch.argv, "--hicache-size") == "1"
-    assert launch.env["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] == "/var/lib/kvtierd/engines/e1/hicache"
+    assert (
+        launch.env["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"]
+        == f"/var/lib/kvtierd/engines/e1/hicache/{IDENTITY_MARK}"
+    )
     assert (launch.clients, launch.files) == (0, ())
     assert "ASCEND_HOME_PATH" not in launch.env
     assert "engine.cpu" in codes(launch.notes)

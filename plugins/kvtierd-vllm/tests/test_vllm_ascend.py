@@ -186,7 +186,7 @@ def test_a_dropped_switch_goes_when_it_is_off_and_is_left_to_the_profile_when_on
 
 def test_one_host_keeps_its_command_until_vllm_serve_is_wanted() -> None:
     assert launch(version="0.30.0rc2").argv[1:3] == ("-m", "vllm.entrypoints.openai.api_server")
-    assert launch(version="0.35.0rc1").argv[:3] == ("/venv/bin/vllm", "serve", "/data/weights/Qwen3-32B")
+    assert launch(version="0.35.0rc1").argv[:3] == ("/venv/bin/vllm", "serve", context().model_link)
 
 
 # -- the KV connector

@@ -15,7 +15,7 @@ from kvtierd_vllm.cpu import VllmCpuDriver
 from kvtierd_vllm.serving import FATAL_PATTERNS
 from vllm_contexts import context, noted, option, refused, transfer
 
-from kvtierd.plan.engine import TierTokens
+from kvtierd.plan.engine import IDENTITY_MARK, TierTokens
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe
 
@@ -44,7 +44,7 @@ def test_the_launch() -> None:
         "kv_connector_module_path": "kvtierd_vllm.connector",
         "kv_role": "kv_both",
         "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"namespace": "kv"},
+        "kv_connector_extra_config": {"namespace": "kv", "weights": IDENTITY_MARK},
     }
     assert (
         made.env.items()
@@ -87,7 +87,11 @@ def test_operators_may_change_the_rest() -> None:
     assert made.env["PYTHONPATH"].endswith(":/mine")
     assert "--no-enable-prompt-tokens-details" in made.argv
     assert "--enable-prompt-tokens-details" not in made.argv
-    assert transfer(made)["kv_connector_extra_config"] == {"namespace": "b", "lane_bytes": 1024}
+    assert transfer(made)["kv_connector_extra_config"] == {
+        "namespace": "b",
+        "lane_bytes": 1024,
+        "weights": IDENTITY_MARK,
+    }
 
 
 def test_without_l3_it_has_no_connector_and_no_rank() -> None:

@@ -10,14 +10,14 @@ from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_plans import CURRENT, PLANS, cases, golden, planned, prefill_and_decode, settings_of, several
 
 from kvtierd.plan.engines import ARGUMENTS
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.model import IDENTITY_MARK, UnitSpec
 
 CASES = cases()
 
 # The guide's commands (vLLM Ascend with MemCache, 0.13, single host and two hosts), option by option, but for
 # additional_config: what stands there says what holds anyway, or nothing to any engine since.
 SINGLE_HOST: dict[str, Any] = {
-    "--model": "/root/.cache/DeepSeek-R1-Distill-Qwen-32B-w8a8",
+    "--model": f"/var/lib/kvtierd/engines/qwen3/link-to/root/.cache/DeepSeek-R1-Distill-Qwen-32B-w8a8/{IDENTITY_MARK}",
     "--served-model-name": "qwen3",
     "--trust-remote-code": None,
     "--async-scheduling": None,
@@ -119,7 +119,8 @@ def test_the_guide_s_single_host() -> None:
 def test_the_guide_s_two_hosts(part: str, expected: dict[str, Any], own: str) -> None:
     unit = engine(f"vllm-ascend-0.13-two-hosts-{part}")
     assert unit.argv[0].endswith("/bin/vllm")
-    assert unit.argv[1:3] == ("serve", "/weights/DeepSeek-V3.1-w8a8-mtp-QuaRot")
+    assert unit.argv[1] == "serve"
+    assert unit.kv_keys.link == (unit.argv[2], "/weights/DeepSeek-V3.1-w8a8-mtp-QuaRot")
     assert options(unit.argv) == expected
     assert unit.env.items() >= (TWO_HOSTS_ENV | {"HCCL_IF_IP": own}).items()
 

@@ -21,7 +21,7 @@ def unit(**changes):
 
 
 def test_it_starts_as_with_l3_off():
-    on, off = unit(args=ARGS), unit(args=ARGS | {"l3": "off"})
+    on, off = unit(args=ARGS, model="Qwen/Q"), unit(args=ARGS | {"l3": "off"}, model="Qwen/Q")
     assert on.argv != without_pool(on, DRIVER).argv == off.argv
 
 

@@ -17,11 +17,13 @@ from kvtierd_refengine.plugin import RefengineDriver
 from mentions import Mentions
 
 from kvtierd.plan.engine import (
+    IDENTITY_MARK,
     EngineContext,
     EngineLaunch,
     EngineObservation,
     EngineProfile,
     HttpCall,
+    KvInputs,
     ProfileSource,
     TierTokens,
 )
@@ -223,6 +225,10 @@ MUTANTS: list[tuple[str, type[Good]]] = [
     ("launch-answers", with_member(launch=lambda self, context: context.version.split("."))),
     ("launch-answers", launching(lambda launch, context: {"argv": ()})),
     ("launch-pure", launching(read_a_file)),
+    ("launch-keys", launching(lambda launch, context: {"argv": tuple(w for w in launch.argv if w != IDENTITY_MARK)})),
+    ("launch-keys", launching(lambda launch, context: {"kv_inputs": None})),
+    ("launch-keys", launching(lambda _, c: {"kv_inputs": KvInputs(weights=("/m",), options={"path": c.model})})),
+    ("launch-keys", launching(lambda launch, context: {"files": (FileSpec(path="/f", content=IDENTITY_MARK),)})),
     ("launch-repeatable", launching(lambda launch, context: {"env": launch.env | {"T": str(time.monotonic_ns())}})),
     ("launch-repeatable", launching(lambda launch, context: {"env": launch.env | {"HOME": os.environ.get("HOME", "")}})),
     ("launch-argv", launching(lambda launch, context: {"argv": ("bash", "-lc", " ".join(launch.argv))})),

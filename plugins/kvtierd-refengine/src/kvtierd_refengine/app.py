@@ -7,6 +7,7 @@ import contextlib
 import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Any, Final, Literal
 
 from aiohttp import web
@@ -28,6 +29,7 @@ from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.options import EngineOptions
 from kvtierd_refengine.stats import EngineStats
 from kvtierd_refengine.tokenizer import decode
+from kvtierd_refengine.weights import read_tensors
 
 _log = logging.getLogger(__name__)
 _READ_SECONDS: Final = 30.0  # for a request's body
@@ -129,6 +131,8 @@ class EngineServer:
         options = self._options
         config = PRESETS[options.preset].with_seed(options.seed)
         model = Model(config, block_size=options.block_size, max_tokens=options.max_model_len)
+        if options.model != "none":
+            model.load(read_tensors(Path(options.model)))
         return build(
             model,
             l1_bytes=options.l1,
@@ -151,7 +155,8 @@ class EngineServer:
         tier = L3Tier(
             self._store,
             TierOptions(
-                namespace=options.l3_namespace,
+                namespace=options.l3_namespace
+                + ("" if options.weights_id == "none" else f"@{options.weights_id}"),
                 call_limit_seconds=options.l3_call_limit,
                 cooldown_seconds=options.l3_cooldown,
                 init_deadline_seconds=options.l3_init_deadline,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import numpy as np
@@ -124,6 +124,20 @@ class Model:
         blocks = -(-max_tokens // block_size)
         group_rows = (config.heads // config.kv_heads) * block_size
         self._scores = np.empty(config.kv_heads * group_rows * blocks * block_size, dtype=np.float32)
+
+    def tensors(self) -> dict[str, FloatArray]:
+        """The weights by name."""
+        layers = {
+            f"layers.{index}.{field.name}": getattr(layer, field.name)
+            for index, layer in enumerate(self._layers)
+            for field in dataclasses.fields(layer)
+        }
+        return {"embedding": self._embedding, **layers, "head": self._head}
+
+    def load(self, tensors: Mapping[str, FloatArray]) -> None:
+        """Replaces the weights that have these names; others stay as the seed made them."""
+        for name, own in self.tensors().items():
+            own[...] = tensors.get(name, own)
 
     def forward(self, tokens: Sequence[int], start: int, blocks: Sequence[FloatArray]) -> FloatArray:
         """Runs tokens at positions ``start ...`` and returns the logits of the last one.

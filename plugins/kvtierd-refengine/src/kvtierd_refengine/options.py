@@ -108,6 +108,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("host", _text, "127.0.0.1", "address to listen on", managed=True),
     Option("port", _integer(1, 65535), "8100", "port to listen on", managed=True),
     Option("served-model-name", _text, "refengine", "name in /v1/models and in requests", managed=True),
+    Option("model", _text, "none", "directory whose model.safetensors replaces seeded weights", managed=True),
+    Option("weights-id", _text, "none", "stands for those weights in the pool's keys", managed=True),
     Option("preset", _choice("base", "tiny"), "base", "size of the model: base, or tiny for tests"),
     Option("seed", _integer(0, 2**32 - 1), "0", "seed of the weights: another seed is another model"),
     Option("block-size", _integer(8, 512), "64", "tokens in a KV block"),
@@ -138,6 +140,8 @@ class EngineOptions:
     host: str
     port: int
     served_model_name: str
+    model: str
+    weights_id: str
     preset: str
     seed: int
     block_size: int

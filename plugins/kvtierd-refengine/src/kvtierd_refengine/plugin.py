@@ -15,11 +15,13 @@ from kvtierd.hookspecs import hookimpl
 from kvtierd.plan.engine import (
     API_VERSION,
     ENGINE_BASE_ENV,
+    IDENTITY_MARK,
     EngineContext,
     EngineDriver,
     EngineLaunch,
     EngineObservation,
     HttpCall,
+    KvInputs,
     ProfileSource,
     Tier,
     TierTokens,
@@ -76,6 +78,8 @@ class RefengineDriver:
         if context.devices:
             text = "the reference engine computes on the CPU and leaves its devices alone"
             notes.append(Note(code="engine.devices-unused", message=text))
+        # Without a directory the weights come from the seed, which the engine's own keys have, like all its options.
+        weights = (context.model,) if context.model.startswith("/") else ()
         return EngineLaunch(
             argv=(
                 context.python,
@@ -87,12 +91,14 @@ class RefengineDriver:
                 str(context.port),
                 "--served-model-name",
                 context.model or self.name,
+                *(("--model", context.model, "--weights-id", IDENTITY_MARK) if weights else ()),
                 *argv,
                 *(("--l3-switch", "on") if uses_l3 and context.l3_switch else ()),
             ),
             env=env,
             clients=1 if uses_l3 else 0,
             follows_conf=True,
+            kv_inputs=KvInputs(weights=weights),
             readiness=Readiness(
                 probes=(HttpProbe(url=f"{context.url}/health", body_contains='"status": "ok"'),),
                 deadline_seconds=_READY_DEADLINE_SECONDS,

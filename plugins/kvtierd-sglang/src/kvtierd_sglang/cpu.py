@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 
 from kvtierd.plan.engine import EngineContext, Remarks
-from kvtierd.plan.model import FileSpec
+from kvtierd.plan.model import IDENTITY_MARK, FileSpec
 from kvtierd_sglang.driver import SglangDriver, Tiers, hosts_spanned
 from kvtierd_sglang.flags import Options
 from kvtierd_sglang.sizing import ranks_of
@@ -53,7 +53,7 @@ class SglangCpuDriver(SglangDriver):
     def _env(self, context: EngineContext, tiers: Tiers, remarks: Remarks) -> dict[str, str]:
         own = {"CUDA_VISIBLE_DEVICES": "", "SGLANG_USE_CPU_ENGINE": "1"}
         if tiers.l3:
-            own["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{context.work_dir}/hicache"
+            own["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{context.work_dir}/hicache/{IDENTITY_MARK}"
         plain = context.model_copy(update={"memcache_env": {}, "devices": ()})
         return own | super()._env(plain, Tiers(l2=tiers.l2, l3=False), remarks)
 

@@ -35,6 +35,7 @@ from kvtierd.plan.model import (
 )
 from kvtierd_sglang import http_api, lines, metrics, start_lines
 from kvtierd_sglang.flags import Options, arguments_of, read_options
+from kvtierd_sglang.kv_inputs import kv_inputs
 from kvtierd_sglang.sizing import ranks_of, size_l2, version_of
 from kvtierd_sglang.storage import (
     BACKEND,
@@ -132,6 +133,7 @@ class SglangDriver:
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),
             serves_http=serves_http,
             clients=ranks_here if tiers.l3 and self.uses_memcache else 0,
+            kv_inputs=kv_inputs(context, options),
             readiness=Readiness(
                 probes=probes,
                 deadline_seconds=options.ready_deadline_seconds,

@@ -16,7 +16,7 @@ from kvtierd.mmc_conf.sglang import (
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
 from kvtierd.plan.engine import EngineContext
 from kvtierd.plan.hardware import uses_hcom
-from kvtierd.plan.model import SECRET_MARK, FileSpec, HttpCall, Note, Refusal
+from kvtierd.plan.model import IDENTITY_MARK, SECRET_MARK, FileSpec, HttpCall, Note, Refusal
 
 BACKEND: Final = "npu_memcache"
 BACKEND_PATH: Final = "/hicache/storage-backend"
@@ -64,6 +64,8 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
     version, notes = memcache_version(context)
     own = dict(extra)
     threshold = own.pop("prefetch_threshold", PREFETCH_THRESHOLD_TOKENS)
+    # Every key begins with the tag, and has no model besides. The operator's own tag still keeps engines apart.
+    own["extra_backend_tag"] = f"{own.get('extra_backend_tag', '')}{IDENTITY_MARK}"
     if context.local_conf.extra.get("ock.mmc.tls.enable") == "true":
         return Rendered(
             None,

@@ -16,7 +16,7 @@ from kvtierd.plan.engine import (
     Remarks,
     Tier,
 )
-from kvtierd.plan.model import LogProbe, Readiness
+from kvtierd.plan.model import IDENTITY_MARK, LogProbe, Readiness
 from kvtierd_vllm.arguments import by_name, command_line, count_of
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
@@ -26,6 +26,7 @@ from kvtierd_vllm.ascend_env import (
 )
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
 from kvtierd_vllm.hosts import Placement, place
+from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -60,6 +61,7 @@ TABLES: Final = {
     _ADDITIONAL_CONFIG: "vllm_ascend/ascend_config.py vllm_ascend/platform.py vllm_ascend/observability",
     STORE_OPTIONS: "vllm_ascend/distributed",
 }
+_SERVED_NAME: Final = "served-model-name"
 _PIPELINE: Final = "pipeline-parallel-size"
 _TENSOR: Final = "tensor-parallel-size"
 
@@ -86,7 +88,7 @@ class VllmAscendDriver(VllmServer):
         remarks = Remarks()
         named = by_name(context.args)
         form = form_of(context.version, remarks)
-        options = read_options(named.get(OPTIONS_KEY), context, remarks)
+        options = with_identity(read_options(named.get(OPTIONS_KEY), context, remarks))
         transfer = ascend_transfer(context, form, options, remarks)
         uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
         if not uses_pool and context.role != "both":
@@ -106,8 +108,12 @@ class VllmAscendDriver(VllmServer):
         if uses_pool_itself and _wants_hybrid_cache(context, named, form):
             args[_HYBRID_CACHE] = False
         stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
+        # The connector's keys have the last part of the model's path and nothing else that could name the weights.
+        linked = uses_pool_itself and context.model.startswith("/")
+        if linked and _SERVED_NAME not in named:
+            args[_SERVED_NAME] = context.model
         argv = (
-            *_program(context, form, placement),
+            *_program(context, context.model_link if linked else context.model, form, placement),
             "--host",
             context.host,
             "--port",
@@ -118,6 +124,7 @@ class VllmAscendDriver(VllmServer):
             *command_line(args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
             *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
         )
+        separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
         ports = dict(placement.ports)
         if context.role != "both":
             ports["KV transfer between prefill and decode"] = kv_port(context, options)
@@ -127,6 +134,7 @@ class VllmAscendDriver(VllmServer):
             extra_ports=ports,
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
+            kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
             readiness=_follower_readiness() if placement.headless else self.readiness(context),
             restart=restart_policy(first_seconds=5.0, longest_seconds=300.0),
             stop=stop,
@@ -146,14 +154,14 @@ class VllmAscendDriver(VllmServer):
         return flush_calls(tiers, can_reset_pool=False)
 
 
-def _program(context: EngineContext, form: Form, placement: Placement) -> tuple[str, ...]:
+def _program(context: EngineContext, model: str, form: Form, placement: Placement) -> tuple[str, ...]:
     """The start of the command line. Only ``vllm serve`` has --headless.
 
     Older versions on a single host keep using the API server module: changing the argv would restart running engines.
     """
     if placement.spans_hosts or form.new:
-        return (program_beside(context.python, "vllm"), "serve", context.model)
-    return (context.python, "-m", "vllm.entrypoints.openai.api_server", f"--model={context.model}")
+        return (program_beside(context.python, "vllm"), "serve", model)
+    return (context.python, "-m", "vllm.entrypoints.openai.api_server", f"--model={model}")
 
 
 def _args_for(

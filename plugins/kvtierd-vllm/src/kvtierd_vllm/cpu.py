@@ -13,10 +13,11 @@ from packaging.specifiers import SpecifierSet
 
 from kvtierd.drivers import recorded_profile
 from kvtierd.plan.engine import EngineContext, EngineLaunch, HttpCall, ProfileSource, Remarks, Tier
-from kvtierd.plan.model import FileSpec, Readiness
+from kvtierd.plan.model import IDENTITY_MARK, FileSpec, Readiness
 from kvtierd_vllm.arguments import by_name, command_line
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
+from kvtierd_vllm.kv_inputs import kv_inputs
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -93,6 +94,7 @@ class VllmCpuDriver(VllmServer):
             env=complete_env(context, context.memcache_env, own),
             files=files,
             clients=1 if uses_pool else 0,
+            kv_inputs=kv_inputs(context),
             readiness=self.readiness(context),
             restart=restart_policy(first_seconds=2.0, longest_seconds=60.0),
             stop=stop,
@@ -127,6 +129,10 @@ def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
     extra = table if isinstance(table, dict) else {}
     if table is not None and not isinstance(table, dict):
         remarks.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY} is {table!r}, not a table")
+    if "weights" in extra:
+        remarks.refuse(
+            "engine.kv-transfer", f"kvtierd sets args.{OPTIONS_KEY}.weights", "write weights_id in [[engine]]"
+        )
     try:
         Options.read(extra)
     except ValueError as error:
@@ -136,7 +142,7 @@ def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
         kv_connector_module_path=CONNECTOR_MODULE,
         kv_role="kv_both",
         kv_load_failure_policy="recompute",
-        kv_connector_extra_config={"namespace": Options().namespace, **extra},
+        kv_connector_extra_config={"namespace": Options().namespace, **extra, "weights": IDENTITY_MARK},
     )
 
 

@@ -23,6 +23,7 @@ SEAL_BYTES: Final = 32
 class ModelIdentity:
     """What the bytes of a block depend on, besides the tokens.
 
+    ``model`` is the identity of the weights that kvtierd has found, or else the model's path or name.
     ``layers`` has the form of each layer's part of a block on one rank: type, heads, size. ``extra`` holds whatever else
     decides the bytes: the engine's version, its layout of the cache, the CPU, the model's revision and quantization.
     """

@@ -17,6 +17,7 @@ class Options:
 
     Attributes:
         namespace: First part of every key. Engines share blocks only within one namespace.
+        weights: Stands for the model's weights in the keys; kvtierd sets it. Default: the model's path or name.
         call_limit_seconds: How long a request may wait for the tier, for its lookup or for its load.
         init_deadline_seconds: When joining the pool counts as hung. The engine serves without the tier meanwhile.
         probe_seconds: How soon after a failure the tier is tried again; doubles up to half a minute.
@@ -24,6 +25,7 @@ class Options:
     """
 
     namespace: str = "kv"
+    weights: str = ""
     call_limit_seconds: float = 1.0
     init_deadline_seconds: float = 10.0
     probe_seconds: float = 1.0
@@ -48,11 +50,11 @@ class Options:
 
 
 def _checked(name: str, value: Any) -> Any:
-    if name == "namespace":
+    if name in {"namespace", "weights"}:
         # "@" separates the parts of a key.
         if not isinstance(value, str) or not value or len(value) > 64 or "@" in value or not value.isascii():
             raise ValueError(
-                f"kv_connector_extra_config: namespace {value!r} must be 1 to 64 ASCII characters without @"
+                f"kv_connector_extra_config: {name} {value!r} must be 1 to 64 ASCII characters without @"
             )
         return value
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):

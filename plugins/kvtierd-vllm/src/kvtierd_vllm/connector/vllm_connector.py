@@ -120,7 +120,9 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
             self._rank = int(parallel.rank) % self._ranks
             return
         self._keys = KeyMaker(
-            self._options.namespace, _identity(vllm_config, kv_cache_config), self._block_tokens
+            self._options.namespace,
+            _identity(vllm_config, kv_cache_config, self._options.weights),
+            self._block_tokens,
         )
         self._planner = Planner(
             self._keys.key,
@@ -263,12 +265,12 @@ def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
         yield ScheduledRequest(request_id, added[0] if added else (), replaces, computed, tokens[request_id])
 
 
-def _identity(vllm_config: Any, kv_cache_config: Any) -> ModelIdentity:
+def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
     model, cache = vllm_config.model_config, vllm_config.cache_config
     # vLLM's kernels choose the order of numbers within a block by what the CPU can do.
     cpu = torch.cpu.get_capabilities()
     return ModelIdentity(
-        model=str(model.model),
+        model=weights or str(model.model),
         dtype=str(model.dtype),
         layers=tuple(
             f"{spec.dtype} {spec.num_kv_heads}x{spec.head_size} {spec.page_size_bytes}"

@@ -1,0 +1,122 @@
+"""Gives each engine the identity of its weights at its start, and keeps partners on the same one.
+
+Partners are the parts of a multi-host engine, and the prefill and decode engines of one model. An engine reads its
+weights again while it starts, and while a partner runs with others. It is restarted if it would then get other keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, key_notes
+from kvtierd.engines.restart_queue import Restart
+from kvtierd.node.engine_parts import FRESH_SECONDS, POLL_SECONDS
+from kvtierd.node.state import Node
+from kvtierd.plan.keys import short_hash
+from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
+from kvtierd.plan.pool_wait import spanned_nodes
+from kvtierd.plan.units import engine_id
+
+
+class KeyKeeper:
+    """``prepare`` is called before each start, and ``round`` in each round of the daemon."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._here, self._check_at = node, "", 0.0
+        self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
+        self._loading: set[str] = set()  # started by this daemon, and not yet ready
+        self._checks: dict[str, asyncio.Task[None]] = {}
+
+    async def prepare(self, spec: UnitSpec) -> UnitSpec:
+        """The specification to start the unit with."""
+        if spec.kv_keys is None or not spec.kv_keys.weights:
+            return spec
+        own = await self._node.identities.read(spec.kv_keys, spec.user)
+        self._on_disk[spec.id] = own.weights
+        self._loading.add(spec.id)
+        return self._node.identities.fill(spec, spec.kv_keys, own, self._shared(spec))
+
+    def round(self, plan: NodePlan) -> None:
+        node, engines, self._here = self._node, [u for u in plan.units if u.kind == "engine"], plan.node
+        before, node.mastership.engine_keys = node.mastership.engine_keys, tuple(map(self._own, engines))
+        self._loading -= {spec.id for spec in engines if (view := node.view(spec.id)) and view.serving}
+        if before == node.mastership.engine_keys and time.monotonic() < self._check_at:
+            return
+        self._check_at = time.monotonic() + POLL_SECONDS
+        node.key_notes = key_notes(self._all())
+        for spec in engines:
+            idle = spec.id not in self._checks or self._checks[spec.id].done()
+            if spec.kv_keys and idle and self._why_read(spec):
+                self._checks[spec.id] = asyncio.create_task(self._check(spec, spec.kv_keys))
+
+    async def _check(self, spec: UnitSpec, keys: KeyPlan) -> None:
+        node, instance = self._node, self._node.supervisor.instance(spec.id)
+        own = await node.identities.read(keys, spec.user)
+        if instance != node.supervisor.instance(spec.id) or not own.weights:
+            return
+        self._on_disk[spec.id] = own.weights
+        if node.mastership.clustered:  # a heartbeat informs both sides
+            await node.mastership.network.send_heartbeats({name for name, _ in self._partner_units(spec)})
+        why, running = self._why_read(spec), self._own(spec).running
+        if why and running == OLD_KEYS:  # no KV is wrong, so whole engines wait for their turn
+            if not any(restart.pending and restart.unit == spec.id for restart in node.restarts.requests):
+                node.queue_restart(Restart(spec.id, "recovery", why, "keys", force=bool(self._hosts(spec))))
+        elif why and running != self._shared(spec):
+            node.supervisor.request_restart(spec.id, why, automatic=True)
+
+    def _why_read(self, spec: UnitSpec) -> str:
+        """What it would mean if the running engine got other keys now; "" if nobody needs to know."""
+        running = self._own(spec).running
+        if running and any(other.running not in {"", OLD_KEYS, running} for other in self._partners(spec)):
+            return "another part of it, or a prefill or decode engine of its model, has other weights or keys"
+        return "its weights changed during its start" if running and spec.id in self._loading else ""
+
+    def _shared(self, spec: UnitSpec) -> str:
+        """The id of the weights that compute the engine's KV. A mixture of unequal copies is a model of its own."""
+        own = self._on_disk[spec.id]
+        ids = sorted({own, *(other.on_disk for other in self._partners(spec))} - {""})
+        return short_hash(ids) if own and len(ids) > 1 else own
+
+    def _own(self, planned: UnitSpec) -> EngineKeys:
+        view, spec = self._node.view(planned.id), self._node.supervisor.running_spec(planned)
+        if planned.kv_keys is None or view is None or view.pid is None or view.state == "stopping":
+            return EngineKeys(spec.id)
+        if not planned.kv_keys.weights:
+            return EngineKeys(spec.id, unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
+        start = self._node.identities.started(spec)
+        running, on_disk = (
+            start.shared if spec.kv_keys else OLD_KEYS,
+            self._on_disk.get(spec.id, start.weights),
+        )
+        return EngineKeys(
+            spec.id, running, on_disk, start.in_keys if start.by_name else "", "", start.problem
+        )
+
+    def _all(self) -> list[tuple[str, EngineKeys]]:
+        """The engines of this node and of those that were heard from lately, each with its node."""
+        mastership = self._node.mastership
+        found = [(self._here, keys) for keys in mastership.engine_keys]
+        for name, link in mastership.network.links.items() if mastership.clustered else ():
+            if link.facts and boottime_seconds() - (link.facts_at_seconds or 0.0) <= FRESH_SECONDS:
+                of_older_kvtierd = (EngineKeys(engine.unit, OLD_KEYS) for engine in link.facts.engines)
+                found += [(name, keys) for keys in link.facts.engine_keys or of_older_kvtierd]
+        return found
+
+    def _hosts(self, spec: UnitSpec) -> tuple[str, ...]:
+        return spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or ""))
+
+    def _partner_units(self, spec: UnitSpec) -> set[tuple[str, str]]:
+        """The node and unit of each partner."""
+        found, settings = {(name, spec.id) for name in self._hosts(spec)}, self._node.settings
+        everywhere = [peer.name for peer in settings.cluster.nodes] or [self._here]
+        models = {e.name: (e.plugin, e.model) for e in settings.engine if e.role != "both"}
+        for engine in settings.engine:
+            if spec.name in models and models.get(engine.name) == models[spec.name]:
+                found |= {(name, engine_id(engine.name)) for name in engine.nodes or everywhere}
+        return found - {(self._here, spec.id)}
+
+    def _partners(self, spec: UnitSpec) -> list[EngineKeys]:
+        units = self._partner_units(spec)
+        return [keys for name, keys in self._all() if (name, keys.unit) in units] if units else []

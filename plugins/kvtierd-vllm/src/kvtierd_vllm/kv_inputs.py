@@ -1,0 +1,112 @@
+"""Finds what decides a vLLM engine's KV among its arguments, as far as the keys of its connector lack it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvtierd.plan.engine import IDENTITY_MARK, EngineContext, KvInputs
+from kvtierd_vllm.arguments import by_name
+from kvtierd_vllm.transfer import TransferOptions
+
+# They change the numbers in a block or their order. NAME.KEY is a key of a JSON option.
+_OPTIONS: Final = frozenset(
+    {
+        *("dtype", "kv-cache-dtype", "kv-cache-dtype-skip-layers", "override-attention-dtype"),
+        *("mamba-cache-dtype", "mamba-ssm-cache-dtype", "lora-dtype"),
+        *("quantization", "quantization-config", "load-format", "revision", "code-revision"),
+        *("hf-overrides", "hf-config-path", "rope-scaling", "rope-theta", "disable-sliding-window"),
+        *("model-impl", "model-class-overrides", "mm-processor-kwargs"),
+        *("speculative-config.method", "speculative-config.model"),  # a draft model's layers are in the block
+        *("additional-config.enable_kv_nz", "additional-config.enable_kvpp"),
+        *("additional-config.enable_sparse_c8", "additional-config.enable_sparse_li_c8"),
+        "additional-config.enable_sparse_sfa_c8",
+    }
+)
+# vllm-ascend's keys have a worker's rank, but not how many ranks share a block.
+_SPLIT: Final = (
+    *("tensor-parallel-size", "pipeline-parallel-size"),
+    *("decode-context-parallel-size", "prefill-context-parallel-size"),
+    *("cp-kv-cache-interleave-size", "dcp-kv-cache-interleave-size"),
+)
+_SHORT: Final = {
+    "tp": "tensor-parallel-size",
+    "pp": "pipeline-parallel-size",
+    "dcp": "decode-context-parallel-size",
+    "pcp": "prefill-context-parallel-size",
+    "sc": "speculative-config",
+}
+
+
+def kv_inputs(context: EngineContext) -> KvInputs:
+    """The model, its adapters and the options above. vLLM's block hash has an adapter's name, not its weights."""
+    named = _flat(context.args)
+    options = {
+        name: value
+        for name, value in named.items()
+        if name.partition(".")[0] in _OPTIONS or name in _OPTIONS
+        if value != "auto"
+    }
+    given = named.get("lora-modules", [])
+    adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
+    return KvInputs(
+        weights=(context.model, *(path for _, path in adapters)),
+        options=options | {"adapters": [name for name, _ in adapters]},
+    )
+
+
+def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
+    """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
+    inputs, named = kv_inputs(context), _flat(context.args)
+    split = {name: str(named.get(name, 1)) for name in _SPLIT}
+    if context.role != "both" and transfer.prefill and transfer.decode:
+        # A decode engine reads and writes blocks in the form of the prefill engines.
+        split["tensor-parallel-size"] = str(transfer.prefill.tp_size)
+        if transfer.decode.tp_size != transfer.prefill.tp_size:
+            split["decode-tensor-parallel-size"] = str(transfer.decode.tp_size)
+        if context.role == "decode":
+            split["pipeline-parallel-size"] = str(transfer.prefill_pp_size or 1)
+    if store_tp_size := _store_tp_size(transfer):  # its blocks fit any tensor parallelism
+        split = {"store-tp-size": str(store_tp_size)}
+    release = (context.version or "").split(".")[:2]
+    return inputs.model_copy(update={"options": inputs.options | split | {"release": release}})
+
+
+def with_identity(transfer: TransferOptions) -> TransferOptions:
+    """With ``store_tp_size`` (vllm-ascend 0.35) the keys have ``cache_prefix`` in place of the model's path."""
+    if not _store_tp_size(transfer):
+        return transfer
+    prefix = f"{getattr(transfer, 'cache_prefix', '')}{IDENTITY_MARK}"
+    return transfer.model_copy(update={"cache_prefix": prefix})
+
+
+def _store_tp_size(transfer: TransferOptions) -> object:
+    return getattr(transfer, "store_tp_size", None)
+
+
+def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments by their long names, with each key of a table as NAME.KEY."""
+    flat = {}
+    for written, given in by_name(args).items():
+        name = _SHORT.get(written, written)
+        value = given if name == "lora-modules" else _parsed(given)
+        is_table = isinstance(value, Mapping) and name != "lora-modules"
+        flat |= {f"{name}.{key}": item for key, item in value.items()} if is_table else {name: value}
+    return flat
+
+
+def _adapter(given: object) -> tuple[str, str]:
+    """The name and path of an entry of ``lora-modules``: NAME=PATH or JSON."""
+    entry = _parsed(given)
+    if isinstance(entry, Mapping):
+        return str(entry.get("name")), str(entry.get("path"))
+    name, _, path = str(given).partition("=")
+    return name, path or name
+
+
+def _parsed(value: Any) -> Any:
+    try:
+        return json.loads(value) if isinstance(value, str) and value.startswith("{") else value
+    except ValueError:
+        return value

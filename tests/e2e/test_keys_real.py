@@ -1,0 +1,70 @@
+"""Engines of one real pool share blocks only if their weights are equal. The reference engine loads its files."""
+
+import shutil
+
+import pytest
+from kvtierd_refengine.model import PRESETS, Model
+from kvtierd_refengine.weights import write_tensors
+from lab import wait_until
+
+from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.stream import complete
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+
+
+def write_model(directory, *, tuned=False):
+    """The fine-tune differs in one tensor, and has the same shapes and file size."""
+    tensors = Model(PRESETS["tiny"], block_size=64, max_tokens=64).tensors()
+    if tuned:
+        tensors["layers.0.qkv"] = tensors["layers.0.qkv"][::-1]
+    write_tensors(directory, tensors)
+
+
+def engine(model):
+    return f'plugin = "refengine"\nmodel = "{model}"\nargs = {{ preset = "tiny", prefix-cache = "off" }}\n'
+
+
+def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
+    models = {
+        "ref": tmp_path / "legal/checkpoint-500",
+        "medical": tmp_path / "medical/checkpoint-500",
+        "copy": tmp_path / "elsewhere/legal-final",
+    }
+    write_model(models["ref"])
+    write_model(models["medical"], tuned=True)
+    shutil.copytree(models["ref"], models["copy"])
+    ports = dict(zip(("medical", "copy"), free_ports(2), strict=True))
+    extra = "".join(
+        f'[[engine]]\nname = "{n}"\nport = {port}\n{engine(models[n])}' for n, port in ports.items()
+    )
+
+    def ask(name):
+        """The text, and whether the pool served any of the prompt. Clients use the model's path as its name."""
+        prompt = "the parties to this agreement " * 12
+        answer = complete("127.0.0.1", ports[name], model=str(models[name]), prompt=prompt, max_tokens=16)
+        return answer.text, answer.usage["kvtier"]["l3_tokens"] > 0
+
+    def stored(name):
+        return wait_until(lambda: (found := ask(name))[1] and found[0], 20, f"blocks of {name} in the pool")
+
+    with DemoNode(
+        lambda _: None, pool="64MiB", engine=engine(models["ref"]), extra=extra, orderly=False
+    ) as node:
+        ports["ref"] = node.engine_port
+        legal = stored("ref")
+        assert ask("copy") == (legal, True)
+        medical, hit = ask("medical")
+        assert (medical != legal, hit) == (True, False)
+        assert stored("medical") == medical
+
+        write_model(models["ref"], tuned=True)
+        node.stop_daemon()
+        node.start_daemon()
+        node.wait_ready()
+        status = node.status()
+        assert [(u.name, u.stale, u.restarts) for u in status.units if u.stale or u.restarts] == []
+        assert ask("ref") == (legal, True)  # it keeps the keys of the weights that it has loaded
+        node.restart_engine()
+        assert ask("ref") == (medical, True)
+        assert list(node.status().notes) == []
