@@ -166,15 +166,15 @@ def _restart(pair: Pair, samples: Samples) -> None:
     pair.kvtierd.prepare_kill()
     killed_at = time.time()
     kvtierd, by_hand = _together(until_a_token, pair)
-    samples.restarts.append((kvtierd, by_hand))
     pair.kvtierd.node.wait_ready()
     samples.until_started.append(pair.kvtierd.started_at_unix_seconds() - killed_at)
+    samples.restarts.append((kvtierd, by_hand))
 
 
-def measure(connector: Connector, model: Path, options: argparse.Namespace) -> Samples:
+def measure(connector: Connector, model: Path, options: argparse.Namespace, samples: Samples) -> None:
     settings = (connector.environment / CPU_SETTINGS).read_text() + connector.settings
     settings += f"model = {json.dumps(str(model))}\n"
-    samples, rounds = Samples(), options.rounds or connector.rounds
+    rounds = options.rounds or connector.rounds
     with progress(quiet=False) as say, running_pair(settings, connector.api, say) as pair:
         for number in range(1, rounds + 1):
             where = f"{connector.title}, round {number} of {rounds}"
@@ -191,7 +191,6 @@ def measure(connector: Connector, model: Path, options: argparse.Namespace) -> S
             if "throughput" in options.part:
                 say(f"{where}: {CLIENTS} clients")
                 this_round.throughput(options.seconds / rounds)
-    return samples
 
 
 def _medians(pairs: Pairs, shown: Callable[[float], str]) -> str:
@@ -262,12 +261,13 @@ def main() -> None:
     parser.add_argument("--model", default=HUB_MODEL, help="a directory, or a name on huggingface.co")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    started, model, rows = time.monotonic(), _directory_of(options.model), list[Row]()
+    started, model = time.monotonic(), _directory_of(options.model)
+    measured = {CONNECTORS[name]: Samples() for name in options.connector}
     try:
-        for name in options.connector:
-            rows += rows_of(CONNECTORS[name].title, measure(CONNECTORS[name], model, options))
+        for connector, samples in measured.items():
+            measure(connector, model, options, samples)
     finally:  # also what was measured before an error
-        if rows:
+        if rows := [row for each, samples in measured.items() for row in rows_of(each.title, samples)]:
             print_table(rows)
             print(
                 "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."

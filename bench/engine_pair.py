@@ -145,7 +145,7 @@ class UnderKvtierd(Side):
     def started_at_unix_seconds(self) -> float:
         """When kvtierd last started the engine."""
         events = self.node.client.events()
-        return max(e.at_unix_seconds for e in events if (e.kind, e.unit) == ("started", self.unit.id))
+        return max(e.at for e in events if (e.kind, e.unit) == ("started", self.unit.id))
 
     def _main_pid(self) -> int:
         """0 while the engine does not run."""
