@@ -64,7 +64,7 @@ class DemoNode:
     Args:
         say: called with what is being waited for.
         pool: size of the pool.
-        protocol: the pool's transport.
+        protocol: the pool's transport, if not the default.
         extra: further settings, as TOML appended to the demo's.
         wait: wait until every unit is ready.
         engine: the engine's settings, TOML lines; its port is written by the demo.
@@ -79,7 +79,7 @@ class DemoNode:
         say: Say,
         *,
         pool: str = "512MiB",
-        protocol: str = "auto",
+        protocol: str = "",
         extra: str = "",
         wait: bool = True,
         orderly: bool = True,
@@ -262,6 +262,7 @@ def _waiting_for(reply: pb.StatusReply) -> str:
 
 
 def _settings(directory: Path, ports: list[int], pool: str, protocol: str, backend: str) -> str:
+    transport = f'protocol = "{protocol}"\n' if protocol else ""
     return f"""# made by kvtierctl demo
 [node]
 name = "demo"
@@ -274,8 +275,7 @@ logs = "{directory}/logs"
 
 [pool]
 dram = "{pool}"
-protocol = "{protocol}"
-host_reserve = "256MiB"
+{transport}host_reserve = "256MiB"
 host_free = "256MiB"
 
 [meta]
