@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import sys
@@ -165,7 +166,20 @@ async def inventory_of_this_host(
         # A copy: what fails within a short limit may still answer the planner.
         else ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
     )
-    return found.model_copy(update={"engines": profiles})
+    hybrid = await asyncio.to_thread(_hybrid_models, settings, host)
+    return found.model_copy(update={"engines": profiles, "hybrid_models": hybrid})
+
+
+def _hybrid_models(settings: Settings, host: HostView) -> dict[str, bool]:
+    """Whether each model directory of the settings has hybrid attention, where its config.json tells."""
+    found = {}
+    for model in {engine.model for engine in settings.engine if engine.model.startswith("/")}:
+        if text := host.text(f"{model}/config.json"):
+            from kvtierd.workload.sizing.model_layers import is_hybrid  # imported late for startup time
+
+            if (hybrid := is_hybrid(text)) is not None:
+                found[model] = hybrid
+    return found
 
 
 def installed_engines(

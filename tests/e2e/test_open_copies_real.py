@@ -8,7 +8,7 @@ import signal
 import time
 
 import pytest
-from kvtierd_vllm.layerwise import RECONNECT_KEYS
+from kvtierd_vllm.pool_faults import RECONNECT_KEYS
 from lab import wait_until
 from test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
 
@@ -46,6 +46,16 @@ def test_a_quiesce_lets_loads_and_saves_end_and_no_new_ones_begin(real_tier, fro
         quiet.result(5)
     front.do("serve")
     assert worker.get_many(["open"], size=SIZE) == ["ok"]
+
+
+def test_no_load_begins_between_a_drain_and_the_end_of_its_pool_holder(real_tier, front, meta):
+    worker = real_tier.client()
+    assert worker.put_many(["a"], size=SIZE) == [0]
+    leaving = real_tier.start_pool(device=1)
+    front.do("drain", leaving.pid)
+    assert worker.exist_many(["a"]) == [0]
+    leaving.stop()
+    wait_until(lambda: worker.exist_many(["a"]) == [1], 5, "lookups hit again")
 
 
 def test_a_save_that_a_purge_has_overtaken_ends_as_a_miss(real_tier, front, meta):

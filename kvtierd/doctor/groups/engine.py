@@ -226,10 +226,10 @@ async def pipeline(context: CheckContext) -> Outcome:
 @GROUP.check(
     "failure-policy",
     title="KV load failure policy",
-    why="With kv_load_failure_policy = recompute over memcache, one block evicted between lookup and load was followed by garbled"
-    " text (vllm-ascend issue 12522, 0.22.1rc1, no release with a fix known). Models with hybrid attention do not support it"
-    " at all, and a MultiConnector reads it from the outermost connector only.",
-    fix='"kv_load_failure_policy": "fail", on the outermost connector',
+    why="With kv_load_failure_policy = recompute, a failed synchronous load is followed by garbled text under vLLM's asynchronous"
+    " scheduling (vLLM issue 49250, vllm-ascend issue 12522). Models with hybrid attention do not support recompute at all,"
+    " and a MultiConnector reads the policy from the outermost connector only.",
+    fix='"load_async": true for the store, or "kv_load_failure_policy": "fail" on the outermost connector',
 )
 async def failure_policy(context: CheckContext) -> Outcome:
     """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
@@ -248,11 +248,14 @@ async def failure_policy(context: CheckContext) -> Outcome:
             )
         if outer.get("kv_load_failure_policy") != "recompute":
             continue
-        # A planned engine's driver refuses this unless the settings say that the model is not hybrid.
-        if line.hybrid and line.source != "plan":
+        if line.source == "plan":
+            continue  # its driver has judged this, and knows more of the model
+        store = line.store or {}
+        synchronous = store.get("use_layerwise") or not store.get("load_async")
+        if line.hybrid:
             found.append(fail(f"{line.who}: recompute does not work for hybrid attention ({line.model})"))
-        elif line.uses_memcache:
-            found.append(warn(f"{line.who}: recompute over memcache"))
+        elif store and synchronous and "no-async-scheduling" not in line.flags:
+            found.append(warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling"))
     policies = (f"{line.who}: {line.connectors[0].get('kv_load_failure_policy', 'fail')}" for line in lines)
     return worst(found, "; ".join(policies))
 

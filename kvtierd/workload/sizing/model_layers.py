@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Final, Literal
 
@@ -53,6 +54,19 @@ def layers_of(model: TextModel) -> list[Layer]:
         layers[-1] = "full"
     own = count - (model.optional("num_kv_shared_layers", minimum=0) or 0)
     return [layer if index < own else "none" for index, layer in enumerate(layers)]
+
+
+def is_hybrid(config_json: str) -> bool | None:
+    """Whether some layer has a window or a recurrent state. ``None`` if the file or its model's family is not understood."""
+    try:
+        config = json.loads(config_json)
+        return (
+            not {"full", "none"}.issuperset(layers_of(TextModel(config)))
+            if isinstance(config, dict)
+            else None
+        )
+    except (WorkloadError, ValueError, RecursionError):
+        return None
 
 
 def _layer_count(model: TextModel) -> int:

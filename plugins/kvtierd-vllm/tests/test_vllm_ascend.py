@@ -262,10 +262,8 @@ def test_decode_engines_open_the_pool_where_the_driver_can(
 def test_recompute_is_warned_of_and_refused_for_hybrid_models() -> None:
     made = with_transfer({"kv_load_failure_policy": "recompute"}, version="0.22.1rc1")
     assert transfer(made)["kv_load_failure_policy"] == "recompute"
-    assert (refused(made), noted(made)) == ([], ["engine.recompute-risk"])
-    assert "12522" in made.notes[0].message
-    early = with_transfer({"kv_load_failure_policy": "recompute"}, version="0.18.0")
-    assert "does not report" in early.notes[0].message
+    assert refused(made) == []
+    assert "wrong answer" in made.notes[0].message
     for model in ("/w/DeepSeek-V4", "Qwen3.5-35B", "qwen3-next-80b"):
         hybrid = with_transfer({"kv_load_failure_policy": "recompute"}, model=model)
         assert refused(hybrid) == ["engine.recompute-hybrid"]

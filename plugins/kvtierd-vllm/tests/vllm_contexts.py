@@ -66,5 +66,7 @@ def refused(launch: EngineLaunch) -> list[str]:
 
 
 def noted(launch: EngineLaunch) -> list[str]:
-    """Codes of the notes."""
-    return [n.code for n in launch.notes]
+    """Codes of the notes, without those on what a failed load costs, which nearly every launch has."""
+    return [
+        n.code for n in launch.notes if n.code not in {"engine.load-faults", "engine.saves-after-failed-load"}
+    ]

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
+import pytest
+
+from kvtierd.plan.inventory import Inventory
 from kvtierd.plugins import load_plugins
 from kvtierd.provision.assembly import inventory_of_this_host
 from kvtierd.settings import load_settings
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "emulation.toml"
+BARE_HOST = Inventory(hostname="a", memory_total_bytes=1, memory_available_bytes=1)
 
 
 async def test_the_caller_s_time_limit_holds_for_engines_too(monkeypatch):
@@ -22,3 +27,23 @@ async def test_the_caller_s_time_limit_holds_for_engines_too(monkeypatch):
     for limit in (3.0, None):
         await inventory_of_this_host(load_settings(EXAMPLE), load_plugins(), command_seconds=limit)
     assert limits == [3.0, None]
+
+
+@pytest.mark.parametrize(
+    ("config", "hybrid"),
+    [
+        ('{"model_type": "qwen3", "num_hidden_layers": 4}', False),
+        ('{"model_type": "qwen3_next", "num_hidden_layers": 4}', True),
+        ('{"model_type": "gpt_oss", "num_hidden_layers": 4}', True),
+        ('{"model_type": "next_year", "num_hidden_layers": 4}', None),
+        ("[]", None),
+        ("{", None),
+    ],
+)
+async def test_config_json_tells_whether_a_model_is_hybrid(tmp_path, monkeypatch, config, hybrid):
+    monkeypatch.setattr("kvtierd.host.inventory.take_inventory", AsyncMock(return_value=BARE_HOST))
+    (tmp_path / "config.json").write_text(config)
+    settings = load_settings(EXAMPLE)
+    engine = settings.engine[0].model_copy(update={"model": str(tmp_path)})
+    found = await inventory_of_this_host(settings.model_copy(update={"engine": [engine]}), load_plugins())
+    assert found.hybrid_models.get(str(tmp_path)) is hybrid

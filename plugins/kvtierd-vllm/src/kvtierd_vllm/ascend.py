@@ -27,6 +27,7 @@ from kvtierd_vllm.ascend_env import (
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
 from kvtierd_vllm.hosts import Placement, place
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
+from kvtierd_vllm.pool_faults import note_faults, own_conf, with_safe_loads
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -89,6 +90,7 @@ class VllmAscendDriver(VllmServer):
         named = by_name(context.args)
         form = form_of(context.version, remarks)
         options = with_identity(read_options(named.get(OPTIONS_KEY), context, remarks))
+        options = with_safe_loads(context, named, options, remarks)
         transfer = ascend_transfer(context, form, options, remarks)
         uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
         if not uses_pool and context.role != "both":
@@ -102,6 +104,8 @@ class VllmAscendDriver(VllmServer):
         workers = _check_devices(context, named, placement, remarks)
         if uses_pool_itself:
             _check_pool(context, named, form, remarks)
+            note_faults(context, named, options, remarks)
+        conf = own_conf(context, options) if uses_pool_itself else None
         _check_graphs(named, options, remarks)
         check_env(context, remarks)
         args = _args_for(context.args, form, context.profile, remarks)
@@ -130,7 +134,8 @@ class VllmAscendDriver(VllmServer):
             ports["KV transfer between prefill and decode"] = kv_port(context, options)
         return EngineLaunch(
             argv=argv,
-            env=_env(context, form, placement),
+            env=_env(context, form, placement, conf.path if conf else context.local_conf_path),
+            files=(conf,) if conf else (),
             extra_ports=ports,
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
@@ -249,9 +254,9 @@ def _check_graphs(named: Mapping[str, Any], options: TransferOptions, remarks: R
         )
 
 
-def _env(context: EngineContext, form: Form, placement: Placement) -> dict[str, str]:
+def _env(context: EngineContext, form: Form, placement: Placement, conf_path: str) -> dict[str, str]:
     own = {
-        "MMC_LOCAL_CONFIG_PATH": context.local_conf_path,
+        "MMC_LOCAL_CONFIG_PATH": conf_path,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, context.devices)),
         "ACL_OP_INIT_MODE": "1",
         "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True",

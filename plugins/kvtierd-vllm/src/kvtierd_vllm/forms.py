@@ -1,6 +1,6 @@
 """Describes the differences between vllm-ascend versions that an engine's profile does not reveal.
 
-Sources: vllm-ascend's source of 0.13, 0.23, 0.26, 0.30.0rc2 and 0.35.0rc1, its KV pool guides, and its issue 12522.
+Sources: vllm-ascend's source of 0.13, 0.23, 0.26, 0.30.0rc2 and 0.35.0rc1 and its KV pool guides.
 """
 
 from __future__ import annotations
@@ -69,16 +69,3 @@ def form_of(version: str | None, remarks: Remarks) -> Form:
         ' version with version = "..." if it is one of these',
     )
     return assumed
-
-
-def note_recompute(version: str | None, remarks: Remarks) -> None:
-    """Adds a note on the known risks of recomputing failed loads."""
-    parsed = parsed_version(version) if version else None
-    if parsed is not None and parsed < (0, 22):
-        why = "before 0.22 the connector does not report failed loads, and wrong KV may be used"
-    else:
-        why = (
-            "garbled text after one failed load was reported for 0.22.1rc1 (vllm-ascend issue 12522, open);"
-            " no version with a fix is known"
-        )
-    remarks.note("engine.recompute-risk", f'kv_load_failure_policy = "recompute" over memcache: {why}')

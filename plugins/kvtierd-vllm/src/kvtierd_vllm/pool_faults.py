@@ -27,7 +27,10 @@ RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "4500"}
 """Makes a call wait for the endpoint, in place of failing. A client tries to reconnect every 2 s."""
 
 _REPORTS_FAILED_LOADS: Final = (0, 23)  # asynchronous ones too
-_REPORTS_HYBRID_LOADS: Final = (0, 31)
+_SURVIVES_MORE: Final = (
+    0,
+    31,
+)  # reports hybrid loads too, saves nothing after a failed load, survives a failed copy
 _LAYERWISE_RAISES: Final = (0, 24)
 # vllm-ascend's guide names the first two, and Qwen3-Next mixes linear and full attention as well.
 _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
@@ -75,13 +78,13 @@ def note_faults(
     who = f"vllm-ascend {context.version}" if context.version else "vllm-ascend"
     version, hybrid = _version(context), _is_hybrid(context, options)
     when = "when blocks go between lookup and load (a crash in the pool, an eviction)"
-    if options.use_layerwise and version >= _LAYERWISE_RAISES:
+    if options.use_layerwise and _LAYERWISE_RAISES <= version < _SURVIVES_MORE:
         remarks.note(
             "engine.layerwise-faults",
             f"with use_layerwise, {who} ends the engine when a process with the pool's memory or the endpoint dies"
             " during a save or load; kvtierd then starts it again",
         )
-    if (0, 0) < version < _REPORTS_FAILED_LOADS or (hybrid and version < _REPORTS_HYBRID_LOADS):
+    if (0, 0) < version < _REPORTS_FAILED_LOADS or (hybrid and version < _SURVIVES_MORE):
         what = " of a model with hybrid attention" if hybrid else ""
         result = "ends the engine" if hybrid and options.use_layerwise else "may give a wrong answer"
         remarks.note(
@@ -99,7 +102,7 @@ def note_faults(
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
             f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
         )
-    if not _loads_asynchronously(options) and version < _REPORTS_HYBRID_LOADS and context.role != "decode":
+    if not _loads_asynchronously(options) and version < _SURVIVES_MORE and context.role != "decode":
         remarks.note(
             "engine.saves-after-failed-load",
             f"after a failed synchronous load, {who} saves the blocks that it has computed from the missing ones,"

@@ -8,7 +8,6 @@ host would share a socket).
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
@@ -17,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from kvtierd.plan.engine import EngineContext, EngineProfile, Remarks
 from kvtierd.plan.inventory import Record
 from kvtierd_vllm.arguments import compact_json
-from kvtierd_vllm.forms import Form, note_recompute
+from kvtierd_vllm.forms import Form
 
 OPTIONS_KEY: Final = "kv-transfer"
 L3_KEY: Final = "l3"
@@ -32,10 +31,6 @@ _RENAMED: Final = {"consumer_is_to_put": "save_decode_cache", "consumer_is_to_lo
 Policy = Literal["fail", "recompute"]
 Role = Literal["kv_both", "kv_producer", "kv_consumer"]
 _ROLES: Final[dict[str, Role]] = {"both": "kv_both", "prefill": "kv_producer", "decode": "kv_consumer"}
-
-# Models whose layers do not all keep the same kind of KV, by name: vllm-ascend's guide names the first two, and
-# Qwen3-Next mixes linear and full attention as well. Others say hybrid = true.
-_HYBRID: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
 
 
 class KvTransferConfig(Record):
@@ -73,7 +68,9 @@ class TransferOptions(BaseModel):
     model_config = ConfigDict(frozen=True, extra="allow", strict=True)
 
     kv_load_failure_policy: Policy | None = None
-    hybrid: bool | None = None  # kvtierd's own: the model has hybrid attention; default: known by its name
+    hybrid: bool | None = (
+        None  # kvtierd's own: the model has hybrid attention; default: as its config.json says
+    )
     kv_port: int | None = Field(None, ge=1024, le=65535)
     prefill: Side | None = None
     decode: Side | None = None
@@ -161,7 +158,7 @@ def ascend_transfer(
     """The whole value for vllm-ascend: the store alone, or under a MultiConnector for prefill and decode."""
     role = _ROLES[context.role]
     store_options = _for_the_store(context, options, context.profile, remarks)
-    policy = _policy(context, form, options, remarks)
+    policy = options.kv_load_failure_policy
     store = KvTransferConfig(
         kv_connector="AscendStoreConnector",
         kv_role=role,
@@ -225,29 +222,6 @@ def without_store(rendered: str) -> str | None:
 def kv_port(context: EngineContext, options: TransferOptions) -> int:
     """First port of the direct transfer between prefill and decode; apart for several engines on a host."""
     return options.kv_port or DEFAULT_KV_PORT + _KV_PORTS_PER_ENGINE * context.index
-
-
-def _policy(context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks) -> Policy | None:
-    wanted = options.kv_load_failure_policy
-    if form.old:
-        if wanted is not None:
-            remarks.refuse(
-                "engine.kv-transfer",
-                f"vllm-ascend {form.name} does nothing with kv_load_failure_policy",
-                "leave it out, or run a newer vllm-ascend",
-            )
-        return None
-    hybrid = options.hybrid if options.hybrid is not None else bool(_HYBRID.search(context.model))
-    if wanted == "recompute":
-        if hybrid:
-            remarks.refuse(
-                "engine.recompute-hybrid",
-                f'kv_load_failure_policy = "recompute" does not work for models with hybrid attention'
-                f" ({context.model})",
-                f'write kv_load_failure_policy = "fail"; if the model is not hybrid: {OPTIONS_KEY}.hybrid = false',
-            )
-        note_recompute(context.version, remarks)
-    return wanted or "fail"  # vLLM's default, written out so that the plan shows it
 
 
 def wants_l3(named: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:

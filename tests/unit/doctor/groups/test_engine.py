@@ -193,6 +193,15 @@ def multi(outer=None, inner=None):
         ({**STORE, "kv_load_failure_policy": "fail"}, "Qwen3.5-122B", "ok"),
         ({**STORE, "kv_load_failure_policy": "recompute"}, "Qwen3-32B", "warn"),
         ({**STORE, "kv_load_failure_policy": "recompute"}, "Qwen3.5-122B", "fail"),
+        (
+            {
+                **STORE,
+                "kv_load_failure_policy": "recompute",
+                "kv_connector_extra_config": {"backend": "memcache", "load_async": True},
+            },
+            "Qwen3-32B",
+            "ok",
+        ),
         (multi(outer="recompute"), "Qwen3-32B", "warn"),
         (multi(inner="recompute"), "Qwen3-32B", "warn"),
         (multi(outer="fail"), "Qwen3-32B", "ok"),

@@ -1,1 +1,0 @@
-RECONNECT_KEYS = {"ock.mmc.client.retry_milliseconds": "4500"}

@@ -1,0 +1,89 @@
+"""How the driver has vllm-ascend load from the pool, and what the plan says that a fault costs."""
+
+import pytest
+from kvtierd_vllm.ascend import VllmAscendDriver
+from vllm_contexts import context, refused, transfer
+
+from kvtierd.mmc_conf.model import LocalConf
+
+MODEL = "/data/checkpoint-500"
+IN_ORDER = {"async-scheduling": False}
+LAYERWISE = {"use_layerwise": True}
+FAILS, POISONS, ENDS = "engine.load-faults", "engine.saves-after-failed-load", "engine.layerwise-faults"
+
+
+def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **changes):
+    inventory = context().inventory.model_copy(
+        update={"hybrid_models": {} if hybrid is None else {MODEL: hybrid}}
+    )
+    args = {"tensor-parallel-size": 2, "enforce-eager": True, "kv-transfer": options or {}, **(args or {})}
+    changes = {"model": MODEL, "pool_placement": "standalone", **changes}
+    return VllmAscendDriver().launch(context(args=args, inventory=inventory, version=version, **changes))
+
+
+@pytest.mark.parametrize(
+    ("options", "more", "policy", "load_async", "notes"),
+    [
+        ({}, {}, "recompute", True, []),
+        ({}, {"version": "0.23.0"}, "recompute", True, []),
+        ({}, {"version": "0.18.0"}, "fail", None, [FAILS]),
+        ({}, {"hybrid": None}, "fail", None, [FAILS, POISONS]),
+        ({"hybrid": False}, {"hybrid": None}, "recompute", True, []),
+        ({}, {"hybrid": True}, "fail", None, [FAILS]),
+        ({}, {"hybrid": None, "model": "Qwen/Qwen3.5-27B"}, "fail", None, [FAILS]),
+        ({"kv_load_failure_policy": "fail"}, {}, "fail", None, [FAILS, POISONS]),
+        ({"load_async": False}, {}, "fail", False, [FAILS, POISONS]),
+        ({"load_async": False}, {"args": IN_ORDER}, "recompute", False, [POISONS]),
+        ({"load_async": False}, {"args": IN_ORDER, "version": "0.35.0rc1"}, "recompute", False, []),
+        (
+            {"load_async": False},
+            {"args": IN_ORDER, "env": {"VLLM_USE_V2_MODEL_RUNNER": "1"}},
+            "fail",
+            False,
+            [FAILS, POISONS],
+        ),
+        (LAYERWISE, {}, "fail", None, [ENDS, FAILS, POISONS]),
+        (LAYERWISE, {"args": IN_ORDER}, "recompute", None, [ENDS, POISONS]),
+        (
+            {"load_async": False, "kv_load_failure_policy": "recompute"},
+            {},
+            "recompute",
+            False,
+            ["engine.recompute-risk", POISONS],
+        ),
+    ],
+)
+def test_loads_are_recomputed_where_that_is_right(options, more, policy, load_async, notes):
+    made = launch(options, **more)
+    config = transfer(made)
+    assert (config["kv_load_failure_policy"], config["kv_connector_extra_config"].get("load_async")) == (
+        policy,
+        load_async,
+    )
+    assert (refused(made), [note.code for note in made.notes]) == ([], notes)
+
+
+def test_a_hybrid_model_is_warned_of_until_upstream_reports_its_failed_loads():
+    def said(version):
+        return next(n.message for n in launch(hybrid=True, version=version).notes if n.code == FAILS)
+
+    assert "wrong answer" in said("0.30.0rc2")
+    assert said("0.35.0rc1").startswith("a request fails")
+
+
+def test_an_engine_without_the_pool_gets_no_note():
+    assert launch(LAYERWISE, args={"l3": "off"}).notes == ()
+
+
+@pytest.mark.parametrize("written", [None, "100"])
+def test_only_a_layerwise_engine_behind_the_endpoint_waits_for_its_connection(written):
+    key = "ock.mmc.client.retry_milliseconds"
+    direct = LocalConf(
+        protocol="device_rdma", dram_size_bytes=1 << 30, extra={key: written} if written else {}
+    )
+    relayed = direct.model_copy(update={"meta_service_url": "tcp://127.0.0.1:5999"})
+    made = launch(LAYERWISE, local_conf=relayed)
+    (own,) = (file for file in made.files if file.path == made.env["MMC_LOCAL_CONFIG_PATH"])
+    assert f"{key} = {written or 4500}\n" in own.content
+    for shared in (launch(local_conf=relayed), launch(LAYERWISE, local_conf=direct)):
+        assert shared.env["MMC_LOCAL_CONFIG_PATH"] == context().local_conf_path
