@@ -13,7 +13,9 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import dataclasses
 import logging
+import secrets
 import time
 from collections.abc import Iterator
 
@@ -25,11 +27,11 @@ from kvtierd.endpoint.peers.hop import HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.actions import LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
-from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
+from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection, StoreConnection
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import PeerTarget
 from kvtierd.endpoint.watcher import BackendWatcher
-from kvtierd.memcache import framing
+from kvtierd.memcache import framing, store_messages
 
 _log = logging.getLogger(__name__)
 DIAL_SECONDS = 2.0
@@ -99,7 +101,7 @@ class AdmissionControl:
         client.disconnected_at = None
         if isinstance(connection, MetaConnection):
             await self._meta(connection, client)
-        else:
+        elif isinstance(connection, StoreConnection):
             await self._config_store(connection, client)
 
     async def _identify(self, connection: ClientConnection) -> ClientProcess:
@@ -119,7 +121,7 @@ class AdmissionControl:
     async def _meta(self, connection: MetaConnection, client: ClientProcess) -> None:
         try:
             hello = await read_handshake(connection, self._config.handshake_seconds)
-            client.rank = framing.parse_client_handshake(hello)
+            client.rank = rank = framing.parse_client_handshake(hello)
             client.has_rank = client.rank is not None
         except framing.FramingError as error:
             _log.warning("client %s: %s; relayed without parsing", _who(client), error)
@@ -153,6 +155,7 @@ class AdmissionControl:
                 raise NotAdmitted(f"the MetaService refused the handshake with {handshake_reply[:2].hex()}")
             self._state.joined(client)
             self._record_generation(client, Port.META, answer)
+            client.rank = rank  # another process behind the same address may have connected meanwhile
             connection.start_link(
                 Link(client, self._state.link_mode, time.monotonic(), self._times), server, handshake_reply
             )
@@ -171,15 +174,29 @@ class AdmissionControl:
 
     # -- the config-store port -------------------------------------------------------------------
 
-    async def _config_store(self, connection: ClientConnection, client: ClientProcess) -> None:
+    async def _config_store(self, connection: StoreConnection, client: ClientProcess) -> None:
+        process = client if client.identity.is_process else await self._behind_address(connection, client)
         deadline = time.monotonic() + self._config.waiting_seconds
         while True:
-            await self._wait(connection, client, deadline)
+            await self._wait(connection, process, deadline)
             reached = await self._dial(connection, client, Port.CONFIG_STORE)
             if reached is not None:
                 self._record_generation(client, Port.CONFIG_STORE, reached[1])
+                connection.process, connection.store_since = process, self._state.backend.since or 0.0
                 connection.attach(reached[0])
                 return
+
+    async def _behind_address(self, connection: StoreConnection, client: ClientProcess) -> ClientProcess:
+        """Tells the processes behind one address apart by the rank in their handshake. A new one has none yet."""
+        await _await_handshake(connection, self._config.handshake_seconds)
+        if any(connection.early[:4]):  # an older MemCache
+            return client
+        rank = store_messages.HELLO.unpack_from(connection.early)[1]
+        unknown = ClientProcess(dataclasses.replace(client.identity, start_ticks=secrets.randbits(63)))
+        process = client.by_rank.get(rank, unknown)
+        process.joined, process.fenced = client.joined and rank != store_messages.UNSPECIFIED, client.fenced
+        client.note_rank(rank, process)
+        return process
 
     # -- both ------------------------------------------------------------------------------------
 
@@ -305,13 +322,18 @@ class AdmissionControl:
 
 async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
     """The client's 16 bytes. Raises ``FramingError`` as soon as they cannot be a handshake, taking none; ``NotAdmitted``."""
+    hello = await _await_handshake(connection, seconds, framing.HANDSHAKE_MAGIC)
+    del connection.early[: len(hello)]
+    return hello
+
+
+async def _await_handshake(connection: ClientConnection, seconds: float, magic: bytes = b"") -> bytes:
     deadline = time.monotonic() + seconds
     while True:
         early = bytes(connection.early[: framing.CLIENT_HANDSHAKE_BYTES])
-        if not framing.HANDSHAKE_MAGIC.startswith(early[:4]):
+        if not magic.startswith(early[: len(magic)]):
             raise framing.FramingError(f"not a MetaService handshake: {early.hex()}")
         if len(early) == framing.CLIENT_HANDSHAKE_BYTES:
-            del connection.early[: framing.CLIENT_HANDSHAKE_BYTES]
             return early
         left = deadline - time.monotonic()
         if connection.ended or left <= 0:

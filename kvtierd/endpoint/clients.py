@@ -19,6 +19,7 @@ MAX_TABLE_ENTRIES = 256
 MAX_MISSING = 1024
 MAX_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
 GUESS_AHEAD = 8
+MAX_RANKS = 1024  # MemCache's limit
 RESUME_AHEAD = 512  # a killed endpoint had not accounted for its last batch of frames
 
 ClientKind = Literal["P", "F", "S", "?"]
@@ -47,7 +48,7 @@ class ClientCounters:
 
     A ``get`` of the client library is a lookup (for the size) and a read; ``get_into`` and its batch forms, which
     the engines use behind a lookup, are reads alone. So the hit rate that means something to an engine is
-    ``lookup_hits / lookups``.
+    ``lookup_hits / lookups``. The queries with which a layer-wise load asks for addresses are no lookups.
     """
 
     lookups: int = 0
@@ -135,6 +136,8 @@ class ClientTraffic:
     provider: bool = False
     seen_data_request: bool = False
     layerwise: bool = False  # it has saved or loaded layer by layer
+    last_found_keys: int = 0  # by its last BATCH_QUERY
+    last_leased_keys: int = 0
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -166,6 +169,9 @@ class ClientProcess:
     joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
     store_connection: object = None
+    by_rank: dict[int, ClientProcess] = dataclasses.field(
+        default_factory=dict
+    )  # the processes behind an address
     connection_generations: dict[int, int] = dataclasses.field(default_factory=dict)  # by port
     carried: collections.deque[bytes] = dataclasses.field(
         default_factory=lambda: collections.deque(maxlen=MAX_CARRIED_ANSWERS)
@@ -183,6 +189,14 @@ class ClientProcess:
     def survivor(self) -> bool:
         """Whether a new MetaService admits it first, and waits for it."""
         return self.joined and not self.left
+
+    def with_rank(self, rank: int | None) -> ClientProcess:
+        """The entry that knows whose memory this rank has mapped. Behind one address each rank has its own."""
+        return self if rank is None else self.by_rank.get(rank, self)
+
+    def note_rank(self, rank: int | None, process: ClientProcess) -> None:
+        if process is not self and rank is not None and 0 <= rank < MAX_RANKS:
+            self.by_rank[rank] = process
 
     def defer(self, account_batch: Callable[[], None]) -> None:
         """A link begins a batch of frames. That of another link ends, so frames count in the order of arrival."""

@@ -39,7 +39,7 @@ from kvtierd.endpoint.peers.hop import Hello, HopProtocolError, HopReply, HopVer
 from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
 from kvtierd.endpoint.relay.takeover import take_over
 from kvtierd.endpoint.relay_pool import RelayHandle, RelayPool, RelayProcess, automatic_processes
-from kvtierd.endpoint.state import Admission, EndpointState
+from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import Address, Target
 from kvtierd.endpoint.watcher import BackendWatcher
 from kvtierd.errors import EndpointError
@@ -308,7 +308,7 @@ class PeerListener:
             raise _refusal(HopVerdict.META_SILENT)
         if not state.backend.reachable:
             raise _refusal(HopVerdict.META_GONE if state.backend.gone else HopVerdict.META_SILENT)
-        if state.admission is not Admission.ALL and not (hello.joined or hello.health_check):
+        if not (state.admits_newcomers or hello.joined or hello.health_check):
             raise _refusal(HopVerdict.NOT_ADMITTED)
         if self._returns_late(hello):
             raise _refusal(HopVerdict.LATE_RETURN)

@@ -75,8 +75,11 @@ class StateSaver:
     def _unsaved(self) -> dict[str, Any] | None:
         """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
         state = self._state
-        joined = (c for c in state.clients if c.joined)
-        mark = state.revision, [(c.provider, c.left, c.joins, dict(c.rank_owners)) for c in joined]
+        joined = (p for c in state.clients if c.joined for p in (c, *c.by_rank.values()))
+        mark = (
+            state.revision,
+            [(c.identity, c.provider, c.left, c.joins, dict(c.rank_owners)) for c in joined],
+        )
         if mark == self._saved:
             return None
         self._saved = mark

@@ -26,7 +26,7 @@ from kvtierd.endpoint.peers.certificates import Certificates
 from kvtierd.endpoint.relay.actions import LinkState, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
-from kvtierd.endpoint.relay.pump import ClientConnection, StoreConnection
+from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS, ClientConnection, StoreConnection
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import AnyTarget, Target
@@ -258,12 +258,15 @@ class EndpointService:
 
     def _backend_changed(self) -> None:
         """Applies the result of a health check."""
+        planned = self.state.link_mode in (Mode.HOLD, Mode.QUIESCE)
+        if planned:  # clients go on without the store for a while, and would not hear of a new provider
+            self.state.newcomers_wait_until = (self.state.held_until or time.monotonic()) + RECONNECT_SECONDS
         if self.state.backend.reachable:
             for connection, link in self.links():
                 if link.state is LinkState.ORPHAN:
                     connection.cut()
             self._wake_ticker.set()
-        elif self.state.link_mode not in (Mode.HOLD, Mode.QUIESCE):
+        elif not planned:
             for store in self._connections:
                 if isinstance(store, StoreConnection):
                     store.verify_ranks()

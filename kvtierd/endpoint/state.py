@@ -89,6 +89,7 @@ class EndpointState:
         self.clients = ClientTable()
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
+        self.newcomers_wait_until: float | None = None  # after a planned stop; not saved
         self.drains = 0  # planned actions that wait for loads and saves; not saved
         self.likely_meta_pid: int | None = None  # spares the search of all processes for a new MetaService
         self.revision = 0
@@ -244,6 +245,8 @@ class EndpointState:
 
     def expire(self, now: float) -> bool:
         """Ends a hold or quiesce that has reached its time limit, and returns whether it did."""
+        if self.newcomers_wait_until is not None and now >= self.newcomers_wait_until:
+            self.newcomers_wait_until = None
         if self.held_until is not None and now >= self.held_until:
             self.held_until = None
             return True
@@ -260,9 +263,13 @@ class EndpointState:
 
     # -- clients ---------------------------------------------------------------------------------
 
+    @property
+    def admits_newcomers(self) -> bool:
+        return self.admission is Admission.ALL and self.newcomers_wait_until is None
+
     def admits(self, client: ClientProcess) -> bool:
         """Whether this process may be connected to the MetaService now."""
-        return (self.admission is Admission.ALL or client.survivor) and not client.fenced
+        return (self.admits_newcomers or client.survivor) and not client.fenced
 
     def joined(self, client: ClientProcess) -> None:
         """Records the client's completed handshake."""
@@ -311,6 +318,7 @@ class EndpointState:
                     "left": c.left,
                     "joins": c.joins,
                     "rank_owners": [[rank, owner] for rank, owner in c.rank_owners.items()],
+                    **({"by_rank": _saved_processes(c)} if c.by_rank else {}),
                     "eras": [
                         [port, connection_generation]
                         for port, connection_generation in c.connection_generations.items()
@@ -371,6 +379,7 @@ class _Survivor:
     rank_owners: dict[int, str]
     left: bool
     joins: int
+    by_rank: dict[int, ClientProcess]
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
@@ -389,18 +398,28 @@ class _Survivor:
             {int(number): str(owner) for number, owner in value.get("rank_owners", [])},
             value.get("left") is True,
             int(value.get("joins", 1)),
+            {int(rank): _restored_process(*rest) for rank, *rest in value.get("by_rank", [])},
         )
 
     def put_into(self, clients: ClientTable, unix_seconds: float) -> None:
         client = clients.obtain(self.identity, self.name, unix_seconds)
         client.joined, client.has_rank, client.rank = True, self.has_rank, self.rank
-        client.left, client.joins = self.left, self.joins
+        client.left, client.joins, client.by_rank = self.left, self.joins, self.by_rank
         client.rank_owners, client.ranks_stale = dict(self.rank_owners), bool(self.rank_owners)
         client.provider, client.fenced, client.connection_generations = (
             self.provider,
             self.fenced,
             dict(self.connection_generations),
         )
+
+
+def _saved_processes(client: ClientProcess) -> list[Any]:
+    return [[rank, p.identity.start_ticks, list(p.rank_owners.items())] for rank, p in client.by_rank.items()]
+
+
+def _restored_process(token: int, saved_owners: list[Any]) -> ClientProcess:
+    owners = {int(rank): str(owner) for rank, owner in saved_owners}
+    return ClientProcess(Identity(0, int(token)), rank_owners=owners, ranks_stale=bool(owners))
 
 
 def _saved_backend(value: object) -> tuple[int, Identity | None]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 
 import pytest
-from lab import RawClient, RealTier, wait_until
+from lab import RawClient, RealTier, Unit, wait_until
 from test_endpoint_real import SIZE, Endpoint, await_roles
 
 from kvtierd.memcache.release_ranks import release_free_ranks
@@ -70,19 +73,17 @@ def test_a_provider_that_closes_and_joins_again_has_new_memory(
         check_shared_memory(survivor, provider)
 
 
-def start_endpoint(tier: RealTier, folder: Path) -> contextlib.closing[Endpoint]:
+def start_endpoint(
+    tier: RealTier, folder: Path, kind: type[Endpoint] = Endpoint
+) -> contextlib.closing[Endpoint]:
     """The clients that start from now on use it."""
     folder.mkdir()
-    return contextlib.closing(Endpoint(tier, folder, tuple(free_ports(2)), purge_on_unclean=False))
+    return contextlib.closing(kind(tier, folder, tuple(free_ports(2)), purge_on_unclean=False))
 
 
 def check_shared_memory(survivor: RawClient, newcomer: RawClient) -> None:
-    """The survivor may miss at first, but never reads wrong bytes."""
     assert newcomer.put("new", size=SIZE) == 0
-    deadline = time.monotonic() + 15
-    while (result := survivor.get_into("new", size=SIZE)) != "ok":
-        assert result != "wrong"
-        assert time.monotonic() < deadline, result
+    read_until_right(survivor, "new")
     assert survivor.put("old", size=SIZE) == 0
     assert newcomer.get_into("old", size=SIZE) == "ok"
 
@@ -168,3 +169,101 @@ def test_without_an_endpoint_only_free_ranks_are_released(real_tier: RealTier) -
     newcomer = tier.client()
     asyncio.run(release_free_ranks("127.0.0.1", tier.store_port, 16))
     check_shared_memory(survivor, newcomer)
+
+
+def test_no_provider_joins_while_clients_go_on_without_the_store(real_tier: RealTier, tmp_path: Path) -> None:
+    """After a planned stop a client is served at once. It returns to the config store with its next heartbeat."""
+    tier = real_tier
+    with start_endpoint(tier, tmp_path / "a") as front:
+        meta, holder, survivor = tier.start_meta(), tier.start_pool(), tier.client()
+        provider = tier.client(dram="64MB", init=False)
+        assert survivor.put("before", size=SIZE) == 0
+        front.do("quiesce", 5.0)
+        survivor.unit.signal(signal.SIGSTOP)  # or its heartbeat would decide whether the test shows anything
+        meta.kill()
+        holder.kill()
+        tier.start_meta()
+        wait_until(lambda: front.status()["backend"]["reachable"], 10, "the MetaService is back")
+        front.do("serve")
+        front.do("admit", "all")
+        assert provider.init() == 0
+        assert provider.rank() == 0, "the rank was not reused"
+        assert provider.put("first", size=SIZE) == 0
+        survivor.unit.signal(signal.SIGCONT)
+        read_until_right(survivor, "first")
+
+
+def test_a_client_that_missed_a_replacement_waits_for_that_provider(
+    real_tier: RealTier, tmp_path: Path
+) -> None:
+    """The next MetaService hears from the new provider only after the client is back."""
+    tier = real_tier
+    meta = tier.start_meta()
+    with start_endpoint(tier, tmp_path / "a") as front:
+        ports = tier.client_meta_port, tier.client_store_port
+        holder = tier.start_pool()
+        with start_endpoint(tier, tmp_path / "b") as cut_off:
+            survivor = tier.client()
+            cut_off.process.terminate()
+            cut_off.process.wait(10)
+            tier.client_meta_port, tier.client_store_port = ports
+            provider = replace(tier, holder)
+            assert provider.put("key", size=SIZE) == 0
+            front.do("quiesce", 5.0)
+            provider.unit.signal(signal.SIGSTOP)
+            meta.kill()
+            tier.start_meta()
+            front.do("serve")
+            cut_off.launch()
+            cut_off.await_back(1, 30)
+            provider.unit.signal(signal.SIGCONT)
+            read_until_right(survivor, "key")
+
+
+def test_clients_whose_processes_cannot_be_found_are_guarded_too(real_tier: RealTier, tmp_path: Path) -> None:
+    """Their endpoint sees other processes than theirs, as in a container."""
+    tier = real_tier
+    tier.start_meta()
+    with start_endpoint(tier, tmp_path / "a", BlindEndpoint):
+        ports = tier.client_meta_port, tier.client_store_port
+        holder = tier.start_pool()
+        with start_endpoint(tier, tmp_path / "b", BlindEndpoint) as cut_off:
+            survivor = tier.client()
+            assert survivor.put("before", size=SIZE) == 0
+            assert [row["pid"] for row in cut_off.status()["clients"]] == [0]
+            time.sleep(1.5)  # the endpoint saves its clients
+            cut_off.close()
+            tier.client_meta_port, tier.client_store_port = ports
+            provider = replace(tier, holder)
+            assert provider.put("key", size=SIZE) == 0
+            cut_off.launch()
+            read_until_right(survivor, "key")
+
+
+class BlindEndpoint(Endpoint):
+    """Runs in a pid namespace of its own."""
+
+    def launch(self) -> subprocess.Popen[bytes]:
+        hidden = ["unshare", "--map-current-user", "--pid", "--mount-proc", "--kill-child"]
+        command = [sys.executable, "-m", "kvtierd.endpoint", "--config", str(self.folder / "e.json")]
+        with (self.folder / "endpoint.log").open("ab") as log:
+            self.process = subprocess.Popen([*hidden, *command], stderr=log)
+        return self.process
+
+
+def replace(tier: RealTier, holder: Unit) -> RawClient:
+    """Kills the only provider and starts another, which gets its rank."""
+    provider = tier.client(dram="64MB", init=False)
+    holder.kill()
+    wait_until(lambda: not tier.ask(MetaClient.pool_state).segments, 30, "the old memory has left")
+    assert provider.init() == 0
+    assert provider.rank() == 0, "the rank was not reused"
+    return provider
+
+
+def read_until_right(client: RawClient, key: str) -> None:
+    """The client may miss at first, but never reads wrong bytes."""
+    deadline = time.monotonic() + 20
+    while (result := client.get_into(key, size=SIZE)) != "ok":
+        assert result != "wrong"
+        assert time.monotonic() < deadline, result

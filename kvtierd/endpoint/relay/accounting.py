@@ -12,7 +12,7 @@ import itertools
 import math
 import struct
 
-from kvtierd.endpoint.clients import ClientCounters, ClientProcess, ClientTraffic
+from kvtierd.endpoint.clients import ClientProcess, ClientTraffic
 from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, InFlightRequests, Key
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import DATA_OPCODES, LOOKUP_OPCODES, READ_OPCODES, WRITE_OPCODES, Opcode
@@ -29,7 +29,7 @@ SERVER_TO_CLIENT = 3
 
 ACCESS_TIME = struct.Struct("<d")  # before each frame in the access log
 _LOGGED_OPCODES = LOOKUP_OPCODES | READ_OPCODES | WRITE_OPCODES | {int(Opcode.REMOVE_ALL)}
-_REGISTER = int(Opcode.REGISTER)
+_REGISTER, _BATCH_QUERY, _LEASE = map(int, (Opcode.REGISTER, Opcode.BATCH_QUERY, Opcode.BATCH_UPDATE_LEASE))
 
 
 @dataclasses.dataclass(slots=True)
@@ -94,8 +94,8 @@ class FrameAccounting:
                 keys = in_flight.pop(key, None)
                 if keys is not None:
                     hits = traffic.counters.lookup_hits
-                    activity.begun_keys += _count_answer(traffic.counters, opcode, frame, keys)
-                    if traffic.counters.lookup_hits != hits:
+                    activity.begun_keys += _count_answer(traffic, opcode, frame, keys)
+                    if traffic.counters.lookup_hits > hits:
                         activity.hit_at = at
                     if key == activity.last_lookup:
                         traffic.counters.timed_lookups += 1
@@ -149,15 +149,25 @@ def _count_request(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int)
         traffic.provider = True
 
 
-def _count_answer(counters: ClientCounters, opcode: int, frame: bytes, keys: int) -> int:
+def _count_answer(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int) -> int:
     """Returns for how many keys the client has begun a copy that it will end with a further request."""
-    granted = 0
-    if opcode in LOOKUP_OPCODES:
-        counters.lookup_hits += framing.lookup_hits(opcode, frame, keys)
+    counters, granted = traffic.counters, 0
+    if opcode == _BATCH_QUERY and keys == traffic.last_leased_keys:  # a load asks again, under its leases
+        counters.lookups -= keys
+        traffic.last_leased_keys = 0
+    elif opcode in LOOKUP_OPCODES:
+        hits = framing.lookup_hits(opcode, frame, keys)
+        counters.lookup_hits += hits
+        traffic.last_found_keys = hits if opcode == _BATCH_QUERY else 0
     elif opcode in WRITE_OPCODES:
         granted = framing.granted_keys(opcode, frame, keys)
         counters.writes += granted
     elif opcode in READ_OPCODES:
         granted = framing.granted_keys(opcode, frame, keys)
         counters.read_hits += granted
+    if opcode == _LEASE:  # the query before it was the beginning of this load
+        asked_again = min(granted, traffic.last_found_keys)
+        counters.lookups -= asked_again
+        counters.lookup_hits -= asked_again
+        traffic.last_found_keys, traffic.last_leased_keys = traffic.last_found_keys - asked_again, granted
     return granted

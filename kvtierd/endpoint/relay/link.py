@@ -70,7 +70,7 @@ class Link:
     def __init__(
         self, client: ClientProcess, mode: Mode, now: float, times: LinkTimes, *, connected: bool = True
     ) -> None:
-        self.client = client
+        self.client, self.process = client, client.with_rank(client.rank)
         self.state = LinkState.RELAY if connected else LinkState.ORPHAN
         self.plain_reason = ""
         self.silent = False  # the server has said nothing for too long
@@ -185,7 +185,9 @@ class Link:
             self.state is _RELAY
             and self._mode is _SERVE
             and self._replication_replies is None
-            and not (self.silent or self._abandoned or self._accounting.near_limit or self.client.ranks_stale)
+            and not (
+                self.silent or self._abandoned or self._accounting.near_limit or self.process.ranks_stale
+            )
         )
 
     # -- events ----------------------------------------------------------------------------------
@@ -400,7 +402,7 @@ class Link:
         if holds or self.state is LinkState.HOLDING:
             return self._hold(frame, keys, now)
         passes = self._mode is Mode.SERVE or (self._mode is Mode.DRAIN and not self._begins_work(frame))
-        if passes and not self.client.ranks_stale:
+        if passes and not self.process.ranks_stale:
             return self._forward(frame, keys, now)
         return [self._synthetic(miss(frame, keys))]
 

@@ -6,6 +6,7 @@ Unlike streams, protocols cost no task switch. Back-pressure works in both direc
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Protocol, cast
 
 from kvtierd.endpoint.clients import ClientProcess
@@ -19,7 +20,9 @@ HANDSHAKE_SETTLE_SECONDS = 0.02
 HANDSHAKE_LIMIT_SECONDS = 1.0
 RANK_CHECK_SECONDS = 1.0
 RANK_CHECKS = 35  # for providers that reconnect later, until the store introduces all ranks by itself
-PLANNED_RECONNECT_SECONDS = 3.0  # clients reconnect to the config store with their next heartbeat, every 2 s
+RECONNECT_SECONDS = 3.0  # clients reconnect to the config store with their next heartbeat, every 2 s
+ABSENT_CHECK_SECONDS = 0.2
+ABSENT_CHECKS = 50
 
 _receive_buffer = memoryview(bytearray(256 * 1024))
 
@@ -257,10 +260,17 @@ class ServerConnection(Receiver):
 
 
 class StoreConnection(ClientConnection):
-    """A client connection on the config-store port: a plain relay, but for its first bytes and reused ranks."""
+    """A client connection on the config-store port: a plain relay, but for its first bytes and reused ranks.
+
+    Attributes:
+        process: Whose ranks are guarded: ``client``, or one of the processes behind its address.
+        store_since: Since when this endpoint reaches the store, in Unix seconds.
+    """
 
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
+        self.process: ClientProcess | None = None
+        self.store_since = 0.0
         self._handshake_reply: StoreHandshake | None = StoreHandshake()
         self._ranks = RankReuseGuard("", {})
 
@@ -269,17 +279,17 @@ class StoreConnection(ClientConnection):
             super().data_received(data)
         else:
             self._ranks.from_client(data)
-            if self.client is not None and self.client.store_connection is self:
-                self.client.joins = self._ranks.joins
-                self.client.left |= self._ranks.left
+            if self.client is not None and self.process is not None and self.process.store_connection is self:
+                self.process.joins = self._ranks.joins
+                self.process.left |= self._ranks.left
+                self.client.note_rank(self._ranks.joined_rank, self.process)
             self._flush()
 
     def attach(self, server: ServerConnection) -> None:
-        client, loop = self.client, asyncio.get_running_loop()
-        if client is not None and client.identity.is_process:
-            self._ranks = RankReuseGuard(
-                f"{client.identity.pid}.{client.identity.start_ticks}", client.rank_owners, client.joins
-            )
+        client, loop = self.process, asyncio.get_running_loop()
+        if client is not None:
+            name = f"{client.identity.pid}.{client.identity.start_ticks}"
+            self._ranks = RankReuseGuard(name, client.rank_owners, client.joins, withheld=client.ranks_stale)
             client.store_connection = self
         self._ranks.from_client(bytes(self.early))
         self.early, self._ranks.to_server = self._ranks.to_server, bytearray()
@@ -287,6 +297,7 @@ class StoreConnection(ClientConnection):
         loop.call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
         if not self._ranks.up_to_date:
             loop.call_later(RANK_CHECK_SECONDS, self._check_ranks, RANK_CHECKS)
+            self._look_for_absent(ABSENT_CHECKS)
 
     def server_data(self, data: bytes) -> None:
         """Bytes from the config store."""
@@ -306,14 +317,15 @@ class StoreConnection(ClientConnection):
 
     def verify_ranks(self) -> None:
         """News of ranks may be stuck in the network: the client misses until the store has answered."""
-        if self.client is not None and self.client.store_connection is self and not self.client.ranks_stale:
-            self.client.ranks_stale = bool(self.client.rank_owners)
+        client = self.process
+        if client is not None and client.store_connection is self and not client.ranks_stale:
+            client.ranks_stale = bool(client.rank_owners)
             self._ranks.check(withhold=True)
             self._flush()
 
     def detach_client(self, *, planned: bool) -> None:
         """The connection has closed: the client misses until its next one has caught up."""
-        client = self.client
+        client = self.process
         if client is None or client.store_connection is not self:
             return
         client.store_connection = None
@@ -324,7 +336,7 @@ class StoreConnection(ClientConnection):
                 client.ranks_stale = bool(client.rank_owners)
 
         if planned:
-            asyncio.get_running_loop().call_later(PLANNED_RECONNECT_SECONDS, withhold)
+            asyncio.get_running_loop().call_later(RECONNECT_SECONDS, withhold)
         else:
             withhold()
 
@@ -339,6 +351,12 @@ class StoreConnection(ClientConnection):
             self._flush()
             asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, times - 1)
 
+    def _look_for_absent(self, times: int) -> None:
+        if times and self.server is not None and self._ranks.absent:
+            self._ranks.look_for_absent(overdue=time.time() > self.store_since + RECONNECT_SECONDS)
+            self._flush()
+            asyncio.get_running_loop().call_later(ABSENT_CHECK_SECONDS, self._look_for_absent, times - 1)
+
     def _flush(self) -> None:
         ranks = self._ranks
         server = None if self.ended else self.server  # it has been sent the client's FIN
@@ -346,5 +364,5 @@ class StoreConnection(ClientConnection):
             if data and side is not None:
                 side.write(bytes(data))
             data.clear()
-        if ranks.up_to_date and self.client is not None and self.client.store_connection is self:
-            self.client.ranks_stale = False
+        if ranks.up_to_date and self.process is not None and self.process.store_connection is self:
+            self.process.ranks_stale = False

@@ -4,6 +4,9 @@ The config store does not tell such a client what it missed, and describes a ran
 (see docs/recovery.md). So each provider's endpoint writes the rank's *owner* into the store. A client's endpoint reads
 the owners after a reconnect and before each "add rank". Where one has changed, it has the client remove the rank and
 the store introduce it again. No other rank may be removed: the client may be copying from it.
+
+A new store has no owner for a rank until its provider has reconnected. A client that may have missed something waits for
+these *absent* providers, and releases the ranks of those that do not come.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from kvtierd.memcache.framing import HANDSHAKE_ACCEPTED, HEADER, HEADER_BYTES, M
 REQUEST_ID = b"kvtierd\x7f"  # the acknowledgement repeats it; the config store ignores that message
 READ_SEQUENCE, WRITE_SEQUENCE = 0xFFFF_FFF0, 0xFFFF_FFF1  # clients count from 0
 KEY_PREFIX = b"kvtierd/owner/"
-_READS_UNTIL_ALL_ARE_BACK = 3
+RELEASED = "-"  # in place of an owner, and unlike any
 _ENTRY = re.compile(KEY_PREFIX + rb"(\d{1,4}) (joined|reconnected|client) ([\w.]{0,40})")
 
 
@@ -27,18 +30,23 @@ class RankReuseGuard:
         identity: Names the client's process; "" if it is not known.
         owners: By rank, the only process whose memory the client can have mapped. Updated in place.
         joins: How often the process has joined. With each further time it brings new memory and is a new owner.
+        withheld: The client gets misses, because it may have missed something.
     """
 
-    def __init__(self, identity: str, owners: dict[int, str], joins: int = 0) -> None:
+    def __init__(
+        self, identity: str, owners: dict[int, str], joins: int = 0, *, withheld: bool = False
+    ) -> None:
         self.to_client, self.to_server = bytearray(), bytearray()
         self.joins = joins
+        self.joined_rank: int | None = None  # the one it has asked for on this connection
         self.left = False  # the client has given up its rank
+        # Mapped ranks for which this store has not shown an owner.
+        self.absent = {rank for rank, owner in owners.items() if owner != RELEASED}
         self._identity, self._owners = identity, owners
         self._from_client, self._from_server = bytearray(), bytearray()
         self._rank: int | None = None  # of the handshake
         self._accepted = self._transparent = self._verified = self._reading = self._mapping = False
-        self._reads = 0
-        self._first_check = bool(owners)
+        self._first_check, self._awaits_absent, self._overdue = bool(owners), withheld, False
         self._description = b""  # from the client's report, which it sends only after a reconnect
         self._held: list[bytes] = []  # an addition and the frames behind it
         self._checked_frames = 0  # those that arrived before the owners did
@@ -48,13 +56,19 @@ class RankReuseGuard:
     @property
     def up_to_date(self) -> bool:
         """Whether the client may use the pool."""
-        return not self._owners or (self._verified and not self._mapping)
+        return not self._owners or (self._verified and not self._mapping and not self._awaits_absent)
 
     def check(self, *, withhold: bool = False) -> None:
         """Reads the owners again. ``withhold``: the client may have missed something, and must wait for the result."""
         self._verified &= not withhold
         self._mapping = False  # a rank that has left again is never introduced
         if self._owners:
+            self._read_owners()
+
+    def look_for_absent(self, *, overdue: bool) -> None:
+        """Reads the owners again. ``overdue``: every provider has had the time to reconnect."""
+        self._overdue = overdue
+        if not self._first_check:
             self._read_owners()
 
     def from_client(self, data: bytes) -> None:
@@ -70,7 +84,7 @@ class RankReuseGuard:
         while frame := self._next_frame(buffer):
             message = store.decode(frame)
             if message.operation == store.JOIN and self._rank == store.UNSPECIFIED:
-                self.joins += 1
+                self.joins, self.joined_rank = self.joins + 1, message.rank
             if message.operation in (store.JOIN, store.REPORT):
                 self._write_owner(message)
             self.to_server += frame
@@ -82,7 +96,8 @@ class RankReuseGuard:
             elif message.operation == store.CONNECT_ACK:
                 self._mapping = False
             elif message.request_id == REQUEST_ID and self._releasing:
-                self._mapping = self._first_check
+                replaced = set(self._releasing.values()) != {RELEASED}
+                self._mapping |= replaced and (self._first_check or self._awaits_absent)
                 self._finish_check()
 
     def from_server(self, data: bytes) -> None:
@@ -141,11 +156,14 @@ class RankReuseGuard:
         for entry in zip(reply.keys, reply.values, strict=False):
             if match := _ENTRY.fullmatch(b" ".join(entry)):
                 current[int(match[1])] = match[2].decode(), match[3].decode()
-        self._reads += 1
-        if self._reads == _READS_UNTIL_ALL_ARE_BACK:  # a rank without an owner may be in use all the same
-            self._missed |= self._owners.keys() - current.keys() - {self._rank}
-        if self._first_check:  # and may have been replaced
+        self.absent -= {*current, self._rank}
+        if self._first_check:  # the provider of an older endpoint writes no owner, and may have been replaced
             self._releasing = {rank: "" for rank, owner in self._owners.items() if not owner}
+        if self._overdue and self._awaits_absent:
+            self._releasing |= dict.fromkeys(self._awaited(), RELEASED)
+        if self._overdue:  # a rank without an owner may be in use all the same
+            unnamed = {rank for rank in self.absent if not self._owners[rank]}
+            self._missed, self.absent = self._missed | unnamed, self.absent - unnamed
         for rank, (how, owner) in current.items():
             known = self._owners.get(rank)
             if how == "client" or known == owner:
@@ -161,8 +179,12 @@ class RankReuseGuard:
         else:
             self._finish_check()
 
+    def _awaited(self) -> list[int]:
+        return [rank for rank in self.absent if self._owners[rank] not in ("", RELEASED)]
+
     def _finish_check(self) -> None:
         self._owners.update(self._releasing)
+        self._awaits_absent &= bool(self._awaited())
         self._releasing, self._verified, self._first_check = {}, True, False
         if self._missed and self._description:
             self.to_server += store.link_report(

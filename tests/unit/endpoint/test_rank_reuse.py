@@ -7,6 +7,7 @@ import pytest
 from kvtierd.endpoint.relay.rank_reuse import (
     KEY_PREFIX,
     READ_SEQUENCE,
+    RELEASED,
     REQUEST_ID,
     WRITE_SEQUENCE,
     RankReuseGuard,
@@ -29,8 +30,8 @@ def owner(value):
     ).encode()
 
 
-def connected(owners, rank=7, joins=0):
-    guard = RankReuseGuard("1.1", owners, joins)
+def connected(owners, rank=7, joins=0, **more):
+    guard = RankReuseGuard("1.1", owners, joins, **more)
     guard.from_client(store.HELLO.pack(1, rank, 16))
     guard.from_server(HANDSHAKE_ACCEPTED)
     assert guard.to_client == HANDSHAKE_ACCEPTED
@@ -61,6 +62,41 @@ def test_a_client_is_up_to_date_when_it_has_mapped_what_it_missed():
     assert guard.up_to_date
     guard.check(withhold=True)
     assert not guard.up_to_date
+
+
+NO_OWNERS = store.StoreMessage(store.GET_PREFIX, sequence=READ_SEQUENCE).encode()
+
+
+def back_before_its_provider(owners, *, withheld=True):
+    guard = connected(owners, withheld=withheld)
+    guard.from_client(control(store.REPORT))
+    guard.from_server(NO_OWNERS)
+    return guard
+
+
+def test_a_client_that_may_have_missed_something_waits_for_an_absent_provider():
+    assert back_before_its_provider({2: "same"}, withheld=False).up_to_date
+    guard = back_before_its_provider({2: "same"})
+    assert not guard.up_to_date
+    guard.look_for_absent(overdue=False)
+    guard.from_server(owner(b"reconnected same"))
+    assert (guard.to_client, guard.up_to_date) == (b"", True)
+
+
+def test_the_rank_of_an_overdue_provider_is_released_once_and_mapped_again_if_it_comes():
+    owners = {2: "late"}
+    guard = back_before_its_provider(owners)
+    guard.look_for_absent(overdue=True)
+    guard.from_server(NO_OWNERS)
+    assert (guard.to_client, guard.up_to_date) == (REMOVE, False)
+    guard.from_client(REMOVED)
+    assert (owners, guard.up_to_date) == ({2: RELEASED}, True)
+    assert back_before_its_provider(dict(owners)).up_to_date
+    guard.to_server.clear()
+    guard.look_for_absent(overdue=True)
+    guard.from_server(owner(b"reconnected late"))
+    guard.from_client(REMOVED)
+    assert guard.to_server.endswith(store.link_report(7, b"x", [2], store.LINK_WANTED, WRITE_SEQUENCE))
 
 
 @pytest.mark.parametrize(
