@@ -6,12 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtierd.endpoint.relay.actions import LinkState
+from kvtierd.endpoint.relay.actions import LATE_LOAD_SECONDS, LOAD_SECONDS, LinkState
 from kvtierd.endpoint.relay.link import Link
-
-# An engine reads what a lookup has found in its next step. So long after the last hit it has done so:
-LOAD_SECONDS = 2.0  # if some read has followed
-LATE_LOAD_SECONDS = 5.0  # if none has
 
 
 class ActivitySummary(NamedTuple):

@@ -36,6 +36,7 @@ class Commands:
             "serve": (self._serve, frozenset()),
             "recover": (self._recover, frozenset()),
             "quiesce": (self._quiesce, frozenset({"timeout_seconds", "quiet_seconds", "settled_seconds"})),
+            "drain": (self._drain, frozenset({"pid"})),
             "start_relays": (self._start_relays, frozenset()),
             "preconnect": (self._preconnect, frozenset({"peer"})),
             "delay_replication": (self._delay_replication, frozenset()),
@@ -175,6 +176,13 @@ class Commands:
         return {"mode": self._service.state.mode.value}
 
     # -- quiesce ---------------------------------------------------------------------------------
+
+    async def _drain(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        pid = arguments.get("pid")
+        if not isinstance(pid, int):
+            raise EndpointError(f"pid: expected a number, got {pid!r}", code="endpoint.request")
+        await self._service.drain_until_ended(pid)
+        return {}
 
     async def _quiesce(self, arguments: dict[str, Any]) -> dict[str, Any]:
         timeout_seconds = _seconds(arguments, "timeout_seconds", None, 600.0)

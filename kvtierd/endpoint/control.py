@@ -14,6 +14,8 @@ serve                                                        ``{"mode"}``: data 
 recover                                                      ``{"mode"}``: they are answered as misses
 quiesce        timeout_seconds; quiet_seconds (default 0.5)  ``{"mode", "took_seconds"}`` once quiet; else the error
                                                              ``endpoint.not-quiet`` and the mode is serve again
+drain          pid                                           ``{}`` once loads and saves have ended; no new ones
+                                                             begin until that process has ended too
 admit          who: ``"survivors"`` or ``"all"``             ``{"admission", "waiting"}``
 cut                                                          ``{"cut"}``: how many links were told to reconnect
 drop_peer      name                                          ``{"dropped"}``: how many links of that node were ended
@@ -62,6 +64,7 @@ MAX_REQUEST_BYTES = 64 * 1024
 MAX_ANSWER_BYTES = 4 * 1024 * 1024
 MAX_CONNECTIONS = 32
 IDLE_SECONDS = 3600.0
+DRAIN_SECONDS = 10.0  # the longest wait for loads and saves
 
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
@@ -218,6 +221,10 @@ class EndpointControl:
             **settled,
         )
         return float(result["took_seconds"])
+
+    async def drain(self, pid: int) -> None:
+        """Lets loads and saves end before this process, which provides memory, is stopped."""
+        await self._call("drain", _wait_seconds=DRAIN_SECONDS, pid=pid)
 
     async def start_relays(self) -> None:
         await self._call("start_relays")

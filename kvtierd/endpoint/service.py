@@ -10,15 +10,17 @@ import math
 import secrets
 import socket
 import time
+from collections.abc import Coroutine
 from pathlib import Path
 
 from kvtierd.endpoint.access_log import AccessLog
 from kvtierd.endpoint.activity import ActivitySummary, is_drained, summarize
 from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
+from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.config import EndpointConfig, load_config
-from kvtierd.endpoint.control import CommandServer
+from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
 from kvtierd.endpoint.dial import Dialer
-from kvtierd.endpoint.identity import is_alive
+from kvtierd.endpoint.identity import identity_of, is_alive
 from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
 from kvtierd.endpoint.number_file import NumberFile
@@ -38,7 +40,6 @@ MIN_TICK_SECONDS = 0.001  # the resolution of uvloop's timers
 IDLE_TICK_SECONDS = 0.1
 POLL_SECONDS = 0.02
 CLOSE_SECONDS = 1.0
-DRAIN_SECONDS = 10.0
 SETTLED_SECONDS = 0.3  # the MetaService tells the pools of what it wrote and evicted within 0.2 s
 _OVERRIDES = {Mode.HOLD: "switchover", Mode.DRAIN: "before a planned action"}
 
@@ -165,6 +166,19 @@ class EndpointService:
                 await asyncio.sleep(POLL_SECONDS)
         finally:
             self.state.drains -= 1
+
+    async def drain_until_ended(self, pid: int) -> None:
+        """Drains for the stop of a process that provides memory. New loads and saves begin when it has ended."""
+        await self.drain(DRAIN_SECONDS)
+        self.state.drains += 1
+        self._in_background(self._serve_after(identity_of(pid)))
+
+    async def _serve_after(self, process: Identity | None) -> None:
+        deadline = time.monotonic() + DRAIN_SECONDS
+        while process is not None and is_alive(process) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        self.state.drains -= 1
+        self.mode_changed()
 
     async def _finish_replication(self) -> None:
         """Answers misses until the MetaService has nothing to replicate: it hangs if the reply's link is closed."""
@@ -355,7 +369,10 @@ class EndpointService:
             self._master_changed()
 
     def _heard_of_epoch(self, epoch: int) -> None:
-        task = asyncio.create_task(self._see_epoch(epoch))
+        self._in_background(self._see_epoch(epoch))
+
+    def _in_background(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 

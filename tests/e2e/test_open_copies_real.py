@@ -48,6 +48,25 @@ def test_a_quiesce_lets_loads_and_saves_end_and_no_new_ones_begin(real_tier, fro
     assert worker.get_many(["open"], size=SIZE) == ["ok"]
 
 
+def test_a_quiesce_stops_an_engine_with_one_rank_between_two_loads(real_tier, front, meta):
+    """Its scheduler's lookup is the same call as the one that begins a load, from the same process."""
+    engine = real_tier.client()
+    assert engine.put_many(["a"], size=SIZE) == [0]
+
+    def lookup_misses():
+        if engine.readable_many(["a"]) == [False]:
+            return True
+        load = engine.readable_many(["a"]), engine.lease_many(["a"]), engine.readable_many(["a"])
+        assert (*load, engine.release_many(["a"])) == ([True], [0], [True], 0)
+        return False
+
+    assert not lookup_misses()
+    with concurrent.futures.ThreadPoolExecutor(1) as threads:
+        quiet = threads.submit(front.do, "quiesce", 60.0)
+        wait_until(lookup_misses, 20, "lookups miss before the drain's deadline")
+        quiet.result(20)
+
+
 def test_no_load_begins_between_a_drain_and_the_end_of_its_pool_holder(real_tier, front, meta):
     worker = real_tier.client()
     assert worker.put_many(["a"], size=SIZE) == [0]

@@ -117,7 +117,7 @@ class FrameAccounting:
                     in_flight[key] = keys
                     if opcode in LOOKUP_OPCODES:
                         activity.last_lookup, activity.last_lookup_at = key, at
-                    elif opcode in READ_OPCODES:
+                    elif opcode in READ_OPCODES and keys:
                         activity.read_at = at
                     if framing.begins_layerwise_copy(opcode, frame):
                         activity.layerwise_at, traffic.layerwise = at, True

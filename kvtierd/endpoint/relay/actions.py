@@ -5,6 +5,10 @@ from __future__ import annotations
 import dataclasses
 import enum
 
+# An engine reads what a lookup has found in its next step. So long after the last hit it has done so:
+LOAD_SECONDS = 2.0  # if some read has followed
+LATE_LOAD_SECONDS = 5.0  # if none has
+
 
 class Mode(enum.StrEnum):
     """What the whole endpoint does with data requests. Registration traffic always passes."""

@@ -38,6 +38,7 @@ from kvtierd.endpoint.relay.accounting import (
     FrameAccounting,
 )
 from kvtierd.endpoint.relay.actions import (
+    LOAD_SECONDS,
     Action,
     CloseClient,
     DropServer,
@@ -80,7 +81,7 @@ class Link:
         self._abandoned = self._flight.abandoned
         self._from_client = framing.FrameDecoder()
         self._from_server = framing.FrameDecoder()
-        self._mode = mode
+        self._mode, self._mode_since = mode, now
         self._times = times
         self._server_spoke_at = now
         self._client_spoke_at = now
@@ -293,7 +294,7 @@ class Link:
         """The endpoint changed its mode: held requests go on or are answered."""
         if self._mode is Mode.HOLD and self.state in (LinkState.LEAVING, LinkState.HOLDING):
             return []  # the next link applies the mode
-        self._mode = mode
+        self._mode, self._mode_since = mode, now
         if self.state is LinkState.PLAIN and mode in (Mode.RECOVER, Mode.HOLD):
             return self.cut(now)  # what is not understood cannot be filtered
         if mode in (Mode.QUIESCE, Mode.HOLD) or self.state is not LinkState.RELAY:
@@ -401,15 +402,25 @@ class Link:
         holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
         if holds or self.state is LinkState.HOLDING:
             return self._hold(frame, keys, now)
-        passes = self._mode is Mode.SERVE or (self._mode is Mode.DRAIN and not self._begins_work(frame))
+        passes = self._mode is Mode.SERVE or (self._mode is Mode.DRAIN and not self._begins_work(frame, now))
         if passes and not self.process.ranks_stale:
             return self._forward(frame, keys, now)
         return [self._synthetic(miss(frame, keys))]
 
-    def _begins_work(self, frame: Frame) -> bool:
-        """Whether a request leads to a new load or layer-wise save. A worker's BATCH_QUERY is part of a load."""
+    def _begins_work(self, frame: Frame, now: float) -> bool:
+        """Whether a request leads to a new load or layer-wise save.
+
+        BATCH_QUERY is both the lookup of a layer-wise scheduler and a part of its worker's load, and an engine with
+        one rank has both in one process. So a client with a rank may go on until it is between two loads.
+        """
+        if frame.opcode == _BATCH_QUERY and self.client.has_rank:
+            activity = self._accounting.activity
+            loading = activity.hit_at > activity.read_at or now < self.copying_until
+            return (
+                not loading and activity.hit_at > self._mode_since and now > self._mode_since + LOAD_SECONDS
+            )
         if frame.opcode in framing.LOOKUP_OPCODES:
-            return not (frame.opcode == _BATCH_QUERY and self.client.has_rank)
+            return True
         return frame.opcode in framing.WRITE_OPCODES and framing.begins_layerwise_copy(
             frame.opcode, frame.raw
         )

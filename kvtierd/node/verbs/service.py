@@ -6,6 +6,7 @@ Verbs that start or stop units only record the desired state; the daemon's loop 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import time
 from collections.abc import Awaitable, Callable
@@ -14,6 +15,7 @@ from kvtierd import __version__
 from kvtierd.control.handlers import handlers_of, shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.launch import cleanup as cleanup_emulation
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.drain import Drained, drain
 from kvtierd.engines.l3_switch import OPERATOR
 from kvtierd.engines.restart_queue import Restart
@@ -185,16 +187,17 @@ class NodeVerbs:
         return await drain(sample, deadline_seconds=deadline_seconds)
 
     async def quiesce(self, unit_id: str) -> None:
-        """Prepares a stop: a MetaService stopped with requests in flight leaves clients hanging and values in doubt."""
+        """Lets the pool's clients finish before a MetaService or a pool holder stops, so that no load or save fails."""
         node, view = self._node, self._node.view(unit_id)
-        if (
-            view
-            and view.kind == "meta"
-            and view.pid
-            and node.keeper is not None
-            and await node.keeper.quiesce()
-        ):
+        if view is None or not view.pid:
+            return
+        if view.kind == "meta" and node.keeper is not None and await node.keeper.quiesce():
             node.clean_stop_instance = view.instance
+        elif view.kind == "pool" and node.endpoint is not None:
+            endpoint = EndpointControl(node.endpoint.path)  # the node's own connection must stay free
+            with contextlib.suppress(KvtierError):  # it is down, or of an earlier release
+                await endpoint.drain(view.pid)
+            await endpoint.close()
 
     async def _stop(self, unit_id: str, *, persist: bool = True) -> None:
         self._node.restarts.drop(unit_id, "it was stopped")

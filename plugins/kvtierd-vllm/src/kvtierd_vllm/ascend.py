@@ -141,7 +141,7 @@ class VllmAscendDriver(VllmServer):
             clients=workers if uses_pool_itself else 0,
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
             readiness=_follower_readiness() if placement.headless else self.readiness(context),
-            restart=restart_policy(first_seconds=5.0, longest_seconds=300.0),
+            restart=restart_policy(first_seconds=1.0, longest_seconds=300.0),
             stop=stop,
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
