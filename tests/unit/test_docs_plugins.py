@@ -20,6 +20,7 @@ from kvtierd.plan.engine import (
     EngineLaunch,
     EngineObservation,
     HttpCall,
+    KvInputs,
     ProfileSource,
     TierTokens,
 )
@@ -29,7 +30,7 @@ from kvtierd.testing import pytest_plugin
 from kvtierd.testing.checks import CHECKS
 
 PAGE = "".join(page.read_text() for page in sorted((Path(__file__).parents[2] / "docs").glob("plugin*.md")))
-MODELS = [EngineContext, EngineLaunch, EngineObservation, HttpCall, ProfileSource, TierTokens]
+MODELS = [EngineContext, EngineLaunch, EngineObservation, HttpCall, KvInputs, ProfileSource, TierTokens]
 
 
 def section(title: str) -> str:
