@@ -121,6 +121,7 @@ test-systemd: setup  ## units, daemon, faults and the packages inside a booted s
 	$(BIN)/pytest -rs tests/systemd --ignore tests/systemd/test_systemd.py --ignore tests/systemd/guest $(PYTEST_ARGS)
 
 test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and upgrades in a guest with real docker and podman (root, a quarter of an hour)
+	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
 	$(BIN)/pytest -rs tests/host $(PYTEST_ARGS)
 
 packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/, for this Python's X.Y
