@@ -1,7 +1,8 @@
 """One engine twice, side by side: under kvtierd, and started by hand as the guides of vllm-ascend and SGLang say.
 
 By hand there is a MetaService with its default settings, and an engine that talks to it directly and holds the pool's
-memory itself. The engine has the planned command line and connector options, less what kvtierd adds to observe it.
+memory itself. The engine has the planned command line and connector options, less what kvtierd adds to observe it
+and to name its weights in the keys.
 """
 
 from __future__ import annotations
@@ -178,11 +179,15 @@ class ByHand(Side):
         self._env["MMC_META_CONFIG_PATH"] = str(directory / "mmc-meta.conf")
         command = planned.argv[planned.argv.index("--") + 1 :]  # behind the emulation's launcher
         self._argv = [word for word in command if word not in _OBSERVING_FLAGS]
+        if planned.kv_keys and planned.kv_keys.link:  # by hand, keys do not name the weights
+            self._argv = [word.replace(*planned.kv_keys.link) for word in self._argv]
         self._argv[self._argv.index("--port") + 1] = str(port)
         if _SGLANG_STORAGE_FLAG in self._argv:
             place = self._argv.index(_SGLANG_STORAGE_FLAG) + 1
             own = {"meta_service_url": meta_url, "config_store_url": store_url, "dram_size": f"{POOL_GIB}GB"}
-            self._argv[place] = json.dumps(json.loads(self._argv[place]) | own)
+            storage = json.loads(self._argv[place]) | own
+            storage.pop("extra_backend_tag", None)
+            self._argv[place] = json.dumps(storage)
         else:
             self._env["MMC_LOCAL_CONFIG_PATH"] = str(directory / "mmc-local.conf")
         self._running: dict[str, subprocess.Popen[bytes]] = {}

@@ -57,6 +57,12 @@ def test_every_mode_of_bench_compare_can_be_launched(l2_bytes: int | None, args:
     assert ["--disable-radix-cache" in launch.argv for launch in launches] == [True, False, False]
 
 
+def test_the_io_backend_of_the_guides_command_is_passed_on() -> None:
+    launch = DRIVER.launch(context(args={"hicache-io-backend": "kernel_ascend"}))
+    assert launch.refusals == ()
+    assert value_of(launch.argv, "--hicache-io-backend") == "kernel_ascend"
+
+
 def test_the_three_tiers_by_default() -> None:
     launch = DRIVER.launch(context(l2_bytes=100 * GIB))
     assert launch.refusals == ()

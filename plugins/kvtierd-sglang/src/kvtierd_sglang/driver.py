@@ -141,8 +141,8 @@ class SglangDriver:
                 timeout_seconds=_HEALTH_SECONDS,
             ),
             restart=RestartPolicy(
-                first_seconds=2.0,
-                limit=5,
+                first_seconds=1.0,
+                limit=6,
                 fatal_patterns=(
                     lines.PORT_TAKEN,
                     lines.NO_MODEL,

@@ -96,7 +96,7 @@ class VllmCpuDriver(VllmServer):
             clients=1 if uses_pool else 0,
             kv_inputs=kv_inputs(context),
             readiness=self.readiness(context),
-            restart=restart_policy(first_seconds=2.0, longest_seconds=60.0),
+            restart=restart_policy(first_seconds=1.0, longest_seconds=60.0),
             stop=stop,
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
