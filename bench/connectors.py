@@ -19,8 +19,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+from kvtierd_vllm import tiny_model
+
 from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair
-from bench.environments import PYTHON, SGLANG, VLLM_ASCEND
+from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.report import Row, print_table
 from kvtierd.cli.demo import CPU_SETTINGS, HUB_MODEL
@@ -37,6 +39,7 @@ CLIENTS = 8
 SHARED_TOKENS = 4 * BLOCK_TOKENS
 NEW_TOKENS = 8
 TRIM = 0.1  # of the ratios of TTFT, at each end
+TINY = "tiny"  # the tests' model of two layers, with random weights
 PARTS = ("ttft", "throughput", "restart")
 
 
@@ -55,6 +58,7 @@ class Connector:
     environment: Path
     api: type[Server]
     settings: str = ""
+    model: str = HUB_MODEL
     rounds: int = 4
     stored_after_seconds: float = 1.0
     against_cold: bool = False
@@ -68,7 +72,8 @@ CONNECTORS = {
         "vllm-ascend with use_layerwise", VLLM_ASCEND, Vllm, f"{_VLLM}args.kv-transfer.use_layerwise = true\n",
         rounds=1, stored_after_seconds=31.0,
     ),
-    "sglang": Connector("SGLang", SGLANG, Sglang),
+    # On a CPU, SGLang computes attention for the cached tokens too. With a larger model that would hide all else.
+    "sglang": Connector("SGLang", SGLANG, Sglang, model=TINY, rounds=3),
 }  # fmt: skip
 
 
@@ -171,9 +176,9 @@ def _restart(pair: Pair, samples: Samples) -> None:
     samples.restarts.append((kvtierd, by_hand))
 
 
-def measure(connector: Connector, model: Path, options: argparse.Namespace, samples: Samples) -> None:
+def measure(connector: Connector, options: argparse.Namespace, samples: Samples) -> None:
     settings = (connector.environment / CPU_SETTINGS).read_text() + connector.settings
-    settings += f"model = {json.dumps(str(model))}\n"
+    settings += f"model = {json.dumps(str(_directory_of(options.model or connector.model)))}\n"
     rounds = options.rounds or connector.rounds
     with progress(quiet=False) as say, running_pair(settings, connector.api, say) as pair:
         for number in range(1, rounds + 1):
@@ -239,6 +244,10 @@ def rows_of(title: str, samples: Samples) -> list[Row]:
 
 def _directory_of(model: str) -> Path:
     """A model of huggingface.co is fetched once, so that no start waits for the network."""
+    if model == TINY:
+        directory = CACHE / "models" / "tiny-0"
+        subprocess.run([PYTHON, "-P", tiny_model.__file__, directory], check=True, timeout=300)
+        return directory
     if Path(model).is_dir():
         return Path(model).absolute()
     code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
@@ -253,26 +262,29 @@ def main() -> None:
     parser.add_argument("--connector", nargs="+", choices=CONNECTORS, default=list(CONNECTORS))
     parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument(
-        "--seconds", type=float, default=36.0, help="for a connector's TTFT, and for its throughput"
+        "--seconds", type=float, default=30.0, help="for a connector's TTFT, and for its throughput"
     )
     parser.add_argument(
-        "--rounds", type=int, help="a kill lies between two; the default is 4, for layerwise 1"
+        "--rounds", type=int, help="a kill lies between two; by default 4, 1 and 3, in the connectors' order"
     )
-    parser.add_argument("--model", default=HUB_MODEL, help="a directory, or a name on huggingface.co")
+    parser.add_argument(
+        "--model", help=f"for all connectors: a directory, a name on huggingface.co, or {TINY}"
+    )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    started, model = time.monotonic(), _directory_of(options.model)
+    started = time.monotonic()
     measured = {CONNECTORS[name]: Samples() for name in options.connector}
     try:
         for connector, samples in measured.items():
-            measure(connector, model, options, samples)
+            measure(connector, options, samples)
     finally:  # also what was measured before an error
         if rows := [row for each, samples in measured.items() for row in rows_of(each.title, samples)]:
             print_table(rows)
             print(
                 "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."
             )
-            print(f"Model: {options.model}. {(time.monotonic() - started) / 60:.1f} minutes.")
+            models = "; ".join(f"{each.title}: {options.model or each.model}" for each in measured)
+            print(f"{models}. {(time.monotonic() - started) / 60:.1f} minutes.")
 
 
 if __name__ == "__main__":
