@@ -37,6 +37,9 @@ SETTINGS = "engine.toml"
 GPU_ONLY = "\nif _is_cuda or _is_hip:\n"
 HICACHE_FILES = ("pool_host/mha.py", "pool_host/unified.py", "memory_pool_host.py")
 
+# HiCache does not start unless 10 GiB of the host's memory stay free, which a small machine does not have.
+RESERVE = "HICACHE_HOST_MEMORY_RESERVE_BYTES: int = {} * (1024**3)"
+
 # torchvision's own library does not load beside a CPU build of PyTorch, but importing it must work.
 TORCHVISION_OPERATORS = """\
 import torch as _torch
@@ -100,8 +103,11 @@ def purelib_of(environment: Path) -> Path:
     return found
 
 
-def copy_own_files(directory: Path) -> None:
-    """Put the stand-in for the kernels and the engine's settings in place."""
+def renew(directory: Path) -> None:
+    """The steps that can be repeated: the stand-in for the kernels, HiCache's reserve, the engine's settings."""
+    host_pool = purelib_of(directory) / "sglang" / "srt" / "mem_cache" / "pool_host" / "base.py"
+    if RESERVE.format(10) in (text := host_pool.read_text()):
+        host_pool.write_text(text.replace(RESERVE.format(10), RESERVE.format(1)))
     kernels = purelib_of(directory) / KERNELS.name
     shutil.rmtree(kernels, ignore_errors=True)
     shutil.copytree(KERNELS, kernels, ignore=shutil.ignore_patterns("__pycache__"))
@@ -131,7 +137,7 @@ def set_up(directory: Path, vllm: Path, force: bool) -> None:
         ) from error
     stamp, wanted = directory / STAMP, fingerprint(vllm_stamp)
     if not force and stamp.exists() and stamp.read_text().strip() == wanted:
-        copy_own_files(directory)
+        renew(directory)
         print(f"kvtierd: {directory} is up to date")
         return
     directory.parent.mkdir(parents=True, exist_ok=True)
@@ -165,7 +171,7 @@ def set_up(directory: Path, vllm: Path, force: bool) -> None:
         f"installing sglang {SGLANG_VERSION} (0.8 GB)",
     )
     adapt(purelib)
-    copy_own_files(directory)
+    renew(directory)
     version = run(
         [python, "-c", "import sglang.launch_server, sglang; print(sglang.__version__)"],
         CHECK_SECONDS,
