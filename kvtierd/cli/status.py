@@ -270,8 +270,8 @@ def _workers(gateway: pb.Gateway) -> Any:
 
 def _clients(reply: pb.StatusReply) -> Any:
     table = _table(
-        "CLIENT", "PID", "KIND", "LOOKUPS", "HITS", "WRITES", "CONNECTED",
-        right=("PID", "LOOKUPS", "HITS", "WRITES"), movable=("KIND", "PID"),
+        "CLIENT", "PID", "KIND", "LOOKUPS", "HITS", "LOADS", "WRITES", "CONNECTED",
+        right=("PID", "LOOKUPS", "HITS", "LOADS", "WRITES"), movable=("KIND", "PID"),
     )  # fmt: skip
     for client in reply.clients:
         table.add_row(
@@ -280,6 +280,7 @@ def _clients(reply: pb.StatusReply) -> Any:
             client.kind or "?",
             str(client.lookups),
             str(client.lookup_hits),
+            str(client.loads),
             str(client.writes),
             "yes" if client.connected else "no",
         )

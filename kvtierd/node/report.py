@@ -179,6 +179,7 @@ def _clients(endpoint: Mapping[str, Any] | None, views: Sequence[UnitView]) -> l
             kind=client["kind"] or "",
             lookups=client["lookups"],
             lookup_hits=client["lookup_hits"],
+            loads=client["read_hits"],
             writes=client["writes"],
             connected=client["connected"],
         )

@@ -322,7 +322,7 @@ class Unit(_message.Message):
     def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ...) -> None: ...
 
 class EndpointClient(_message.Message):
-    __slots__ = ("pid", "process", "kind", "lookups", "lookup_hits", "writes", "connected")
+    __slots__ = ("pid", "process", "kind", "lookups", "lookup_hits", "writes", "connected", "loads")
     PID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -330,6 +330,7 @@ class EndpointClient(_message.Message):
     LOOKUP_HITS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     CONNECTED_FIELD_NUMBER: _ClassVar[int]
+    LOADS_FIELD_NUMBER: _ClassVar[int]
     pid: int
     process: str
     kind: str
@@ -337,7 +338,8 @@ class EndpointClient(_message.Message):
     lookup_hits: int
     writes: int
     connected: bool
-    def __init__(self, pid: _Optional[int] = ..., process: _Optional[str] = ..., kind: _Optional[str] = ..., lookups: _Optional[int] = ..., lookup_hits: _Optional[int] = ..., writes: _Optional[int] = ..., connected: _Optional[bool] = ...) -> None: ...
+    loads: int
+    def __init__(self, pid: _Optional[int] = ..., process: _Optional[str] = ..., kind: _Optional[str] = ..., lookups: _Optional[int] = ..., lookup_hits: _Optional[int] = ..., writes: _Optional[int] = ..., connected: _Optional[bool] = ..., loads: _Optional[int] = ...) -> None: ...
 
 class Hugepages(_message.Message):
     __slots__ = ("page_size_bytes", "asked_pages", "got_pages", "problem")

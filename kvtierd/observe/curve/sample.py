@@ -12,6 +12,7 @@ from kvtierd.memcache import framing
 
 MAX_LEVEL: Final = 24
 MAX_ACCESSES: Final = 32_000  # of one sample, and of all that wait for the model
+STEP_SECONDS: Final = 0.1  # the ranks of an engine begin a layer-wise load within this time
 
 
 class AccessKind(enum.IntEnum):
@@ -53,15 +54,19 @@ def sample_requests(requests: Iterable[tuple[float, int, bytes]], level: int) ->
     """Samples requests (time, opcode, frame) at this level or a higher one, which is returned too."""
     accesses: list[KeyAccess] = []
     totals: collections.Counter[tuple[int, int]] = collections.Counter()
+    leased: tuple[float, list[bytes]] = (0.0, [])
     for at, opcode, frame in requests:
         keys, sizes = framing.request_keys(opcode, frame)
         kind = AccessKind.STORE
         if opcode in framing.LOOKUP_OPCODES:
             kind = AccessKind.LOOKUP
             totals[round(at), AccessKind.ALL_LOOKUPS] += len(keys)
+            if keys == leased[1] and 0 <= at - leased[0] < STEP_SECONDS:
+                continue  # a part of that load, which would make the next rank's lease a new reference
         elif opcode in framing.READ_OPCODES:
             kind = AccessKind.LOAD
             totals[round(at), AccessKind.ALL_LOADS] += len(keys)
+            leased = (at, keys) if keys and opcode == framing.Opcode.BATCH_UPDATE_LEASE else leased
         elif opcode == framing.Opcode.REMOVE_ALL:
             accesses.append(KeyAccess(at, AccessKind.PURGE))
         limit = key_limit(level) >> 32
