@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import secrets
+import time
 from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.files import write_atomic
+from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY
 from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, drop_in, modes_for
@@ -19,6 +21,7 @@ from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
 from kvtierd.workload.load.target import engine_target, engine_unit
 from kvtierd.workload.signals import stop_signals_ignored
+from kvtierd.workload.verify.subject import miss_memory_seconds
 
 PASSES: Final = ("cold", "warm")
 
@@ -111,7 +114,12 @@ def _measure(
     target = engine_target(client, comparison.engine)
     salt = secrets.token_hex(4)
     done.runs[mode.label] = []
+    unit = engine_unit(client, comparison.engine)
+    driver = load_plugins().drivers.get(unit["plugin"]) if unit["uses_pool"] else None
     for which in PASSES:
+        if which != PASSES[0] and driver and (seconds := miss_memory_seconds(driver, unit["argv"])):
+            say(f"{mode.label}: waiting {seconds:g} s for the engine to forget the cold pass's misses")
+            time.sleep(seconds)
         request = dataclasses.replace(
             comparison.request,
             output=_directory(comparison, mode, which),

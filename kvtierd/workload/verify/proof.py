@@ -19,7 +19,7 @@ from importlib import resources
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.http_get import http_get
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
-from kvtierd.workload.verify.subject import EngineUnderTest
+from kvtierd.workload.verify.subject import EngineUnderTest, miss_memory_seconds
 from kvtierd.workload.verify.verdict import (
     MIN_RESTORED_SHARE,
     Fault,
@@ -111,6 +111,7 @@ class _Verification:
         self.doing = "none"
         self.l1_only = False
         self._l1_is_off = False
+        self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
@@ -122,6 +123,8 @@ class _Verification:
             await self._check_flush_allowed(first)
         self._written_before = None if first is None else first.l3_written_tokens
         cold = await self._step("cold")
+        seconds = 0.0 if self._options.restart else miss_memory_seconds(subject.driver, subject.spec.argv)
+        self._miss_forgotten_at = time.monotonic() + seconds
         if self._stop(judge_cold(cold)):
             return
         sample = await self._scrape()
@@ -171,18 +174,22 @@ class _Verification:
     async def _restore(self, wanted: int) -> VerifyStep | None:
         """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously."""
         await self._wait_written(wanted)
+        remembered_seconds = 0.0
         for attempt in range(TRIES):
             if not await self._empty():
                 return None
             restored = await self._step("restored")
             if enough_restored(wanted, restored):
-                if attempt:
+                if attempt and remembered_seconds <= 0:
                     self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
                 break
             if restored.tokens.l1 or restored.tokens.l1 is None or self._loses_pool or attempt == TRIES - 1:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted} tokens: once more")
-            await asyncio.sleep(2.0 * 2**attempt)
+            remembered_seconds = self._miss_forgotten_at - time.monotonic()
+            if remembered_seconds > 0:
+                self._say(f"waiting {remembered_seconds:.0f} s for the engine to forget its first miss")
+            await asyncio.sleep(max(2.0 * 2**attempt, remembered_seconds))
         sample = await self._scrape()
         stored = RestoreContext(
             written_tokens=self._written(sample),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from kvtierd.engines.talk import ask
@@ -41,6 +41,12 @@ class EngineUnderTest:
         if self.bearer_file is not None and call.bearer_file is None:
             call = call.model_copy(update={"bearer_file": self.bearer_file})
         return await ask(self.spec, call, timeout_seconds=timeout_seconds)
+
+
+def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:
+    """For how long an engine with this command line may not ask L3 again for a block that it has missed there."""
+    tell = getattr(driver, "miss_memory_seconds", None)
+    return 0.0 if tell is None else float(tell(argv))
 
 
 def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[str], None]) -> EngineUnderTest:

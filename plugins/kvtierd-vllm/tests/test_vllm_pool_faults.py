@@ -87,3 +87,8 @@ def test_only_a_layerwise_engine_behind_the_endpoint_waits_for_its_connection(wr
     assert f"{key} = {written or 4500}\n" in own.content
     for shared in (launch(local_conf=relayed), launch(LAYERWISE, local_conf=direct)):
         assert shared.env["MMC_LOCAL_CONFIG_PATH"] == context().local_conf_path
+
+
+@pytest.mark.parametrize(("options", "seconds"), [({}, 0), ({"use_layerwise": False}, 0), (LAYERWISE, 30)])
+def test_only_the_layerwise_connector_remembers_misses(options, seconds):
+    assert VllmAscendDriver.miss_memory_seconds(launch(options).argv) == seconds

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.drivers import recorded_profile
@@ -65,6 +65,7 @@ TABLES: Final = {
 _SERVED_NAME: Final = "served-model-name"
 _PIPELINE: Final = "pipeline-parallel-size"
 _TENSOR: Final = "tensor-parallel-size"
+_LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
 
 
 class VllmAscendDriver(VllmServer):
@@ -84,6 +85,14 @@ class VllmAscendDriver(VllmServer):
     def allows_pipeline_with_pool(version: str | None) -> bool:
         """Whether this version's memcache back end works with several pipeline stages. Doctor asks too."""
         return form_of(version, Remarks()).new
+
+    @staticmethod
+    def miss_memory_seconds(argv: Sequence[str]) -> float:
+        """The layer-wise scheduler of 0.30 does not ask again for a block that the pool lacked within so long.
+
+        Neither the block's save nor a flush makes it forget. An unknown command line may have the option.
+        """
+        return 30.0 if not argv or any(_LAYERWISE.search(word) for word in argv) else 0.0
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()

@@ -5,9 +5,11 @@ import tomllib
 from types import SimpleNamespace
 
 import pytest
+from kvtierd_refengine.plugin import RefengineDriver
 
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.settings import load_settings
+from kvtierd.workload.compare import sequence
 from kvtierd.workload.compare.modes import DROP_IN, drop_in, modes_for
 from kvtierd.workload.compare.sequence import Comparison, compare
 from kvtierd.workload.load.runner import LoadSettings
@@ -88,7 +90,7 @@ class FakeDaemon:
     def get_plan(self):
         unit = {
             "id": "kvtier-engine-ref", "kind": "engine", "plugin": "refengine", "talk": {"base_url": self.url},
-            "metrics_url": f"{self.url}/metrics", "uses_pool": self.planned.get("l3") != "off",
+            "metrics_url": f"{self.url}/metrics", "uses_pool": self.planned.get("l3") != "off", "argv": [],
         }  # fmt: skip
         return SimpleNamespace(plan_json=json.dumps({"units": [unit]}))
 
@@ -132,6 +134,18 @@ def test_all_three_modes(lab):
         assert (cold["tiers"]["hit_rate"], warm["tiers"]["hit_rate"]) == (0, 1)
     assert len({r["salt"] for r in results.values()}) == 3  # no mode profits from the one before
     is_as_before(lab)
+
+
+def test_the_warm_pass_with_the_pool_waits_until_the_engine_has_forgotten_its_misses(lab, monkeypatch):
+    waits = []
+
+    def sleep(seconds):
+        waits.append((seconds, sorted(path.name for path in lab.out.glob("*pool*"))))
+
+    monkeypatch.setattr(RefengineDriver, "miss_memory_seconds", staticmethod(lambda argv: 30), raising=False)
+    monkeypatch.setattr(sequence, "time", SimpleNamespace(sleep=sleep))
+    compare(lab.comparison, lab.daemon)
+    assert waits == [(30, ["prefix-cache-and-pool-cold"])]
 
 
 @pytest.mark.parametrize("at", range(1, 8))

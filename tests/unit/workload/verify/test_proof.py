@@ -24,7 +24,7 @@ class Engine:
         self.faults, self.written, self.details = set(faults), written, details
         self.l1, self.l3, self.pending = set(), set(), set()
         self.counts = {"asked": asked, "l1": 0, "l3": 0, "written": 0}
-        self.requests, self.flushes = [], 0
+        self.requests, self.flushes, self.asks_again_at = [], 0, 0.0
 
     def complete(self, body):
         self.requests.append(body)
@@ -32,6 +32,12 @@ class Engine:
         blocks = [prompt[: (n + 1) * BLOCK] for n in range((len(prompt) - 1) // BLOCK)]
         l1 = sum(block in self.l1 for block in blocks)
         l3 = sum(block in self.l3 for block in blocks[l1:])
+        if "remembers a miss" in self.faults:
+            now = proof_module.time.monotonic()
+            if now < self.asks_again_at:
+                l3 = 0
+            elif not l3 and not l1:
+                self.asks_again_at = now + 30
         if "small host" in self.faults:
             l3 = min(l3, 3)
         if "others" in self.faults:
@@ -158,6 +164,18 @@ async def test_with_prefix_caching_off_l3_is_proved_alone(faults, code, details)
         ("cold", 0, 0),
         ("restored", 0, restored),
     ]
+
+
+@pytest.mark.parametrize("faults", [(), ("no l1",)])
+async def test_an_engine_that_remembers_a_miss_is_asked_again_when_it_has_forgotten(faults, monkeypatch):
+    assert (await run(Engine("remembers a miss", *faults))).fault.code == "not-prefetched"
+    monkeypatch.setattr(Driver, "miss_memory_seconds", staticmethod(lambda argv: 30.0), raising=False)
+    proof = await run(Engine("remembers a miss", *faults))
+    assert proof.fault is None
+    assert not any("attempt" in remark for remark in proof.remarks)
+    began = proof_module.time.monotonic()
+    assert (await run(Engine(*faults))).fault is None
+    assert proof_module.time.monotonic() - began < 5, "the simulated clock: a hit is not waited for"
 
 
 async def test_a_sound_engine_is_proved():
