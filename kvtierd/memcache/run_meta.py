@@ -7,19 +7,27 @@ that runs it has no usable memcache_hybrid or MemCache's lock file cannot be ope
 
 It is run by path in the inference engine's interpreter: standard library and memcache_hybrid only, nothing of
 kvtierd. MMC_META_CONFIG_PATH in the environment names the configuration.
+
+SIGTERM and SIGINT end the process at once. MemCache's own stop saves nothing, takes four seconds to close its
+listeners one by one, and does not end while a rank owes it a reply.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import resource
+import signal
 import sys
+import threading
+from importlib import metadata
 from pathlib import Path
 
 EXIT_FAILED = 1
 EXIT_CONFIG = 78  # sysexits EX_CONFIG: retrying cannot fix it
 LOCK = Path("/tmp/mmc_meta_service.lock")  # noqa: S108 - MemCache's choice
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 def lock_problem() -> str | None:
@@ -36,6 +44,21 @@ def lock_problem() -> str | None:
     return None
 
 
+def exit_at_stop_signal() -> None:
+    """Takes the stop signals away from MemCache. Call it before the library starts its threads."""
+
+    def wait_and_exit() -> None:
+        signal.sigwait(STOP_SIGNALS)
+        ctypes.CDLL(None).fflush(None)  # the last second of MemCache's log
+        os._exit(0)
+
+    with contextlib.suppress(metadata.PackageNotFoundError):
+        if metadata.version("memcache-hybrid").startswith("1.0."):
+            return  # its main() keeps the interpreter lock, so no other thread would ever run
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    threading.Thread(target=wait_and_exit, daemon=True).start()
+
+
 def main() -> int:
     """Runs the MetaService until it is stopped; returns the exit status."""
     path = os.environ.get("MMC_META_CONFIG_PATH", "")
@@ -44,6 +67,7 @@ def main() -> int:
         return EXIT_CONFIG
     # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
+    exit_at_stop_signal()
     try:
         from memcache_hybrid import MetaService
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded

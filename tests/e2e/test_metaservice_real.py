@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 import time
 from collections.abc import Callable
@@ -60,6 +61,16 @@ def test_sigterm_is_a_clean_exit_and_its_logs_stay_in_the_root(real_tier: RealTi
     assert meta.stop() == 0
     assert (real_tier.root / "log/memcache_hybrid/logs/mmc-meta.log").stat().st_size > 0
     assert listening_addresses(meta.pid) == frozenset()
+
+
+def test_it_stops_although_a_rank_owes_it_a_reply(real_tier: RealTier) -> None:
+    """MemCache's own stop waits for that reply."""
+    meta, holder = real_tier.start_meta(), real_tier.start_pool()
+    client = real_tier.client()
+    holder.signal(signal.SIGSTOP)
+    assert client.put("key", size=4096) == 0
+    time.sleep(0.5)  # after 200 ms the MetaService tells the holder of the new key
+    assert meta.stop(timeout_seconds=10) == 0
 
 
 @pytest.mark.parametrize("occupant", ["silent", "another MetaService"])
