@@ -19,6 +19,9 @@ from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
 from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import engine_id
 
+TORN = "its weights changed during its start"
+PARTNER = "another of its parts, or a prefill or decode engine of its model, has started with other keys"
+
 
 class KeyKeeper:
     """``prepare`` is called before each start, and ``round`` in each round of the daemon."""
@@ -27,6 +30,7 @@ class KeyKeeper:
         self._node, self._here, self._check_at = node, "", 0.0
         self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
         self._loading: set[str] = set()  # started by this daemon, and not yet ready
+        self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
         self._checks: dict[str, asyncio.Task[None]] = {}
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
@@ -46,9 +50,11 @@ class KeyKeeper:
             return
         self._check_at = time.monotonic() + POLL_SECONDS
         node.key_notes = key_notes(self._all())
-        for spec in engines:
+        for spec, keys in zip(engines, node.mastership.engine_keys, strict=True):
             idle = spec.id not in self._checks or self._checks[spec.id].done()
-            if spec.kv_keys and idle and self._why_read(spec):
+            # An engine with old keys is read once, to tell later whether its weights have been replaced.
+            watched = spec.id not in self._checks if keys.running == OLD_KEYS else spec.id in self._loading
+            if spec.kv_keys and keys.running and idle and (watched or self._disagrees(spec)):
                 self._checks[spec.id] = asyncio.create_task(self._check(spec, spec.kv_keys))
 
     async def _check(self, spec: UnitSpec, keys: KeyPlan) -> None:
@@ -56,22 +62,22 @@ class KeyKeeper:
         own = await node.identities.read(keys, spec.user)
         if instance != node.supervisor.instance(spec.id) or not own.weights:
             return
+        changed = self._on_disk.get(spec.id, own.weights) not in {"", own.weights}
         self._on_disk[spec.id] = own.weights
         if node.mastership.clustered:  # a heartbeat informs both sides
             await node.mastership.network.send_heartbeats({name for name, _ in self._partner_units(spec)})
-        why, running = self._why_read(spec), self._own(spec).running
-        if why and running == OLD_KEYS:  # no KV is wrong, so whole engines wait for their turn
-            if not any(restart.pending and restart.unit == spec.id for restart in node.restarts.requests):
-                node.queue_restart(Restart(spec.id, "recovery", why, "keys", force=bool(self._hosts(spec))))
-        elif why and running != self._shared(spec):
-            node.supervisor.request_restart(spec.id, why, automatic=True)
+        running, torn = self._own(spec).running, changed and spec.id in self._loading
+        due = torn or (self._disagrees(spec) and running != self._shared(spec))
+        if due and running and instance == node.supervisor.instance(spec.id) != self._restarted.get(spec.id):
+            self._restarted[spec.id], why = instance, TORN if torn else PARTNER
+            if running == OLD_KEYS and not changed and not self._hosts(spec):  # no KV is wrong meanwhile
+                node.queue_restart(Restart(spec.id, "recovery", why, cause="keys"))
+            else:
+                node.queue_restart(Restart(spec.id, "recovery", why, drain=False, force=True))
 
-    def _why_read(self, spec: UnitSpec) -> str:
-        """What it would mean if the running engine got other keys now; "" if nobody needs to know."""
+    def _disagrees(self, spec: UnitSpec) -> bool:
         running = self._own(spec).running
-        if running and any(other.running not in {"", OLD_KEYS, running} for other in self._partners(spec)):
-            return "another part of it, or a prefill or decode engine of its model, has other weights or keys"
-        return "its weights changed during its start" if running and spec.id in self._loading else ""
+        return bool(running) and any(p.running not in {"", OLD_KEYS, running} for p in self._partners(spec))
 
     def _shared(self, spec: UnitSpec) -> str:
         """The id of the weights that compute the engine's KV. A mixture of unequal copies is a model of its own."""
@@ -81,15 +87,15 @@ class KeyKeeper:
 
     def _own(self, planned: UnitSpec) -> EngineKeys:
         view, spec = self._node.view(planned.id), self._node.supervisor.running_spec(planned)
-        if planned.kv_keys is None or view is None or view.pid is None or view.state == "stopping":
+        if planned.kv_keys is None or view is None or view.state in {"stopped", "failed"}:
             return EngineKeys(spec.id)
+        start = self._node.identities.started(spec)
+        on_disk = self._on_disk.get(spec.id, start.weights)
+        if view.pid is None or view.state == "stopping":  # partners that restart at once must still agree
+            return EngineKeys(spec.id, on_disk=on_disk)
         if not planned.kv_keys.weights:
             return EngineKeys(spec.id, unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
-        start = self._node.identities.started(spec)
-        running, on_disk = (
-            start.shared if spec.kv_keys else OLD_KEYS,
-            self._on_disk.get(spec.id, start.weights),
-        )
+        running = start.shared if spec.kv_keys else OLD_KEYS
         return EngineKeys(
             spec.id, running, on_disk, start.in_keys if start.by_name else "", "", start.problem
         )

@@ -126,9 +126,8 @@ def plan_engine(
     )
     env = container_env(launch.env, engine.devices) if renumbers_dies(engine) else launch.env
     launch = launch.model_copy(update={"files": files, "env": env})
-    return PlannedEngine(
-        engine, context, launch, metrics_url, talk, plan_keys(engine, context, launch, remarks)
-    )
+    keys = plan_keys(engine, context.model_link, launch, remarks)
+    return PlannedEngine(engine, context, launch, metrics_url, talk, keys)
 
 
 def _check_arguments(

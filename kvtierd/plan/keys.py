@@ -6,41 +6,38 @@ import hashlib
 import json
 from pathlib import PurePosixPath
 
-from kvtierd.plan.engine import EngineContext, EngineLaunch
+from kvtierd.plan.engine import EngineLaunch
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.settings import EngineSettings
+
+CLASH = "engine.keys-may-clash"
 
 
 def short_hash(*values: object) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:24]
 
 
-def plan_keys(
-    engine: EngineSettings, context: EngineContext, launch: EngineLaunch, remarks: Remarks
-) -> KeyPlan | None:
+def plan_keys(engine: EngineSettings, model_link: str, launch: EngineLaunch, say: Remarks) -> KeyPlan | None:
     """``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd."""
-    inputs, stated, texts = (
-        launch.kv_inputs,
-        engine.weights_id or "",
-        " ".join((*launch.argv, *launch.env.values())),
-    )
+    inputs, stated = launch.kv_inputs, engine.weights_id or ""
+    texts = " ".join((*launch.argv, *launch.env.values()))
     risk = f"engine {engine.name}: it may get the blocks of other weights and answer wrongly, since"
     if inputs is None and launch.clients != 0:
-        why = f"its driver cannot put the identity of {engine.model!r} into its keys; keep other weights out of this pool"
-        remarks.note("engine.keys-may-clash", f"{risk} {why}")
+        say.note(
+            CLASH, f"{risk} its driver cannot identify {engine.model!r}; give other weights another pool"
+        )
         return KeyPlan(stated=stated)
     if inputs is None or not inputs.weights or (IDENTITY_MARK not in texts and engine.role == "both"):
         return None
     if not stated and (names := [name for name in inputs.weights if not name.startswith("/")]):
-        why = f"its keys have only the name {names[0]!r}; write an absolute path, or weights_id"
-        remarks.note("engine.keys-may-clash", f"{risk} {why}")
+        say.note(CLASH, f"{risk} {names[0]!r} is only a name; write an absolute path, or weights_id")
     return KeyPlan(
         weights=tuple(_on_host(PurePosixPath(path), engine.mounts) for path in inputs.weights),
         image=engine.image or "",
         stated=stated,
         options=short_hash(engine.plugin, inputs.options),
-        link=(context.model_link, engine.model) if context.model_link in texts else None,
+        link=(model_link, engine.model) if model_link in texts else None,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import os
 import secrets
@@ -12,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.accounts import file_owner
-from kvtierd.errors import StateError, UnitError
+from kvtierd.errors import HostError, StateError, UnitError
 from kvtierd.host import weight_samples
 from kvtierd.openat import open_directory
 from kvtierd.plan.keys import short_hash
@@ -25,7 +26,8 @@ READ_SECONDS = 300.0
 MAX_FILES = 10_000
 
 
-class Identity(Record):
+@dataclasses.dataclass(slots=True)
+class Identity:
     """What was found out about an engine's weights."""
 
     weights: str = ""  # the id of the engine's own weights; "": they could not be read
@@ -57,38 +59,41 @@ class Identities:
         if keys.stated or not keys.weights:
             return Identity(weights=keys.stated and short_hash(keys.stated))
         files: dict[str, dict[str, str]] = {path: {} for path in keys.weights if path.startswith("/")}
+        try:
+            async with asyncio.timeout(READ_SECONDS):
+                await self._sample(files, user)
+        except (HostError, OSError) as error:
+            why = str(error)[:200] or f"that took more than {READ_SECONDS:g} s"
+            return Identity(problem=f"shares no blocks until a restart can read its weights: {why!a}")
+        parts = [files.get(path) or [path, path in files and keys.image] for path in keys.weights]
+        found = Identity(weights=short_hash(parts), by_name=not all(map(files.get, keys.weights)))
+        if absent := next((path[:200] for path in files if not files[path]), ""):
+            found.problem = f"has only a name in its keys, since {absent!a} is not found; set weights_id"
+        return found
+
+    async def _sample(self, files: dict[str, dict[str, str]], user: str | None) -> None:
         account, known, pipe = file_owner(user), self._stored.files, asyncio.subprocess.PIPE
         ids = [*account.owner, *account.process["extra_groups"]] if account else []
         command = (sys.executable, "-I", "-S", weight_samples.__file__)
         child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
         assert child.stdin and child.stdout and child.stderr  # noqa: PT018 - they are pipes
         try:
-            async with asyncio.timeout(READ_SECONDS):
-                child.stdin.write(json.dumps([list(files), known, ids]).encode())
-                child.stdin.close()
-                async for line in child.stdout:  # so that the next try goes on where this one ends
-                    path, name, stamp, files[path][name] = json.loads(line)
-                    known[stamp] = known.pop(stamp, files[path][name])
-                if await child.wait():
-                    said = (await child.stderr.read()).decode(errors="replace").splitlines()
-                    return Identity(
-                        problem=ascii(said[-1][:200])[1:-1] if said else "their reader was killed"
-                    )
-        except TimeoutError:
-            return Identity(problem=f"that took more than {READ_SECONDS:g} s")
+            child.stdin.write(json.dumps([list(files), known, ids]).encode())
+            child.stdin.close()
+            async for line in child.stdout:  # so that the next try goes on where this one ends
+                path, name, stamp, files[path][name] = json.loads(line)
+                known[stamp] = known.pop(stamp, files[path][name])
+            said = (await child.stderr.read()).decode(errors="replace").splitlines()
+            if await child.wait():
+                raise HostError(said[-1] if said else "their reader was killed")
         finally:
             with contextlib.suppress(ProcessLookupError):
                 child.kill()
-        parts = [files.get(path) or [path, path in files and keys.image] for path in keys.weights]
-        return Identity(weights=short_hash(parts), by_name=not all(map(files.get, keys.weights)))
 
     def fill(self, spec: UnitSpec, keys: KeyPlan, own: Identity, shared: str) -> UnitSpec:
         """Records a start and returns its specification. Weights that were not read get keys that nobody else has."""
         identity = short_hash(own.weights or secrets.token_hex(), shared, keys.options)
-        self._stored.started[spec.id] = (
-            spec.digest,
-            own.model_copy(update={"shared": shared, "in_keys": identity}),
-        )
+        self._stored.started[spec.id] = spec.digest, dataclasses.replace(own, shared=shared, in_keys=identity)
         for stamp in list(self._stored.files)[:-MAX_FILES]:
             del self._stored.files[stamp]
         with contextlib.suppress(StateError):  # a full disk stops no engine

@@ -337,9 +337,7 @@ def keys(subject: Subject) -> None:
     """A launch that declares weights has IDENTITY_MARK in argv or env, and its options are those of no host or path."""
     for situation, context, launch in launches(subject):
         inputs, marked = launch.kv_inputs, IDENTITY_MARK in " ".join((*launch.argv, *launch.env.values()))
-        expect(
-            not any(IDENTITY_MARK in f.content for f in launch.files), "IDENTITY_MARK is not filled in files"
-        )
+        expect(all(IDENTITY_MARK not in f.content for f in launch.files), "a file cannot have IDENTITY_MARK")
         if inputs is None or not inputs.weights:
             expect(not marked, f"with {situation}: IDENTITY_MARK needs the weights in kv_inputs")
         elif not launch.refusals:

@@ -127,8 +127,7 @@ def differences(mine: NodeFacts, theirs: NodeFacts) -> tuple[str, ...]:
 def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     """Names the engines that share no blocks, and those whose keys may clash. Each comes with its node."""
     named = {f"{keys.unit} on {node}": keys for node, keys in engines}
-    unread = "shares no blocks until a restart can read its weights, or it has a weights_id"
-    notes = [f"{name} {unread}: {keys.problem}" for name, keys in named.items() if keys.problem]
+    notes = [f"{name} {keys.problem}" for name, keys in named.items() if keys.problem]
     old = ", ".join(name for name, keys in named.items() if keys.running == OLD_KEYS)
     if old and any(keys.running not in {"", OLD_KEYS} for keys in named.values()):
         notes.append(f"engines with old and new keys share no blocks; these get new keys at a restart: {old}")
@@ -136,9 +135,7 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
         stated = {name: keys.stated or name for name, keys in named.items() if keys.unchecked == unchecked}
         if len(set(stated.values())) > 1:
             advice = "if their weights are equal, give them one weights_id, else use separate pools"
-            notes.append(
-                f"{', '.join(stated)} may share blocks, and their weights are not compared; {advice}"
-            )
+            notes.append(f"{', '.join(stated)} may share blocks without a check of their weights; {advice}")
     return notes
 
 

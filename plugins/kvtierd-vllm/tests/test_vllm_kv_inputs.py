@@ -1,0 +1,79 @@
+"""What the drivers put into the identity, and how it reaches vllm-ascend's keys."""
+
+import pytest
+from kvtierd_vllm.ascend import VllmAscendDriver
+from vllm_contexts import context, option, transfer
+
+from kvtierd.plan.engine import IDENTITY_MARK
+
+MODEL = "/data/weights/Qwen3-32B"
+
+
+def launch(args=None, **changes):
+    return VllmAscendDriver().launch(context(args=args or {}, **{"version": "0.35.0rc1"} | changes))
+
+
+def test_the_last_part_of_the_path_is_the_identity_and_clients_keep_the_name():
+    made = launch()
+    assert made.argv[2] == f"/var/lib/kvtierd/engines/e1/link-to{MODEL}/{IDENTITY_MARK}"
+    assert (option(made, "--served-model-name"), made.kv_inputs.weights) == (MODEL, (MODEL,))
+    assert "--served-model-name" not in launch({"served_model_name": "q"}).argv
+    assert launch({"l3": "off"}).argv[2] == MODEL
+
+
+def test_a_hub_s_name_stays_and_cannot_separate_keys():
+    made = launch(model="Qwen/Qwen3-32B")
+    assert (made.argv[2], made.kv_inputs) == ("Qwen/Qwen3-32B", None)
+
+
+def test_a_pool_for_any_tensor_parallelism_has_the_identity_in_its_prefix():
+    table = {"kv-transfer": {"store_tp_size": 2, "cache_prefix": "own"}}
+    one, two = (launch(table | {"tensor-parallel-size": size}) for size in (1, 2))
+    assert transfer(one)["kv_connector_extra_config"]["cache_prefix"] == f"own{IDENTITY_MARK}"
+    assert one.kv_inputs == two.kv_inputs
+
+
+def test_options_that_change_kv_change_the_identity():
+    variants = [
+        {},
+        {"dtype": "float16"},
+        {"kv_cache_dtype": "int8"},
+        {"quantization": "ascend"},
+        {"revision": "v2"},
+        {"hf-overrides": {"rope_theta": 1}},
+        {"hf-overrides": {"rope_theta": 2}},
+        {"tensor-parallel-size": 2},
+        {"additional-config": {"enable_kv_nz": True}},
+        {"speculative-config": {"method": "mtp"}},
+        {"lora-modules": ["a=/a"]},
+        {"lora-modules": ["b=/a"]},
+    ]
+    found = [launch(args).kv_inputs.options for args in variants] + [
+        launch(version="0.30.0").kv_inputs.options
+    ]
+    assert all(found.count(options) == 1 for options in found)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ({}, {"dtype": "auto", "max-num-seqs": 4, "data-parallel-size": 2, "tensor-parallel-size": 1}),
+        ({"hf-overrides": {"a": 1}}, {"hf_overrides": '{"a": 1}'}),
+        ({"hf-overrides": {"a": 1}}, {"hf-overrides.a": 1}),
+        ({"lora-modules": ["a=/a", "b=/b"]}, {"lora-modules": ["b=/b", '{"name": "a", "path": "/a"}']}),
+    ],
+)
+def test_other_options_and_spellings_do_not(one, other):
+    assert launch(one).kv_inputs == launch(other).kv_inputs
+
+
+def test_adapters_are_weights():
+    assert launch({"lora-modules": "a=/data/a"}).kv_inputs.weights == (MODEL, "/data/a")
+
+
+def test_prefill_and_decode_engines_have_one_identity():
+    table = {"kv-transfer": {"prefill": {"tp_size": 2}, "decode": {"tp_size": 1}}}
+    prefill = launch(table | {"tensor-parallel-size": 2}, role="prefill")
+    assert (
+        prefill.kv_inputs == launch(table | {"tensor-parallel-size": 1}, role="decode").kv_inputs is not None
+    )
