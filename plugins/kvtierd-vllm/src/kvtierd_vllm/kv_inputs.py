@@ -87,7 +87,7 @@ def _store_tp_size(transfer: TransferOptions) -> object:
 
 def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments by their long names, with each key of a table as NAME.KEY."""
-    flat = {}
+    flat: dict[str, Any] = {}
     for written, given in by_name(args).items():
         name = _SHORT.get(written, written)
         value = given if name == "lora-modules" else _parsed(given)
