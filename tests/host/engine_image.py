@@ -66,7 +66,9 @@ def write(root: Path, path: str, text: str, mode: int = 0o644) -> None:
 
 
 def _build(directory: Path, libraries: list[str]) -> None:
-    base = debian(f"engine-{suite()}-{platform.machine()}-1", "python3,procps,libstdc++6,libjemalloc2")
+    base = debian(
+        f"engine-{suite()}-{platform.machine()}-2", "python3,procps,libstdc++6,libjemalloc2,libnuma1"
+    )
     added = directory / "added"
     _compile(directory / "kernel.so", STAND_INS / "driver/kernel.c")
     _compile(directory / "hal.so", STAND_INS / "driver/hal.c")

@@ -14,7 +14,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -216,13 +216,20 @@ class NpuHost:
 
 
 @contextlib.contextmanager
-def npu_host(name: str, dist: Path | None, series: str = "A2", client: str = "docker") -> Iterator[NpuHost]:
+def npu_host(
+    name: str,
+    dist: Path | None,
+    series: str = "A2",
+    client: str = "docker",
+    read_only: Mapping[Path, str] | None = None,
+) -> Iterator[NpuHost]:
     """A fresh host with the image, for the time of the block. Raises ``CannotBootError``.
 
     Args:
         dist: The packages to install. The daemon is not started.
         series: ``A2`` has eight cards of one die, ``A3`` eight of two.
         client: Who gets the image: ``docker``, or ``podman`` on a host without docker.
+        read_only: Directories of this machine, each with its place in the guest.
     """
     base = image(GUEST)
     built = engine_image.built()
@@ -231,6 +238,7 @@ def npu_host(name: str, dist: Path | None, series: str = "A2", client: str = "do
             "--system-call-filter=add_key keyctl bpf",
             "--property=DeviceAllow=char-* rwm",
             f"--bind-ro={built}:/media/image",
+            *(f"--bind-ro={outside}:{inside}" for outside, inside in (read_only or {}).items()),
         ]
         for store in ("docker", "containers"):  # an overlay cannot be on the guest's, which is one itself
             (directory / store).mkdir()
