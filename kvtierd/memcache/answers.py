@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Annotated, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, RootModel, ValidationError
+from pydantic import AliasPath, BaseModel, ConfigDict, Field, RootModel, ValidationError
 
 from kvtierd.errors import MemcacheError
 
@@ -107,6 +107,9 @@ class ClusterStatus(RestReply):
     listen: tuple[str, ...] = ()
     state: str = ""
     providers_only: bool = False
+    unconnected_links: int = (
+        0  # one each way between a provider and another rank, up to 32 s after a reconnect
+    )
 
     def rank(self, number: int) -> Rank | None:
         """The member with this rank, if it is there."""
@@ -138,6 +141,7 @@ class _AllocatorList(RootModel[tuple[_Allocator, ...]]):
 
 
 class _Group(RestReply):
+    unconnected_links: Count = Field(default=0, validation_alias=AliasPath("linkSummary", "abnormalLinks"))
     ranks: tuple[Rank, ...] = ()
 
 
@@ -232,6 +236,7 @@ def parse_cluster_status(body: bytes) -> ClusterStatus:
         world_size=max(world_sizes, default=None),
         listen=tuple(s.listen for s in servers if s.listen),
         state=" ".join(s.state for s in servers if s.state),
+        unconnected_links=sum(s.group.unconnected_links for s in servers),
     )
 
 

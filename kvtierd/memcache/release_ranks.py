@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+from collections.abc import Collection
 
 from kvtierd.memcache import store_messages as store
 from kvtierd.memcache.framing import HANDSHAKE_ACCEPTED, HEADER_BYTES
@@ -17,14 +18,14 @@ _SEQUENCE = 0x7476_6B7F
 
 
 async def release_free_ranks(
-    host: str, port: int, world_size: int, tls: ssl.SSLContext | None = None
+    host: str, port: int, world_size: int, tls: ssl.SSLContext | None = None, only: Collection[int] = ()
 ) -> None:
     """Connects as each rank, reports links to all others, and leaves. The store refuses a rank that is in use.
 
     Raises:
         OSError: the store cannot be reached or does not answer.
     """
-    for rank in range(world_size):
+    for rank in only or range(world_size):
         for tries_left in reversed(range(TRIES)):
             try:
                 async with asyncio.timeout(RANK_SECONDS):

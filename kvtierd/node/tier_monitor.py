@@ -11,6 +11,7 @@ from kvtierd.cluster.client_recovery import DEADLINE_SECONDS
 from kvtierd.endpoint.status import admits_all_clients
 from kvtierd.errors import KvtierError
 from kvtierd.node.cluster.remote_clients import missing_survivors
+from kvtierd.node.rank_release import RankWatch
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.ticks import next_tick
@@ -26,6 +27,7 @@ class TierMonitor:
         self._node = node
         self._meta_instance: str | None = None
         self._next_seconds = 0.0
+        self._ranks = RankWatch(node)
 
     @property
     def healthy(self) -> bool:
@@ -66,6 +68,9 @@ class TierMonitor:
         status = node.endpoint_status
         remote = mastership.remote_clients
         direct = mastership.clustered and mastership.clients.plan is not None
+        if pool is not None and node.plan is not None:
+            recovering = keeper.view.phase == "recovering" or instance != self._meta_instance
+            self._ranks.sample(node.plan, pool, recovering=recovering)
         await keeper.step(
             TierInputs(
                 now_seconds=time.monotonic(),

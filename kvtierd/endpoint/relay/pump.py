@@ -260,17 +260,12 @@ class ServerConnection(Receiver):
 
 
 class StoreConnection(ClientConnection):
-    """A client connection on the config-store port: a plain relay, but for its first bytes and reused ranks.
-
-    Attributes:
-        process: Whose ranks are guarded: ``client``, or one of the processes behind its address.
-        store_since: Since when this endpoint reaches the store, in Unix seconds.
-    """
+    """A client connection on the config-store port: a plain relay, but for its first bytes and reused ranks."""
 
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
-        self.process: ClientProcess | None = None
-        self.store_since = 0.0
+        self.process: ClientProcess | None = None  # ``client``, or one of the processes behind its address
+        self.store_since = 0.0  # when this endpoint began to reach the store, in Unix seconds
         self._handshake_reply: StoreHandshake | None = StoreHandshake()
         self._ranks = RankReuseGuard("", {})
 
