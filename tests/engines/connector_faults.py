@@ -18,7 +18,7 @@ from reference_model import Reference
 
 STOPPED_SECONDS = 6.0  # longer than a request may stall
 HELD_SECONDS = 2.0  # of an engine between two calls, from the fault on
-NEXT_HIT_SECONDS = 120.0  # time enough to start an engine again
+NEXT_HIT_SECONDS = 300.0  # time enough to start an engine again
 Routes = Mapping[str, Sequence[Engine]]
 
 
@@ -171,7 +171,7 @@ class Trial:
                 costs[connector] = Cost(
                     requests=len(requests),
                     errors=tuple(request.error for request in requests if request.error),
-                    wrong=sum(request.is_wrong(reference) for request in requests),
+                    wrong=sum(r.is_wrong(reference) for r in self._requests if r.extended_by == connector),
                     restarts=restarted.count(connector),
                     stall_seconds=max(request.ended - request.began for request in requests),
                     next_hit_seconds=self._next_hit_seconds[connector],

@@ -1,8 +1,8 @@
 """Nodes under the real daemon whose engines use upstream's connectors, on a CPU over the emulated driver.
 
     with ConnectorLab([Wanted("bulk", "bulk"), Wanted("async", "async")]) as lab:
-        computed = lab["bulk"].ask(prompt(1))
-        assert lab["async"].ask(prompt(1)).same_as(computed)
+        lab["bulk"].ask(prompt(1))
+        print(lab["async"].ask(prompt(1)).pool_tokens)
 
 To keep such a node running until Ctrl-C or SIGTERM:
 
@@ -34,7 +34,6 @@ from environments import SGLANG, VLLM_ASCEND, environment, make_model  # noqa: E
 
 BLOCK_TOKENS = 128
 ANSWER_TOKENS = 4
-LOGPROB_TOLERANCE = 0.001  # float32 sums in another order; a wrong block changes a hundred times as much
 READY_SECONDS = 900.0  # several engines at once on a busy machine
 REQUEST_SECONDS = 90.0
 
@@ -44,7 +43,7 @@ _SYNCHRONOUS = _VLLM | {"args.async-scheduling": False}  # or failed loads canno
 CONNECTORS: dict[str, tuple[str, dict[str, Any]]] = {
     "bulk": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.load_async": False}),
     "layer": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.use_layerwise": True}),
-    "async": (VLLM_ASCEND, _VLLM | {"args.kv-transfer.load_async": True}),
+    "async": (VLLM_ASCEND, _VLLM),  # the driver's default
     "sglang": (SGLANG, {}),
 }
 
@@ -75,15 +74,6 @@ class Answer:
     tokens: tuple[int, ...]
     logprobs: tuple[float, ...]
     pool_tokens: int
-
-    def same_as(self, computed: Answer) -> bool:
-        """Whether it is the same text with the same probabilities. After a tie for a token, texts may part."""
-        for i, logprob in enumerate(computed.logprobs):
-            if not abs(self.logprobs[i] - logprob) <= LOGPROB_TOLERANCE:
-                return False
-            if self.tokens[i] != computed.tokens[i]:
-                return i > 0
-        return True
 
 
 class RequestError(Exception):

@@ -16,9 +16,16 @@ SAVE_SECONDS = 0.25  # saves go on behind the answer
 
 @dataclasses.dataclass(frozen=True)
 class Request:
-    """``new_at``: when its prompt was made. ``error`` says why there is no answer."""
+    """One request of a conversation.
+
+    Attributes:
+        extended_by: The connector that stores the prompt's second half. A wrong answer is charged to it.
+        new_at: When the prompt was made.
+        error: Why there is no answer.
+    """
 
     engine: Engine
+    extended_by: str
     prompt: list[int]
     new_at: float
     began: float
@@ -63,7 +70,8 @@ class Conversation:
             answer, error = engine.ask(tokens), ""
         except RequestError as failure:
             answer, error = None, str(failure)
-        request = Request(engine, tokens, self._new_at, began, time.monotonic(), answer, error)
+        extended_by = self._engines[1].connector
+        request = Request(engine, extended_by, tokens, self._new_at, began, time.monotonic(), answer, error)
         self._requests.append(request)
         time.sleep(SAVE_SECONDS)
         return request

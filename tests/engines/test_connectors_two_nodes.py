@@ -1,4 +1,4 @@
-"""Upstream's connectors on two nodes, with the pool's memory in the engines as on A2, and with several models."""
+"""Upstream's connectors on two nodes, set up as on A2 (memory in the engines, device_rdma), with several models."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[ConnectorLab]:
-    with ConnectorLab(ENGINES, placement="engine") as started:
+    with ConnectorLab(ENGINES, placement="engine", protocol="device_rdma") as started:
         yield started
 
 
