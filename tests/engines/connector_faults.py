@@ -56,6 +56,7 @@ PLANNED: dict[str, Callable[[ClusterNode], object]] = {
     "purge": lambda node: node.client.purge(),
     "restart meta": _restart("meta"),
     "restart endpoint": _restart("endpoint"),
+    "restart pool holder": _restart("pool-0"),
 }
 ACTIONS = FAULTS | PLANNED
 
