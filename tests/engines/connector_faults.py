@@ -8,7 +8,7 @@ import dataclasses
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from cluster_lab import ClusterNode
 from connector_lab import CONNECTORS, ConnectorLab, Engine
@@ -58,8 +58,9 @@ PLANNED: dict[str, Callable[[ClusterNode], object]] = {
     "restart endpoint": _restart("endpoint"),
     "restart pool holder": _restart("pool-0"),
 }
-ACTIONS = FAULTS | PLANNED
+ACTIONS = PLANNED | FAULTS
 
+WITHIN_A_SAVE = "within a save"
 # The call of MemCache before which each connector is held. Only use_layerwise makes several calls for one load or save.
 PLACES = {
     "after lookup": {
@@ -69,8 +70,19 @@ PLACES = {
         "sglang": "batch_get_into",
     },
     "within a load": {"layer": "batch_copy"},
-    "within a save": {"layer": "batch_write_finish"},
+    WITHIN_A_SAVE: {"layer": "batch_write_finish"},
 }
+
+
+@contextlib.contextmanager
+def _pausing(engine: Engine, method: str) -> Iterator[None]:
+    """Within it, the engine waits before its next call of this method."""
+    (engine.pauses / method).touch()
+    try:
+        yield
+    finally:
+        for name in (method, "paused"):
+            (engine.pauses / name).unlink(missing_ok=True)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,6 +90,8 @@ class Cost:
     """What one connector made of a fault.
 
     Attributes:
+        wrong: Wrong answers, without the following.
+        wrong_later: Wrong answers of any engine to prompts that this connector has extended.
         stall_seconds: The longest request, without the time for which the test held it.
         next_hit_seconds: From the fault until a new prompt was stored and hit; the longest of all rounds.
     """
@@ -85,6 +99,7 @@ class Cost:
     requests: int
     errors: tuple[str, ...]
     wrong: int
+    wrong_later: int
     restarts: int
     stall_seconds: float
     next_hit_seconds: float
@@ -109,24 +124,30 @@ class Trial:
                 self._note_next_hits(load, began)
         self._requests += load.requests
 
-    def placed(self, action: str, methods: Mapping[str, str]) -> None:
+    def placed(self, action: str, place: str) -> None:
         """Holds a request of each connector before a call, and lets it go on after the fault.
 
-        The request loads a beginning and stores the rest. Afterwards the beginning is stored again and all is loaded:
-        that would show blocks that were computed from a failed load.
+        Afterwards another engine loads what that request has left in the pool: that would show blocks of a broken
+        save, and blocks that were computed from a failed load.
         """
+        methods = PLACES[place]
         conversations = [Conversation(self._routes[connector], self._requests) for connector in methods]
+        if place != WITHIN_A_SAVE:  # vllm-ascend saves nothing in a step that loads
+            for conversation in conversations:
+                conversation.store_beginning()
+            time.sleep(1)  # on a busy machine the saves take longer
         with concurrent.futures.ThreadPoolExecutor(len(methods) + 1) as threads:
-            held = [
-                self._hold(self._routes[connector][1], method, conversation, threads)
-                for (connector, method), conversation in zip(methods.items(), conversations, strict=True)
-            ]
-            began = time.monotonic()
-            acting = threads.submit(ACTIONS[action], self._lab.node)
-            time.sleep(HELD_SECONDS)
-            released = time.monotonic()
-            for connector in methods:
-                (self._routes[connector][1].pauses / "paused").unlink()
+            with contextlib.ExitStack() as pauses:
+                held = []
+                for (connector, method), conversation in zip(methods.items(), conversations, strict=True):
+                    engine = self._routes[connector][1]
+                    pauses.enter_context(_pausing(engine, method))
+                    held.append(threads.submit(conversation.extend))
+                    wait_until((engine.pauses / "paused").exists, 20, f"{engine.name} calls {method}")
+                began = time.monotonic()
+                acting = threads.submit(ACTIONS[action], self._lab.node)
+                time.sleep(HELD_SECONDS)
+                released = time.monotonic()
             for request in (future.result() for future in held):
                 self._requests[self._requests.index(request)] = dataclasses.replace(request, began=released)
             acting.result()
@@ -136,19 +157,6 @@ class Trial:
         for conversation in conversations:
             conversation.store_beginning()
             conversation.load_all()
-
-    def _hold(
-        self, engine: Engine, method: str, conversation: Conversation, threads: concurrent.futures.Executor
-    ) -> concurrent.futures.Future[Request]:
-        conversation.store_beginning()
-        time.sleep(0.5)  # on a busy machine the save takes longer
-        (engine.pauses / method).touch()
-        held = threads.submit(conversation.extend)
-        try:
-            wait_until((engine.pauses / "paused").exists, 20, f"{engine.name} calls {method}")
-        finally:
-            (engine.pauses / method).unlink(missing_ok=True)
-        return held
 
     def _await_hits(self, load: Load, since: float) -> None:
         for connector in load.connectors:
@@ -172,7 +180,10 @@ class Trial:
                 costs[connector] = Cost(
                     requests=len(requests),
                     errors=tuple(request.error for request in requests if request.error),
-                    wrong=sum(r.is_wrong(reference) for r in self._requests if r.extended_by == connector),
+                    wrong=sum(r.is_wrong(reference) for r in requests if r.extended_by is None),
+                    wrong_later=sum(
+                        r.is_wrong(reference) for r in self._requests if r.extended_by == connector
+                    ),
                     restarts=restarted.count(connector),
                     stall_seconds=max(request.ended - request.began for request in requests),
                     next_hit_seconds=self._next_hit_seconds[connector],
@@ -197,5 +208,5 @@ def table() -> list[str]:
 def _cell(cost: Cost | None) -> str:
     if cost is None:
         return "-"
-    counts = f"{len(cost.errors)}/{cost.wrong}/{cost.restarts}"
+    counts = f"{len(cost.errors)}/{cost.wrong + cost.wrong_later}/{cost.restarts}"
     return f"{counts} {cost.stall_seconds:4.1f} s {cost.next_hit_seconds:4.1f} s"

@@ -30,7 +30,7 @@ from kvtierd.workload.demo import free_ports
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE.parent / "cluster")]
 from cluster_lab import Cluster, ClusterNode  # noqa: E402
-from environments import SGLANG, VLLM_ASCEND, environment, make_model  # noqa: E402
+from environments import CACHE, SGLANG, VLLM_ASCEND, environment, make_model  # noqa: E402
 
 BLOCK_TOKENS = 128
 ANSWER_TOKENS = 4
@@ -40,11 +40,13 @@ REQUEST_SECONDS = 90.0
 # Without vLLM's own prefix cache, all cached tokens are the pool's.
 _VLLM = {"args.max-model-len": 4096, "args.enable-prefix-caching": False}
 _SYNCHRONOUS = _VLLM | {"args.async-scheduling": False}  # or failed loads cannot be computed again
+# SGLang compiles an extension at its first start, which takes a minute.
+_SGLANG = {"env.TORCH_EXTENSIONS_DIR": str(CACHE / SGLANG / "torch_extensions")}
 CONNECTORS: dict[str, tuple[str, dict[str, Any]]] = {
     "bulk": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.load_async": False}),
     "layer": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.use_layerwise": True}),
     "async": (VLLM_ASCEND, _VLLM),  # the driver's default
-    "sglang": (SGLANG, {}),
+    "sglang": (SGLANG, _SGLANG),
 }
 
 

@@ -19,13 +19,13 @@ class Request:
     """One request of a conversation.
 
     Attributes:
-        extended_by: The connector that stores the prompt's second half. A wrong answer is charged to it.
+        extended_by: Of a conversation's last request: the connector of the engine before it.
         new_at: When the prompt was made.
         error: Why there is no answer.
     """
 
     engine: Engine
-    extended_by: str
+    extended_by: str | None
     prompt: list[int]
     new_at: float
     began: float
@@ -47,8 +47,8 @@ class Request:
 class Conversation:
     """A new prompt's way over three engines.
 
-    The first stores its beginning, the second loads that and stores the rest, and the third loads all of it. One
-    engine could not do that: with use_layerwise it remembers its own miss for 30 s, and SGLang would hit in its L1.
+    The first stores its beginning, the second loads that and computes the rest, and the third loads what they have
+    stored. One engine could not do that: with use_layerwise it remembers its own miss for 30 s, and SGLang hits in L1.
     """
 
     def __init__(self, engines: Sequence[Engine], requests: list[Request], blocks: int = 4) -> None:
@@ -62,15 +62,14 @@ class Conversation:
         return self._ask(self._engines[1], self._blocks)
 
     def load_all(self) -> Request:
-        return self._ask(self._engines[2], self._blocks)
+        return self._ask(self._engines[2], self._blocks, extended_by=self._engines[1].connector)
 
-    def _ask(self, engine: Engine, blocks: int) -> Request:
+    def _ask(self, engine: Engine, blocks: int, extended_by: str | None = None) -> Request:
         tokens, began = prompt(self._seed, blocks), time.monotonic()
         try:
             answer, error = engine.ask(tokens), ""
         except RequestError as failure:
             answer, error = None, str(failure)
-        extended_by = self._engines[1].connector
         request = Request(engine, extended_by, tokens, self._new_at, began, time.monotonic(), answer, error)
         self._requests.append(request)
         time.sleep(SAVE_SECONDS)

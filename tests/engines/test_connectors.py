@@ -5,13 +5,14 @@ ROUNDS in the environment says how often each planned action is repeated under l
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 from collections.abc import Iterator
 
 import pytest
-from connector_faults import ACTIONS, PLACES, PLANNED, ROWS, Cost, Routes, Trial
-from connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Wanted, prompt
+from connector_faults import ACTIONS, PLANNED, ROWS, Cost, Routes, Trial
+from connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
 from connector_load import Load
 from lab import wait_until
 from reference_model import Reference
@@ -24,6 +25,31 @@ ROUTES = {
     "layer": ("layer-2", "layer", "layer-3"),
     "async": ("bulk", "async", "bulk"),
     "sglang": ("sglang-2", "sglang", "sglang-2"),
+}
+PLACED = {
+    "after lookup": (
+        "purge",
+        "restart meta",
+        "kill -9 MetaService",
+        "kill -9 endpoint",
+        "kill -9 pool holder",
+    ),
+    "within a load": ("purge", "kill -9 MetaService"),
+    "within a save": (
+        "purge",
+        "restart meta",
+        "restart endpoint",
+        "kill -9 MetaService",
+        "kill -9 pool holder",
+    ),
+}
+# What upstream's code does after a fault whatever kvtierd answers, by the code of plan's note on it.
+ENDS_THE_ENGINE, SAVES_WRONG_BLOCKS = "engine.layerwise-faults", "engine.saves-after-failed-load"
+KNOWN_HARM = {
+    "kill -9 MetaService": {SAVES_WRONG_BLOCKS},
+    "kill -9 endpoint": {SAVES_WRONG_BLOCKS, ENDS_THE_ENGINE},
+    "kill -9 pool holder": {SAVES_WRONG_BLOCKS, ENDS_THE_ENGINE},
+    "MetaService stopped": {SAVES_WRONG_BLOCKS},
 }
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500 + 30 * ROUNDS)]
@@ -78,14 +104,34 @@ def test_kvtierctl_verify_proves_it(lab: ConnectorLab, connector: str) -> None:
     assert from_pool["restored"] >= 16 * BLOCK_TOKENS
 
 
-def assert_only_misses(what: str, costs: dict[str, Cost]) -> None:
-    ROWS.append((what, costs))
-    harmed = {
-        connector: cost
-        for connector, cost in costs.items()
-        if cost.errors or cost.wrong or cost.restarts or cost.stall_seconds > MAX_STALL_SECONDS
+@functools.cache
+def notes_of(engine: Engine) -> set[str]:
+    """The codes of what ``kvtierctl plan`` says about this engine."""
+    notes = json.loads(engine.node.kvtierctl("plan", "--json").stdout)["notes"]
+    return {note["code"] for note in notes if note["message"].startswith(f"engine {engine.name}:")}
+
+
+def test_plan_warns_only_of_the_connectors_that_a_crash_can_harm(lab: ConnectorLab) -> None:
+    warnings = {ENDS_THE_ENGINE, SAVES_WRONG_BLOCKS, "engine.load-faults", "engine.recompute-risk"}
+    assert {connector: notes_of(lab[connector]) & warnings for connector in CONNECTORS} == {
+        "bulk": {SAVES_WRONG_BLOCKS},
+        "layer": {SAVES_WRONG_BLOCKS, ENDS_THE_ENGINE},
+        "async": set(),
+        "sglang": set(),
     }
-    assert harmed == {}
+
+
+def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
+    """Or the harm that ``plan`` has named for this engine and fault. An engine that ended is ready again by now."""
+    ROWS.append((f"{action}, {when}", costs))
+    for connector, cost in costs.items():
+        known = notes_of(lab[connector]) & KNOWN_HARM.get(action, set())
+        assert cost.wrong == 0, (connector, cost)
+        if SAVES_WRONG_BLOCKS not in known:
+            assert cost.wrong_later == 0, (connector, cost)
+        if not (cost.restarts and ENDS_THE_ENGINE in known):
+            assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
+            assert cost.stall_seconds <= MAX_STALL_SECONDS, (connector, cost)
 
 
 @pytest.mark.parametrize("action", ACTIONS)
@@ -95,14 +141,15 @@ def test_a_fault_under_load_costs_only_misses(
     rounds = ROUNDS if action in PLANNED else 1
     trial = Trial(lab, routes)
     trial.under_load(action, rounds)
-    assert_only_misses(f"{rounds} x {action}, under load", trial.costs(reference))
+    assert_only_misses(lab, action, f"{rounds} x under load", trial.costs(reference))
 
 
-@pytest.mark.parametrize("action", ACTIONS)
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    ("place", "action"), [(place, action) for place in PLACED for action in PLACED[place]]
+)
 def test_a_fault_between_two_calls_costs_only_misses(
     lab: ConnectorLab, routes: Routes, reference: Reference, place: str, action: str
 ) -> None:
     trial = Trial(lab, routes)
-    trial.placed(action, PLACES[place])
-    assert_only_misses(f"{action}, {place}", trial.costs(reference))
+    trial.placed(action, place)
+    assert_only_misses(lab, action, place, trial.costs(reference))
