@@ -90,8 +90,6 @@ class Cost:
     """What one connector made of a fault.
 
     Attributes:
-        wrong: Wrong answers, without the following.
-        wrong_later: Wrong answers of any engine to prompts that this connector has extended.
         stall_seconds: The longest request, without the time for which the test held it.
         next_hit_seconds: From the fault until a new prompt was stored and hit; the longest of all rounds.
     """
@@ -99,7 +97,6 @@ class Cost:
     requests: int
     errors: tuple[str, ...]
     wrong: int
-    wrong_later: int
     restarts: int
     stall_seconds: float
     next_hit_seconds: float
@@ -180,10 +177,7 @@ class Trial:
                 costs[connector] = Cost(
                     requests=len(requests),
                     errors=tuple(request.error for request in requests if request.error),
-                    wrong=sum(r.is_wrong(reference) for r in requests if r.extended_by is None),
-                    wrong_later=sum(
-                        r.is_wrong(reference) for r in self._requests if r.extended_by == connector
-                    ),
+                    wrong=sum(request.is_wrong(reference) for request in requests),
                     restarts=restarted.count(connector),
                     stall_seconds=max(request.ended - request.began for request in requests),
                     next_hit_seconds=self._next_hit_seconds[connector],
@@ -208,5 +202,5 @@ def table() -> list[str]:
 def _cell(cost: Cost | None) -> str:
     if cost is None:
         return "-"
-    counts = f"{len(cost.errors)}/{cost.wrong + cost.wrong_later}/{cost.restarts}"
+    counts = f"{len(cost.errors)}/{cost.wrong}/{cost.restarts}"
     return f"{counts} {cost.stall_seconds:4.1f} s {cost.next_hit_seconds:4.1f} s"

@@ -19,13 +19,11 @@ class Request:
     """One request of a conversation.
 
     Attributes:
-        extended_by: Of a conversation's last request: the connector of the engine before it.
         new_at: When the prompt was made.
         error: Why there is no answer.
     """
 
     engine: Engine
-    extended_by: str | None
     prompt: list[int]
     new_at: float
     began: float
@@ -62,15 +60,15 @@ class Conversation:
         return self._ask(self._engines[1], self._blocks)
 
     def load_all(self) -> Request:
-        return self._ask(self._engines[2], self._blocks, extended_by=self._engines[1].connector)
+        return self._ask(self._engines[2], self._blocks)
 
-    def _ask(self, engine: Engine, blocks: int, extended_by: str | None = None) -> Request:
+    def _ask(self, engine: Engine, blocks: int) -> Request:
         tokens, began = prompt(self._seed, blocks), time.monotonic()
         try:
             answer, error = engine.ask(tokens), ""
         except RequestError as failure:
             answer, error = None, str(failure)
-        request = Request(engine, extended_by, tokens, self._new_at, began, time.monotonic(), answer, error)
+        request = Request(engine, tokens, self._new_at, began, time.monotonic(), answer, error)
         self._requests.append(request)
         time.sleep(SAVE_SECONDS)
         return request

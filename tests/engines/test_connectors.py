@@ -5,7 +5,6 @@ ROUNDS in the environment says how often each planned action is repeated under l
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 from collections.abc import Iterator
@@ -43,14 +42,9 @@ PLACED = {
         "kill -9 pool holder",
     ),
 }
-# What upstream's code does after a fault whatever kvtierd answers, by the code of plan's note on it.
-ENDS_THE_ENGINE, SAVES_WRONG_BLOCKS = "engine.layerwise-faults", "engine.saves-after-failed-load"
-KNOWN_HARM = {
-    "kill -9 MetaService": {SAVES_WRONG_BLOCKS},
-    "kill -9 endpoint": {SAVES_WRONG_BLOCKS, ENDS_THE_ENGINE},
-    "kill -9 pool holder": {SAVES_WRONG_BLOCKS, ENDS_THE_ENGINE},
-    "MetaService stopped": {SAVES_WRONG_BLOCKS},
-}
+# After these, upstream's layer-wise code may end the engine whatever kvtierd answers, and plan has this note on it.
+ENDING_FAULTS = ("kill -9 endpoint", "kill -9 pool holder")
+ENDS_THE_ENGINE = "engine.layerwise-faults"
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500 + 30 * ROUNDS)]
 
@@ -104,34 +98,25 @@ def test_kvtierctl_verify_proves_it(lab: ConnectorLab, connector: str) -> None:
     assert from_pool["restored"] >= 16 * BLOCK_TOKENS
 
 
-@functools.cache
 def notes_of(engine: Engine) -> set[str]:
     """The codes of what ``kvtierctl plan`` says about this engine."""
     notes = json.loads(engine.node.kvtierctl("plan", "--json").stdout)["notes"]
     return {note["code"] for note in notes if note["message"].startswith(f"engine {engine.name}:")}
 
 
-def test_plan_warns_only_of_the_connectors_that_a_crash_can_harm(lab: ConnectorLab) -> None:
-    warnings = {ENDS_THE_ENGINE, SAVES_WRONG_BLOCKS, "engine.load-faults", "engine.recompute-risk"}
-    assert {connector: notes_of(lab[connector]) & warnings for connector in CONNECTORS} == {
-        "bulk": {SAVES_WRONG_BLOCKS},
-        "layer": {SAVES_WRONG_BLOCKS, ENDS_THE_ENGINE},
-        "async": set(),
-        "sglang": set(),
-    }
+def test_plan_says_which_engine_a_crash_can_end(lab: ConnectorLab) -> None:
+    assert [connector for connector in CONNECTORS if ENDS_THE_ENGINE in notes_of(lab[connector])] == ["layer"]
 
 
 def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
-    """Or the harm that ``plan`` has named for this engine and fault. An engine that ended is ready again by now."""
+    """Or the end of an engine of which ``plan`` has warned. That one is ready again by now."""
     ROWS.append((f"{action}, {when}", costs))
     for connector, cost in costs.items():
-        known = notes_of(lab[connector]) & KNOWN_HARM.get(action, set())
         assert cost.wrong == 0, (connector, cost)
-        if SAVES_WRONG_BLOCKS not in known:
-            assert cost.wrong_later == 0, (connector, cost)
-        if not (cost.restarts and ENDS_THE_ENGINE in known):
-            assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
-            assert cost.stall_seconds <= MAX_STALL_SECONDS, (connector, cost)
+        if cost.restarts and action in ENDING_FAULTS and ENDS_THE_ENGINE in notes_of(lab[connector]):
+            continue
+        assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
+        assert cost.stall_seconds <= MAX_STALL_SECONDS, (connector, cost)
 
 
 @pytest.mark.parametrize("action", ACTIONS)
