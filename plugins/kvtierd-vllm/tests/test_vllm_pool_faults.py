@@ -33,8 +33,8 @@ def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **chan
         ({}, {"hybrid": None, "model": "Qwen/Qwen3.5-27B"}, "fail", None, [FAILS]),
         ({"kv_load_failure_policy": "fail"}, {}, "fail", None, [FAILS, POISONS]),
         ({"load_async": False}, {}, "fail", False, [FAILS, POISONS]),
-        ({"load_async": False}, {"args": IN_ORDER}, "recompute", False, [POISONS]),
-        ({"load_async": False}, {"args": IN_ORDER, "version": "0.35.0rc1"}, "recompute", False, []),
+        ({"load_async": False}, {"args": IN_ORDER}, "recompute", False, []),
+        ({"load_async": False}, {"version": "0.35.0rc1"}, "fail", False, [FAILS]),
         (
             {"load_async": False},
             {"args": IN_ORDER, "env": {"VLLM_USE_V2_MODEL_RUNNER": "1"}},
@@ -43,7 +43,7 @@ def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **chan
             [FAILS, POISONS],
         ),
         (LAYERWISE, {}, "fail", None, [ENDS, FAILS, POISONS]),
-        (LAYERWISE, {"args": IN_ORDER}, "recompute", None, [ENDS, POISONS]),
+        (LAYERWISE, {"args": IN_ORDER}, "recompute", None, [ENDS]),
         (
             {"load_async": False, "kv_load_failure_policy": "recompute"},
             {},

@@ -4,7 +4,8 @@ A load fails when its blocks go between lookup and load. What follows depends on
 
 - An asynchronous load ends before the request computes anything, so vLLM can compute the missing blocks.
 - A synchronous or layer-wise load fails within a forward pass. vLLM repeats that pass wrongly under asynchronous
-  scheduling and with the V2 model runner (vLLM issue 49250), and the connector saves what the pass has computed.
+  scheduling and with the V2 model runner (vLLM issue 49250). Asynchronous scheduling has also begun the prompt's next
+  chunk by then, which the connector saves.
 
 Sources: vllm-ascend 0.23.0, 0.26.0rc1, 0.30.0rc2 and 0.35.0rc1.
 """
@@ -102,11 +103,15 @@ def note_faults(
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
             f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
         )
-    if not _loads_asynchronously(options) and version < _SURVIVES_MORE and context.role != "decode":
+    if (
+        not _repeats_correctly(context, named, options)
+        and version < _SURVIVES_MORE
+        and context.role != "decode"
+    ):
         remarks.note(
             "engine.saves-after-failed-load",
-            f"after a failed synchronous load, {who} saves the blocks that it has computed from the missing ones,"
-            " and later hits on them are wrong; load_async = true without use_layerwise avoids that",
+            f"after a failed synchronous load, {who} may compute and save the prompt's next chunk from the missing"
+            " blocks, and later hits on it are wrong; asynchronous loads or async-scheduling = false avoid that",
         )
 
 
