@@ -1,4 +1,4 @@
-"""What the master concludes from the ranks without an endpoint; tests/cluster/test_direct_ranks_real.py has real clients."""
+"""What the master concludes from the ranks without an endpoint."""
 
 import asyncio
 from types import SimpleNamespace
