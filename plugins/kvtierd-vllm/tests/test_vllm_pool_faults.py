@@ -34,6 +34,7 @@ def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **chan
         ({"kv_load_failure_policy": "fail"}, {}, "fail", None, [FAILS, POISONS]),
         ({"load_async": False}, {}, "fail", False, [FAILS, POISONS]),
         ({"load_async": False}, {"args": IN_ORDER}, "recompute", False, []),
+        ({"load_async": False}, {"args": IN_ORDER, "version": "0.26.0rc1"}, "recompute", False, [POISONS]),
         ({"load_async": False}, {"version": "0.35.0rc1"}, "fail", False, [FAILS]),
         (
             {"load_async": False},
@@ -84,7 +85,7 @@ def test_only_a_layerwise_engine_behind_the_endpoint_waits_for_its_connection(wr
     relayed = direct.model_copy(update={"meta_service_url": "tcp://127.0.0.1:5999"})
     made = launch(LAYERWISE, local_conf=relayed)
     (own,) = (file for file in made.files if file.path == made.env["MMC_LOCAL_CONFIG_PATH"])
-    assert f"{key} = {written or 4500}\n" in own.content
+    assert f"{key} = {written or 30000}\n" in own.content
     for shared in (launch(local_conf=relayed), launch(LAYERWISE, local_conf=direct)):
         assert shared.env["MMC_LOCAL_CONFIG_PATH"] == context().local_conf_path
 

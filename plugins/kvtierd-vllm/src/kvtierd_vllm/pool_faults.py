@@ -24,14 +24,15 @@ from kvtierd.plan.model import FileSpec
 from kvtierd_vllm.forms import form_of, parsed_version
 from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 
-RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "4500"}
-"""Makes a call wait for the endpoint, in place of failing. A client tries to reconnect every 2 s."""
+RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
+"""Makes a call wait for a restarted endpoint, usually 2 to 4 s. Its error would end the engine, which costs minutes."""
 
 _REPORTS_FAILED_LOADS: Final = (0, 23)  # asynchronous ones too
 _SURVIVES_MORE: Final = (
     0,
     31,
 )  # reports hybrid loads too, saves nothing after a failed load, survives a failed copy
+_SAVES_AFTER_LOADS: Final = (0, 30)  # and no longer in the step that loads
 _LAYERWISE_RAISES: Final = (0, 24)
 # vllm-ascend's guide names the first two, and Qwen3-Next mixes linear and full attention as well.
 _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
@@ -103,15 +104,13 @@ def note_faults(
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
             f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
         )
-    if (
-        not _repeats_correctly(context, named, options)
-        and version < _SURVIVES_MORE
-        and context.role != "decode"
-    ):
+    saves_with_load = version < _SAVES_AFTER_LOADS and not _loads_asynchronously(options)
+    saves_next_chunk = version < _SURVIVES_MORE and not _repeats_correctly(context, named, options)
+    if (saves_with_load or saves_next_chunk) and context.role != "decode":
         remarks.note(
             "engine.saves-after-failed-load",
-            f"after a failed synchronous load, {who} may compute and save the prompt's next chunk from the missing"
-            " blocks, and later hits on it are wrong; asynchronous loads or async-scheduling = false avoid that",
+            f"after a failed synchronous load, {who} may save blocks that it has computed from the missing ones, and"
+            " later hits on them are wrong; asynchronous loads avoid that, and so does async-scheduling = false from 0.30 on",
         )
 
 
@@ -119,7 +118,7 @@ def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | Non
     """A layer-wise engine's copy of mmc-local.conf: its connector raises for a call that finds no connection."""
     conf, install = context.local_conf, context.inventory.install_in(context.python)
     if not options.use_layerwise or conf.meta_service_url == context.meta_conf.meta_service_url:
-        return None  # without an endpoint the wait would outlast the fault's limit
+        return None  # without an endpoint, every call would wait while the MetaService is away
     version = (install.memcache_version if install else None) or KNOWN_VERSIONS[-1]
     try:
         text = render_local(conf.model_copy(update={"extra": {**RECONNECT_KEYS, **conf.extra}}), version)
