@@ -7,6 +7,7 @@ weights again while it starts, and while a partner runs with others. It is resta
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 
 from kvtierd.cluster.clock import boottime_seconds
@@ -19,6 +20,7 @@ from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
 from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import engine_id
 
+LOADING_SECONDS = 10.0  # between two reads during a start
 TORN = "its weights changed during its start"
 PARTNER = "another of its parts, or a prefill or decode engine of its model, has started with other keys"
 
@@ -29,7 +31,7 @@ class KeyKeeper:
     def __init__(self, node: Node) -> None:
         self._node, self._here, self._check_at = node, "", 0.0
         self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
-        self._loading: set[str] = set()  # started by this daemon, and not yet ready
+        self._loading: dict[str, float] = {}  # unit that is not ready yet -> when it is read again
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
         self._checks: dict[str, asyncio.Task[None]] = {}
 
@@ -39,13 +41,13 @@ class KeyKeeper:
             return spec
         own = await self._node.identities.read(spec.kv_keys, spec.user)
         self._on_disk[spec.id] = own.weights
-        self._loading.add(spec.id)
+        self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
         return self._node.identities.fill(spec, spec.kv_keys, own, self._shared(spec))
 
     def round(self, plan: NodePlan) -> None:
         node, engines, self._here = self._node, [u for u in plan.units if u.kind == "engine"], plan.node
         before, node.mastership.engine_keys = node.mastership.engine_keys, tuple(map(self._own, engines))
-        self._loading -= {spec.id for spec in engines if (view := node.view(spec.id)) and view.serving}
+        self._loading = {u: at for u, at in self._loading.items() if (v := node.view(u)) and not v.serving}
         if before == node.mastership.engine_keys and time.monotonic() < self._check_at:
             return
         self._check_at = time.monotonic() + POLL_SECONDS
@@ -53,7 +55,9 @@ class KeyKeeper:
         for spec, keys in zip(engines, node.mastership.engine_keys, strict=True):
             idle = spec.id not in self._checks or self._checks[spec.id].done()
             # An engine with old keys is read once, to tell later whether its weights have been replaced.
-            watched = spec.id not in self._checks if keys.running == OLD_KEYS else spec.id in self._loading
+            watched = keys.running == OLD_KEYS and spec.id not in self._checks
+            if self._loading.get(spec.id, math.inf) <= time.monotonic():
+                watched, self._loading[spec.id] = True, time.monotonic() + LOADING_SECONDS
             if spec.kv_keys and keys.running and idle and (watched or self._disagrees(spec)):
                 self._checks[spec.id] = asyncio.create_task(self._check(spec, spec.kv_keys))
 

@@ -62,6 +62,7 @@ class Lab:
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
     monkeypatch.setattr(keys, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(keys, "LOADING_SECONDS", 0.0)
     return Lab(tmp_path)
 
 
