@@ -13,7 +13,7 @@ from reference_model import Reference
 
 ORIGINAL = {"node": "a", "model": "legal/checkpoint-500"}
 COPY = {"node": "b", "model": "copies/legal-v1"}
-OTHER_WEIGHTS = {"node": "a", "model": "medical/checkpoint-500", "seed": 1}
+OTHER_WEIGHTS = {"model": "medical/checkpoint-500", "seed": 1}
 ENGINES = (
     Wanted("bulk", "bulk", **ORIGINAL),
     Wanted("layer", "layer", **ORIGINAL),
@@ -21,8 +21,8 @@ ENGINES = (
     Wanted("async-b", "async", **COPY),
     Wanted("layer-b", "layer", **COPY),
     Wanted("sglang-b", "sglang", **COPY),
-    Wanted("other-bulk", "bulk", **OTHER_WEIGHTS),
-    Wanted("other-sglang", "sglang", **OTHER_WEIGHTS),
+    Wanted("other-bulk", "bulk", node="a", **OTHER_WEIGHTS),
+    Wanted("other-sglang", "sglang", node="b", **OTHER_WEIGHTS),
 )
 # For each connector: an engine that stores, and one on the other node that loads.
 ROUTES = {
@@ -37,7 +37,8 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[ConnectorLab]:
-    with ConnectorLab(ENGINES, placement="engine", protocol="device_rdma") as started:
+    """Four engines a node, each with the least that a rank can bring. Untouched pages cost nothing."""
+    with ConnectorLab(ENGINES, placement="engine", protocol="device_rdma", dram="4GiB") as started:
         yield started
 
 
