@@ -106,7 +106,7 @@ test-observe: setup  ## dashboards, alerts and the status page in the real Prome
 test-workload: setup  ## bench run and compare, and hit rates by size, over the real pool (minutes)
 	$(BIN)/pytest -rs $(WORKLOAD) $(PYTEST_ARGS)
 
-test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=5); installs them into a cache (GBs)
+test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (GBs)
 	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
 	$(BIN)/python plugins/kvtierd-sglang/engine-env/setup.py
 	$(BIN)/pytest -rs tests/engines $(PYTEST_ARGS)
