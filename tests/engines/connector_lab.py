@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import functools
 import http.client
 import json
 import random
@@ -29,7 +30,7 @@ from kvtierd.workload.demo import free_ports
 
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE.parent / "cluster")]
-from cluster_lab import Cluster, ClusterNode  # noqa: E402
+from cluster_lab import Cluster, ClusterNode, wait_until  # noqa: E402
 from environments import CACHE, SGLANG, VLLM_ASCEND, environment, make_model  # noqa: E402
 
 BLOCK_TOKENS = 128
@@ -197,9 +198,17 @@ class ConnectorLab:
 
     def wait_ready(self) -> None:
         """Until all units are ready and no node reports a problem."""
-        for node in self.cluster.nodes.values():
-            node._ready_seconds = READY_SECONDS
-            node.wait_ready()
+        self.node._ready_seconds = READY_SECONDS
+        self.node.wait_ready()
+        for node in self.cluster.others("a"):
+            wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told)
+
+
+def _follows(node: ClusterNode) -> bool:
+    """Whether a node that is not the master is ready. Its own MetaService stays stopped."""
+    status = node.status()
+    states = {unit.state for unit in status.units if unit.kind != "meta"}
+    return states == {"ready"} and not status.problems
 
 
 def _dotted(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
