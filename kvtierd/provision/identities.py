@@ -99,10 +99,7 @@ class Identities:
         with contextlib.suppress(StateError):  # a full disk stops no engine
             self._file.write(self._stored.model_dump(mode="json"))
         if keys.link:
-            with open_directory(str(Path(keys.link[0]).parent), make=True) as directory:
-                for earlier in [entry.name for entry in os.scandir(directory) if entry.is_symlink()]:
-                    os.unlink(earlier, dir_fd=directory)
-                os.symlink(keys.link[1], identity, dir_fd=directory)
+            _link(Path(keys.link[0]).with_name(identity), keys.link[1])
         argv = tuple(word.replace(IDENTITY_MARK, identity) for word in spec.argv)
         env = {name: value.replace(IDENTITY_MARK, identity) for name, value in spec.env.items()}
         return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})
@@ -114,3 +111,18 @@ class Identities:
             hint = f"kvtierctl restart {spec.name} starts it with its L3"
             raise UnitError(f"the keys of {spec.id} are not known", hint=hint, code="engine.keys-unknown")
         return call.model_copy(update={"body": json.loads(body.replace(IDENTITY_MARK, identity))})
+
+
+def _link(link: Path, model: str) -> None:
+    """Makes ``link`` the only symlink in its directory. Raises ``UnitError``."""
+    try:
+        with open_directory(str(link.parent), make=True) as directory:
+            for earlier in [entry.name for entry in os.scandir(directory) if entry.is_symlink()]:
+                os.unlink(earlier, dir_fd=directory)
+            os.symlink(model, link.name, dir_fd=directory)
+    except OSError as error:
+        raise UnitError(
+            f"the link to the model cannot be made in {link.parent}: {error.strerror or error}",
+            hint="free space in the state directory, or remove what is in the way; the start is tried again",
+            code="engine.model-link",
+        ) from error

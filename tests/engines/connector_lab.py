@@ -179,6 +179,7 @@ class ConnectorLab:
         keys = dict(_dotted(tomllib.loads((environment(name) / "engine.toml").read_text())))
         keys |= {"name": wanted.name, "model": str(engine.model), "port": engine.port, "devices": [device]}
         keys |= {"env.PYTHONPATH": str(HERE / "pausing"), "env.LAB_PAUSES": str(engine.pauses)}
+        keys["env.VLLM_RPC_BASE_PATH"] = str(engine.node.directory)  # the nodes share a host, and so /tmp
         return f"[[engine]]\n{_lines({**keys, **options, **wanted.settings})}\n"
 
     def __getitem__(self, name: str) -> Engine:

@@ -52,9 +52,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500 + 30 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[ConnectorLab]:
     names = sorted({name for route in ROUTES.values() for name in route})
-    wanted = [Wanted(name, name.partition("-")[0]) for name in names]
-    # So many faults in a few minutes fail more loads than the policy lets pass without restarting the engine.
-    with ConnectorLab(wanted, extra='[policy]\nfailed_loads = "advise"\n') as started:
+    with ConnectorLab([Wanted(name, name.partition("-")[0]) for name in names]) as started:
         yield started
 
 

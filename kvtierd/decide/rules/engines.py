@@ -28,6 +28,7 @@ from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
 
 MAX_WAIT_SECONDS = 86400.0
+RECENT_SECONDS = 60
 
 
 def engine_unregistered(
@@ -102,6 +103,17 @@ def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSna
     return bad, len(seen)
 
 
+def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
+    """Whether an engine that cannot detach its L3 keeps running, since one fault of the pool explains its failures.
+
+    Such a fault fails all open loads at once. Loads keep failing if many did so both in the last minute and before.
+    """
+    if policy.failed_loads != "detach" or engine.can_switch_l3 or policy.window_seconds <= RECENT_SECONDS:
+        return False
+    recent = known(engine.failed_loads_windows.get(RECENT_SECONDS)) or 0
+    return min(recent, failed - recent) < policy.failed_loads_most
+
+
 def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """Reports the first failed load from L3, and acts when failures continue."""
     rule = "failed-loads"
@@ -133,7 +145,7 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
             yield _finding(rule, engine, advice, text, numbers, key=first)
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, "clear", text)
-        elif failed < policy.failed_loads_most:
+        elif failed < policy.failed_loads_most or _spares_restart(engine, policy, failed):
             yield Finding(rule, engine.unit, "between", text)
         elif purge_instead:
             yield Finding(

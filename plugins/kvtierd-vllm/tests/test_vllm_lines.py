@@ -76,7 +76,7 @@ SHAPES: dict[str, tuple[str, dict[str, Any]]] = {
     "statistics": (STATS, STATS_SAID),
     "failed get": (
         "Failed to get 2 keys out of 7. error_codes=[-1, -1]. Check key existence and memory state.",
-        {"failed_loads": 2},
+        {"failed_loads": 1},
     ),
     "recomputed": (
         "Recovered from KV load failure: 3 request(s) rescheduled (2432 tokens affected).",

@@ -108,9 +108,16 @@ def test_failed_loads_that_are_not_counted_are_unknown():
     ],
 )
 def test_what_is_done_about_failed_loads_is_the_policys(how, switch, action):
-    found = of("failed-loads", with_one(failed=50, can_switch_l3=switch), policy(failed_loads=how))
+    scene = with_one(failed_loads_windows={60: 10, 300: 50}, can_switch_l3=switch)
+    found = of("failed-loads", scene, policy(failed_loads=how))
     assert isinstance(found.proposal.action, action)
     assert found.proposal.urgent
+
+
+@pytest.mark.parametrize("in_the_last_minute", [50, 45, 5, 0])
+def test_one_fault_of_the_pool_restarts_no_engine(in_the_last_minute):
+    scene = with_one(failed_loads_windows={60: in_the_last_minute, 300: 50}, can_switch_l3=False)
+    assert of("failed-loads", scene).state == "between"
 
 
 ALL_FAIL = snapshot(engines=(engine("one", failed=50), engine("two", failed=50)))

@@ -53,7 +53,7 @@ _USAGE: Final = re.compile(r"KV cache usage-?: (\d+(?:\.\d+)?)%")
 _PREFIX_RATE: Final = re.compile(r"Prefix cache hit rate-?: (\d+(?:\.\d+)?)%")
 _EXTERNAL_RATE: Final = re.compile(r"External prefix cache hit rate-?: (\d+(?:\.\d+)?)%")
 _FAILED_LOADS: Final = re.compile(
-    r"Failed to get (\d+) keys out of|Recovered from KV load failure: (\d+) request"
+    r"Failed to get \d+ keys out of|Recovered from KV load failure: (\d+) request"
     r"|Failing (\d+) request\(s\) due to KV load failure"
 )
 _FATAL: Final = (
@@ -172,9 +172,9 @@ def stats(text: str) -> Stats | None:
 
 
 def failed_loads(text: str) -> int | None:
-    """How many loads from the pool this line says have failed."""
+    """How many loads from the pool this line says have failed. A rank's line is one load, however many keys it has."""
     found = _FAILED_LOADS.search(text)
-    return None if found is None else int(next(g for g in found.groups() if g is not None))
+    return None if found is None else int(found[1] or found[2] or 1)
 
 
 def fatal_message(text: str) -> str | None:

@@ -110,7 +110,8 @@ def note_faults(
         remarks.note(
             "engine.saves-after-failed-load",
             f"after a failed synchronous load, {who} may save blocks that it has computed from the missing ones, and"
-            " later hits on them are wrong; asynchronous loads avoid that, and so does async-scheduling = false from 0.30 on",
+            " later hits on them are wrong; asynchronous loads avoid that, and so does"
+            " async-scheduling = false from 0.30 on",
         )
 
 
