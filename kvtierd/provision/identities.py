@@ -27,7 +27,7 @@ MAX_FILES = 10_000
 
 
 @dataclasses.dataclass(slots=True)
-class Identity:
+class WeightsIdentity:
     """What was found out about an engine's weights."""
 
     weights: str = ""  # the id of the engine's own weights; "": they could not be read
@@ -38,7 +38,7 @@ class Identity:
 
 
 class _Stored(Record):
-    started: dict[str, tuple[str, Identity]] = {}  # noqa: RUF012 - unit -> its digest and identity
+    started: dict[str, tuple[str, WeightsIdentity]] = {}  # noqa: RUF012 - unit -> its digest and identity
     files: dict[str, str] = {}  # noqa: RUF012 - stamp -> fingerprint, the last used ones last
 
 
@@ -49,24 +49,24 @@ class Identities:
         self._file = StateFile(state_dir / IDENTITIES.name, IDENTITIES, warn)
         self._stored = self._file.load(_Stored.from_stored, _Stored())
 
-    def started(self, spec: UnitSpec) -> Identity:
+    def started(self, spec: UnitSpec) -> WeightsIdentity:
         """Of the unit's last start, if that was with this specification."""
-        digest, identity = self._stored.started.get(spec.id, ("", Identity()))
-        return identity if digest == spec.digest else Identity()
+        digest, identity = self._stored.started.get(spec.id, ("", WeightsIdentity()))
+        return identity if digest == spec.digest else WeightsIdentity()
 
-    async def read(self, keys: KeyPlan, user: str | None) -> Identity:
+    async def read(self, keys: KeyPlan, user: str | None) -> WeightsIdentity:
         """The weights as they are now. A child process reads them, with the engine's rights and a deadline."""
         if keys.stated or not keys.weights:
-            return Identity(weights=keys.stated and short_hash(keys.stated))
+            return WeightsIdentity(weights=keys.stated and short_hash(keys.stated))
         files: dict[str, dict[str, str]] = {path: {} for path in keys.weights if path.startswith("/")}
         try:
             async with asyncio.timeout(READ_SECONDS):
                 await self._sample(files, user)
         except (HostError, OSError) as error:
             why = str(error)[:200] or f"that took more than {READ_SECONDS:g} s"
-            return Identity(problem=f"shares no blocks until a restart can read its weights: {why!a}")
+            return WeightsIdentity(problem=f"shares no blocks until a restart can read its weights: {why!a}")
         parts = [files.get(path) or [path, path in files and keys.image] for path in keys.weights]
-        found = Identity(weights=short_hash(parts), by_name=not all(map(files.get, keys.weights)))
+        found = WeightsIdentity(weights=short_hash(parts), by_name=not all(map(files.get, keys.weights)))
         if absent := next((path[:200] for path in files if not files[path]), ""):
             found.problem = f"has only a name in its keys, since {absent!a} is not found; set weights_id"
         return found
@@ -90,7 +90,7 @@ class Identities:
             with contextlib.suppress(ProcessLookupError):
                 child.kill()
 
-    def fill(self, spec: UnitSpec, keys: KeyPlan, own: Identity, shared: str) -> UnitSpec:
+    def fill(self, spec: UnitSpec, keys: KeyPlan, own: WeightsIdentity, shared: str) -> UnitSpec:
         """Records a start and returns its specification. Weights that were not read get keys that nobody else has."""
         identity = short_hash(own.weights or secrets.token_hex(), shared, keys.options)
         self._stored.started[spec.id] = spec.digest, dataclasses.replace(own, shared=shared, in_keys=identity)

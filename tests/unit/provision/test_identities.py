@@ -13,7 +13,7 @@ from kvtierd.errors import UnitError
 from kvtierd.host import weight_samples
 from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
 from kvtierd.provision import identities
-from kvtierd.provision.identities import Identities, Identity
+from kvtierd.provision.identities import Identities, WeightsIdentity
 
 TENSORS, TENSOR_BYTES = 40, 50_000
 SHARD = "model-00001.safetensors"
@@ -188,7 +188,7 @@ def test_a_start_fills_in_the_identity_and_links_the_model(store, model, tmp_pat
         ("a", "a", "o"),
     ):
         started = store.fill(
-            spec, keys.model_copy(update={"options": options}), Identity(weights=own), shared
+            spec, keys.model_copy(update={"options": options}), WeightsIdentity(weights=own), shared
         )
         (made,) = link.parent.iterdir()
         assert (started.argv[1], made.readlink(), started.env) == (str(made), model, {"TAG": f"x{made.name}"})
