@@ -160,7 +160,7 @@ bench: setup  ## the benchmarks, printed as a table
 bench-load: setup  ## what the load generator of kvtierctl bench carries on one core, and how exact it is
 	$(BIN)/python -m bench.workload_load
 
-bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same started by hand, on the CPU; BENCH_ARGS="--help" (14 minutes)
+bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same started by hand, on the CPU; BENCH_ARGS="--help"
 	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
 	$(BIN)/python plugins/kvtierd-sglang/engine-env/setup.py
 	$(BIN)/python -m bench.connectors $(BENCH_ARGS)
