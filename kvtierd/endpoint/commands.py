@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvtierd.endpoint.hold import COPY_SECONDS, POLL_SECONDS, CallHold
+from kvtierd.endpoint.hold import COPY_SECONDS, FAST_POLL_SECONDS, CallHold
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
@@ -210,7 +210,7 @@ class Commands:
                 if service.is_quiet(now, drained, quiet_seconds, settled_seconds):
                     state.mark_quiesced()
                     return {"mode": state.mode.value, "took_seconds": now - started}
-                await asyncio.sleep(POLL_SECONDS)
+                await asyncio.sleep(FAST_POLL_SECONDS)
         except asyncio.CancelledError:
             self._end_quiesce()
             raise

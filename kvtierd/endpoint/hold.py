@@ -17,7 +17,7 @@ from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
 from kvtierd.endpoint.targets import Peer
 from kvtierd.errors import EndpointError
 
-POLL_SECONDS = 0.001
+FAST_POLL_SECONDS = 0.001
 COPY_SECONDS = 0.5  # a client that does not complete its put or get counts as done after so long a silence
 MAX_REPLICATION_DELAY_SECONDS = 1.0
 RELAY_START_SECONDS = 1.5  # less than the old master waits for a step
@@ -53,7 +53,7 @@ class CallHold:
         while time.monotonic() < deadline:
             if any(link.replication_delayed for link in links):
                 return
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(FAST_POLL_SECONDS)
 
     async def begin(self, seconds: float) -> None:
         """Holds new calls for at most so long. Returns when those under way are complete."""
@@ -100,7 +100,7 @@ class CallHold:
         while self._state.held_until is not None:
             if condition():
                 return
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(FAST_POLL_SECONDS)
         raise _not_held("the hold has ended")
 
 

@@ -4,7 +4,9 @@ The clients make the calls of vLLM Ascend's connector, which ends its engine for
 """
 
 import concurrent.futures
+import random
 import signal
+import threading
 import time
 
 import pytest
@@ -123,3 +125,34 @@ def test_a_layerwise_engine_gets_no_error_while_the_endpoint_restarts(real_tier,
     call = worker.submit("exist_many", keys=["a"])
     front.launch()
     assert call.result(15)["result"] == [0]
+
+
+def test_a_layerwise_lookup_is_not_lost_when_its_client_changes_to_the_next_metaservice(
+    real_tier, front, meta
+):
+    """A lost call is woken with an error, and so was one that MemCache repeats 200 ms after a closed connection."""
+    real_tier.local_keys = dict(RECONNECT_KEYS)
+    workers = [real_tier.client(), real_tier.client(), real_tier.client(init_bm=False)]
+    done = threading.Event()
+
+    def malformed_answers(worker):
+        pauses, malformed = random.Random(workers.index(worker)), []
+        while not done.wait(pauses.uniform(0.03, 0.09)):
+            answers = worker.readable_many(["a", "b"]), worker.exist_many(["a", "b"])
+            if answers != ([False, False], [0, 0]):
+                malformed.append(answers)
+        return malformed
+
+    with concurrent.futures.ThreadPoolExecutor(len(workers)) as threads:
+        results = [threads.submit(malformed_answers, worker) for worker in workers]
+        try:
+            for _ in range(6):
+                front.do("quiesce", 5.0)
+                meta.kill()
+                meta = real_tier.start_meta()
+                front.await_back(3)
+                front.do("serve")
+                time.sleep(0.7)  # the wake-ups are due
+        finally:
+            done.set()
+        assert [result.result(15) for result in results] == [[], [], []]

@@ -44,6 +44,7 @@ class LinkActivity:
     layerwise_at: float = -math.inf  # when the last layer-wise save or load began
     hit_at: float = -math.inf  # when a lookup last found a key, which a read may follow
     read_at: float = -math.inf
+    queried_at: float = -math.inf  # when the client last made the lookup of a layer-wise engine
     last_register: Key | None = None  # the request that ends the client's registration
     last_lookup: Key | None = None
     last_lookup_at: float = 0.0
@@ -109,6 +110,8 @@ class FrameAccounting:
                 if event != FORWARDED:
                     traffic.numbers.note(sequence, at)
                     _count_request(traffic, opcode, frame, keys)
+                    if opcode == _BATCH_QUERY:
+                        activity.queried_at = at
                     activity.begun_keys = max(0, activity.begun_keys - framing.finished_keys(opcode, frame))
                 if event != RECEIVED:
                     if not in_flight:

@@ -91,9 +91,13 @@ class LinkTimes:
     next_call: float = 0.04  # how long a caller that was answered with a miss may take to call again
     settle: float = 0.005  # between the handshake and the first carried answer
     quiet_gap: float = 0.010  # nothing in flight and nothing heard: a good moment for FIN
+    next_query: float = 0.7  # how long after a layer-wise lookup the FIN waits for another
     force_after: float = 0.3  # no quiet moment came: withhold answers
     withhold: float = 0.015  # until every thread of the client waits
     missing: float = 0.15  # a number given out and not seen for this long will not come
+    stuck: float = (
+        0.5  # no word on a new link; MemCache repeats a failed call after 0.2, which a guess would hit
+    )
     linger: float = 0.5  # after FIN: listen for requests that crossed it
     tick: float = 0.02  # precise enough for the longer times above
     fast_tick: float = 0.003  # while looking for a quiet moment

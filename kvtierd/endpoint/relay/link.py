@@ -22,6 +22,9 @@ never is, answers are withheld until all of its threads wait for one; then comes
 client's next connection: a thread that is woken at the very moment of the FIN may take a number for a request
 that never gets out (seen in 3 of 4 runs with four busy threads). What still slips through is caught twice:
 requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that never arrive (``SequenceTracker``).
+
+A lost request can only be answered with an error, since its kind is unknown, and that ends a layer-wise engine. So the
+FIN waits for the next lookup of such a client if one is likely: a thread that waits for an answer begins no call.
 """
 
 from __future__ import annotations
@@ -179,6 +182,11 @@ class Link:
     @property
     def _flight(self) -> InFlightRequests:
         return self._accounting.activity.requests
+
+    @property
+    def _carries_answers(self) -> bool:
+        """Whether answers can be sent on the client's next link."""
+        return self.client.identity.is_process and not self._shutdown
 
     def _transparent(self) -> bool:
         """Whether every frame passes unchanged, whatever it and the open batch contain."""
@@ -339,6 +347,8 @@ class Link:
                 actions += self._expire_held(now)
                 if self._cut_due:
                     actions += self.cut(now)
+            case LinkState.LEAVING if self._expects_query(now):
+                self._entered_at = now
             case LinkState.LEAVING:
                 quiet = now - max(self._client_spoke_at, self._entered_at)
                 if self._mode is Mode.HOLD:
@@ -398,7 +408,16 @@ class Link:
             return self._data_request(frame, keys, now)
         return self._forward(frame, keys, now)
 
+    def _expects_query(self, now: float) -> bool:
+        """Whether a layer-wise client has looked up keys a moment ago, and not yet since the cut."""
+        if self._mode is Mode.HOLD or not self.client.identity.is_process:
+            return False
+        return now - self._times.next_query < self._accounting.activity.queried_at <= self._entered_at
+
     def _data_request(self, frame: Frame, keys: int, now: float) -> list[Action]:
+        orphan_leaves = self.state is LinkState.LEAVING and not self._has_server
+        if orphan_leaves and frame.opcode == _BATCH_QUERY and self._carries_answers:
+            self._enter(LinkState.HOLDING, now)
         holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
         if holds or self.state is LinkState.HOLDING:
             return self._hold(frame, keys, now)
@@ -491,9 +510,10 @@ class Link:
         if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
             return []
         numbers = client.numbers.take_missing(now - self._times.missing)
-        if not self._guessed and now - self._created_at > self._times.missing:
+        if not self._guessed and now - self._created_at > self._times.stuck:
             self._guessed = True
-            if not self.pending and now - self._client_spoke_at > self._times.missing / 2:
+            # A request on this link would have shown the lost numbers as a gap.
+            if self._client_spoke_at <= self._created_at:
                 numbers += client.numbers.next_ones()  # perhaps quiet because its only thread is stuck
         if not numbers:
             return []
@@ -502,7 +522,7 @@ class Link:
     def _leave(self, now: float) -> list[Action]:
         """FIN, and the answers with it or on the client's next link."""
         self.client.detach(self)
-        if self._shutdown or not self.client.identity.is_process:
+        if not self._carries_answers:
             actions = self._send_answers(self._flight.take_answers())
         else:
             actions = []

@@ -266,6 +266,36 @@ def test_cut_waits_for_the_real_answer() -> None:
     assert link.client.counters.synthetic_answers == 0
 
 
+def test_a_layerwise_client_is_sent_off_while_it_waits_for_a_lookup() -> None:
+    link = make()
+    link.server_lost(0.5)
+    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.9)
+    link.cut(1.0)
+    assert link.tick(1.02) == link.tick(1.4) == []
+    assert link.client_data(request(Opcode.BATCH_QUERY, 2), 1.45) == []
+    assert kinds(link.tick(1.47)) == [FinishClient]
+    carried = FrameDecoder().feed(link.client.take_carried())
+    assert [(frame.sequence, frame.opcode) for frame in carried] == [(2, Opcode.BATCH_QUERY)]
+
+
+def test_a_stopping_endpoint_sends_a_layerwise_client_off_just_after_a_lookup() -> None:
+    link = make(Mode.RECOVER)
+    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.9)
+    link.cut(1.0, shutdown=True)
+    assert link.tick(1.02) == link.tick(1.449) == []
+    assert answers(link.client_data(request(Opcode.BATCH_QUERY, 2), 1.45)) == [(2, Opcode.BATCH_QUERY)]
+    assert link.tick(1.453) == []
+    assert kinds(link.tick(1.465)) == [FinishClient, DropServer]
+
+
+def test_a_layerwise_client_that_has_gone_quiet_is_not_waited_for() -> None:
+    link = make(Mode.RECOVER)
+    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.9)
+    link.cut(1.0)
+    assert link.tick(1.59) == []
+    assert kinds(link.tick(1.61)) == [FinishClient, DropServer]
+
+
 def test_a_request_behind_the_fin_is_answered_on_the_next_link() -> None:
     client = process()
     link = make(client=client)
@@ -302,9 +332,18 @@ def test_a_quiet_client_on_a_new_link_may_have_lost_its_last_numbers() -> None:
     client = process()
     make(client=client).client_data(request(Opcode.IS_EXIST, 20), 1.0)
     successor = make(client=client, now=2.0)
-    assert answers(successor.tick(2.1)) == []
-    assert [sequence for sequence, _ in answers(successor.tick(2.16))] == list(range(21, 29))
+    assert answers(successor.tick(2.45)) == [], "MemCache repeats a call that met the close after 0.2 s"
+    assert [sequence for sequence, _ in answers(successor.tick(2.51))] == list(range(21, 29))
     assert answers(successor.tick(3.0)) == []
+
+
+def test_no_numbers_are_guessed_for_a_client_that_has_called_on_its_new_link() -> None:
+    client = process()
+    make(client=client).client_data(request(Opcode.IS_EXIST, 20), 1.0)
+    successor = make(client=client, now=2.0)
+    successor.client_data(request(Opcode.IS_EXIST, 21), 2.01)
+    successor.server_data(exist_answer(21), 2.02)
+    assert answers(successor.tick(2.51)) == []
 
 
 def test_the_numbers_of_several_processes_behind_one_address_are_not_guessed() -> None:
