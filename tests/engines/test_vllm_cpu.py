@@ -44,6 +44,7 @@ DOCUMENTS = 6
 WORDS = 700  # about 1,000 tokens
 L1_BLOCKS = 27  # three documents: with six, most repeats come from the pool
 MAX_SILENCE_SECONDS = 15
+RESTART_CPU_SECONDS = 2.0  # the next MetaService and the purge start on the cores that the engine computes on
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
 
@@ -233,14 +234,6 @@ def test_kvtierctl_verify_proves_the_tiers(node: DemoNode) -> None:
     assert tiers == {"cold": (0, 0), "warm": (whole, 0), "restored": (0, whole), "again": (whole, 0)}
 
 
-def test_a_reset_of_the_pool_makes_everything_cold_and_saves_anew(engine: Client) -> None:
-    until_the_pool_has(engine, 5)
-    engine.flush_all()
-    _, local, pool = engine.hits_of(lambda: engine.ask(5))
-    assert (local, pool) == (0, 0)
-    until_the_pool_has(engine, 5)
-
-
 def ask_through(engine: Client, seconds: float, first_seed: int) -> list[float]:
     """Asks new and old prompts for so long; every one must be answered. How long each took."""
     took = []
@@ -267,7 +260,8 @@ def test_a_metaservice_that_dies_or_hangs_costs_no_request(
     )
     victim.send_signal(blow)
     took = ask_through(engine, 8, 1000 * blow)
-    assert max(took) < cold + MAX_ADDED_SECONDS, (took, said(node))
+    added = MAX_ADDED_SECONDS + (RESTART_CPU_SECONDS if blow == signal.SIGKILL else 0)
+    assert max(took) < cold + added, (took, said(node))
     with contextlib.suppress(psutil.NoSuchProcess):  # kvtierd has replaced it
         victim.send_signal(signal.SIGCONT)
     wait_until(
@@ -310,6 +304,15 @@ def test_a_restart_finishes_a_stream_and_the_first_request_after_it_hits(
     after, local, pool = engine.hits_of(lambda: engine.ask(4))
     assert (local, pool) == (0, FULL_BLOCKS * BLOCK)
     assert after.text == before.text
+
+
+def test_a_reset_of_the_pool_makes_everything_cold_and_saves_anew(engine: Client) -> None:
+    """After the test above: a reset gives the process keys of its own, which the next one does not have."""
+    until_the_pool_has(engine, 5)
+    engine.flush_all()
+    _, local, pool = engine.hits_of(lambda: engine.ask(5))
+    assert (local, pool) == (0, 0)
+    until_the_pool_has(engine, 5)
 
 
 def test_a_stream_that_does_not_fit_into_the_deadline_ends_with_an_error(node: DemoNode) -> None:

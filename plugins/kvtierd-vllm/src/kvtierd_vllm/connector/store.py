@@ -74,6 +74,9 @@ class MemcacheStore:
 
         if self._store is None:
             self._store = DistributedObjectStore()
+        elif self._lookups_only and self._store.init(0, False) == 0:
+            # After one that found no MetaService, the next init succeeds without connecting. Only a close undoes that.
+            self.close()
         return int(self._store.init(0, not self._lookups_only))
 
     def register(self, span: Span) -> int:
