@@ -61,6 +61,7 @@ def list_disks(settings: SettingsOption = None, as_json: JsonOption = False) -> 
 def prepare(
     device: Annotated[str, typer.Argument(help="A disk, partition or volume; best from /dev/disk/by-id.")],
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Destroy what it holds.")] = False,
+    identity: Annotated[str | None, typer.Option(help="Refuse a disk that has another identity.")] = None,
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -75,7 +76,9 @@ def prepare(
     from kvtierd.host.view import HostView
 
     loaded, view = load(settings), HostView()
-    disk = asyncio.run(disk_ownership.prepare(view, device, loaded.paths.state, confirmed=yes))
+    disk = asyncio.run(
+        disk_ownership.prepare(view, device, loaded.paths.state, confirmed=yes, identity=identity)
+    )
     if as_json:
         print_json(
             disk.model_dump(include={"name", "path", "identity", "size_bytes"}) | {"erased": disk.holds}

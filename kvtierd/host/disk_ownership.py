@@ -3,31 +3,42 @@
 from __future__ import annotations
 
 import os
-import shlex
 
 from kvtierd.errors import HostError
 from kvtierd.host import disks
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.view import HostView
-from kvtierd.plan.disks import prepare_refusal
+from kvtierd.plan.disks import prepare_command, prepare_refusal
 from kvtierd.plan.inventory import Disk
 from kvtierd.quantities import format_size
 
 ERASE_SECONDS = 60.0
 
 
-async def prepare(view: HostView, name: str, state_dir: str, *, confirmed: bool) -> Disk:
-    """Erases a disk's signatures and records it as ours. Returns the disk as it was before."""
+async def prepare(
+    view: HostView, name: str, state_dir: str, *, confirmed: bool, identity: str | None = None
+) -> Disk:
+    """Erases a disk's signatures and records it as ours. Returns the disk as it was before.
+
+    ``identity`` is that of the disk which the operator has seen under this name.
+    """
     disk = _with_openers(view, await disks.inspect_disk(view, name, state_dir))
     if refused := prepare_refusal(disk):
         raise refused
     assert disk.identity is not None
+    if identity not in {None, disk.identity}:
+        raise HostError(
+            f"{name} is another disk now; nothing was changed",
+            why=f"its identity is {disk.identity}, not {identity}",
+            hint="run this without --identity and --yes to see what the disk holds",
+            code="ssd.other-disk",
+        )
     if not confirmed:
         about = ", ".join(filter(None, (disk.model, format_size(disk.size_bytes or 0), disk.identity)))
         raise HostError(
             f"this would destroy everything on {name} ({about}); nothing was changed",
             why=f"it holds {', '.join(disk.holds) or 'no known signature, but may hold raw data'}",
-            hint=f"kvtierctl ssd prepare {shlex.quote(name)} --yes",
+            hint=prepare_command(disk),
             code="ssd.not-confirmed",
         )
     ledger = DiskLedger(state_dir)

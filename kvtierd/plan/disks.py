@@ -15,7 +15,7 @@ def refusal(disk: Disk) -> HostError | None:
     """
     if error := prepare_refusal(disk):
         return error
-    hint = f"if nothing on it is needed: kvtierctl ssd prepare {shlex.quote(disk.name)} --yes"
+    hint = f"if nothing on it is needed: {prepare_command(disk)}"
     if disk.holds:
         return HostError(
             f"{_label(disk)} holds {', '.join(disk.holds)}",
@@ -31,6 +31,12 @@ def refusal(disk: Disk) -> HostError | None:
             code="ssd.not-prepared",
         )
     return None
+
+
+def prepare_command(disk: Disk) -> str:
+    """The command that erases this disk, and no other that has its name by then."""
+    identity = ["--identity", disk.identity] if disk.identity else []
+    return shlex.join(["kvtierctl", "ssd", "prepare", disk.name, *identity, "--yes"])
 
 
 def prepare_refusal(disk: Disk) -> HostError | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import stat
 import sys
 from pathlib import Path
@@ -100,6 +101,19 @@ def test_content_is_named_and_erased_only_with_yes(dev, op, kind):
     assert disks.written_bytes(VIEW, path) > written
     FORMATS[kind](path)
     assert op.verdict(path) == "ssd.not-empty"
+
+
+def test_the_printed_command_erases_only_the_disk_that_was_shown(dev, op):
+    path = dev.attach()
+    _, _, *command = shlex.split(op.ask("ssd", "prepare", path)[1]["error"]["hint"])
+    shown = dev.detach(path)
+    dev.attach(path=path)
+    written = disks.written_bytes(VIEW, path)
+    assert op.ssd(*command) == "ssd.other-disk"
+    assert disks.written_bytes(VIEW, path) == written
+    dev.detach(path)
+    dev.attach(file=shown, path=path)
+    assert op.ssd(*command) == "ok"
 
 
 @pytest.mark.parametrize("through_partition", [False, True])

@@ -41,7 +41,7 @@ class SsdNode:
         self.node = node = DemoNode(quiet, pool="64MiB", orderly=False, ready_seconds=180)
         pool = f'[pool]\nssd = {self.disks}\nssd_memory = "5GiB"\nholders = {holders}\n'
         node.settings.write_text(node.settings.read_text().replace("[pool]\n", pool))
-        assert f"ssd prepare {self.disk} --yes" in kvtierctl(node, "plan", code=1)
+        assert f"ssd prepare {self.disk} --identity " in kvtierctl(node, "plan", code=1)
         for disk in self.disks:
             kvtierctl(node, "ssd", "prepare", disk, "--yes")
         print(kvtierctl(node, "plan"))

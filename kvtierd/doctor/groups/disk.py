@@ -184,7 +184,7 @@ async def logs(context: CheckContext) -> Outcome:
     why="UBS IO uses whole block devices. One that is mounted or has a file system is refused, or overwritten with"
     " force_new_disk. With no usable disk the pool uses memory only, and only MemCache's log reports it.",
     fix="inspect the disk with lsblk -f; correct its path in the settings, or erase an unused disk with kvtierctl"
-    " ssd prepare DISK --yes",
+    " ssd prepare DISK",
 )
 async def ssd(context: CheckContext) -> Outcome:
     """Each disk in ``[pool] ssd`` is prepared, empty and unused; each ``ubsio.disk.path`` is an unmounted disk."""
