@@ -31,6 +31,7 @@ from kvtierd.http_get import http_get
 from kvtierd.openat import strict_opener
 from kvtierd.plan.homes import homes_directory
 from kvtierd.provision.homes import home_logs
+from kvtierd.readable import readable
 from kvtierd.redact import Redactor, secrets_in
 from kvtierd.secret_files import read_secret
 
@@ -144,6 +145,7 @@ class _Collector:
 
     async def _part(self, name: str, make: Callable[[], Awaitable[Any]]) -> None:
         """Adds one part, text or JSON. JSON is redacted by key name, so it stays valid."""
+        name = readable(name)  # units choose the names of their logs
         try:
             async with asyncio.timeout(PART_SECONDS):
                 content = await make()
@@ -151,10 +153,10 @@ class _Collector:
             self.parts.append(Part(name, 0, f"no answer within {PART_SECONDS:.0f} s"))
             return
         except KvtierError as error:
-            self.parts.append(Part(name, 0, self._redact(error.message)))
+            self.parts.append(Part(name, 0, readable(self._redact(error.message))))
             return
         except (CannotTellError, OSError, ValueError, sqlite3.Error) as error:
-            self.parts.append(Part(name, 0, self._redact(str(error) or type(error).__name__)))
+            self.parts.append(Part(name, 0, readable(self._redact(str(error) or type(error).__name__))))
             return
         content = self._redact(content)
         if name.endswith(".jsonl"):

@@ -97,6 +97,14 @@ def test_of_a_unit_s_home_only_the_logs_are_in_it(host):
     }
 
 
+def test_a_file_name_that_is_not_utf_8_or_has_control_characters(host):
+    (host / "logs/units" / os.fsdecode("日志".encode("gbk") + b"\n\x1b.log")).write_text("a line\n")
+    files = content(bundle_of(host).path)
+    (name,) = (name for name, text in files.items() if text == "a line\n")
+    assert name.isprintable()
+    assert f"  {name}\n" in files["MANIFEST.txt"]
+
+
 def test_no_key_of_the_gateway_is_in_it(host):
     (host / "conf.d/20.toml").write_text(
         '[gateway]\napi_key_file = "/clients"\ntls_cert_file = "/c.pem"\ntls_key_file = "/k.pem"\n'
