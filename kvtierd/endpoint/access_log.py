@@ -17,6 +17,7 @@ from pathlib import Path
 
 from kvtierd.endpoint.relay.accounting import ACCESS_TIME
 from kvtierd.memcache.framing import HEADER, HEADER_BYTES
+from kvtierd.memory_file import memory_file
 
 RING_BYTES = 16 * 1024 * 1024  # more than any frame
 MAX_UNREAD_BYTES = RING_BYTES - 1024 * 1024  # the rest may be being overwritten
@@ -29,7 +30,7 @@ class AccessLog:
 
     def __init__(self) -> None:
         self.written_bytes = 0
-        self.descriptor = os.memfd_create("kvtierd-accesses")
+        self.descriptor = memory_file("kvtierd-accesses")
         weakref.finalize(self, os.close, self.descriptor)
         os.ftruncate(self.descriptor, _WRITTEN.size + RING_BYTES)
         # Populated now: a page fault costs several times the copy.

@@ -17,6 +17,7 @@ from pathlib import Path
 from kvtierd.accounts import runs_as
 from kvtierd.errors import HostError
 from kvtierd.host.view import CommandResult, HostView
+from kvtierd.memory_file import memory_file
 
 DRIVER_TOOLS = ("npu-smi", "hccn_tool")
 _CAP_SYS_ADMIN = 21
@@ -77,7 +78,7 @@ async def run_outside(
     ]
     options = ["--quiet", "--pipe", "--wait", "--collect", *(f"--property={one}" for one in settings)]
     # Every user can read a service's Environment=, so systemd takes the variables from a file that only root can open.
-    with os.fdopen(os.memfd_create("environment"), "w", encoding="utf-8", errors="surrogateescape") as file:
+    with os.fdopen(memory_file("environment"), "w", encoding="utf-8", errors="surrogateescape") as file:
         if env is None:
             options += [f"--setenv={name}={os.environ[name]}" for name in _SEARCH_PATHS if name in os.environ]
         else:

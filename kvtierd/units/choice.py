@@ -25,7 +25,7 @@ from kvtierd.units.systemd.files import pids_under_systemd
 Wanted = Literal["auto", "systemd", "shim"]
 Kind = Literal["systemd", "shim"]
 BOOTED = Path("/run/systemd/system")  # exists exactly where systemd is process 1, sd_booted(3)
-MIN_SYSTEMD_VERSION = 249
+MIN_SYSTEMD_VERSION = 243
 BUS_LIMIT_SECONDS = 5.0  # at boot the bus may start slightly later than the daemon
 
 _log = structlog.get_logger(__name__)

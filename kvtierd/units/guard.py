@@ -13,10 +13,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import select
 import signal
 import socket
 import sys
+import time
 
 from kvtierd.units.guard_file import POLL_SECONDS, now_seconds, read_deadline
 
@@ -49,32 +49,33 @@ def main() -> NoReturn:
         sys.exit(EXIT_NO_LEASE)
     notify = os.environ.get("NOTIFY_SOCKET", "")
     environment = {name: value for name, value in os.environ.items() if name not in GUARD_VARIABLES}
-    unit = os.pidfd_open(os.getpid())
+    unit = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # stays blocked in the guard
     if os.fork() == 0:
         try:
             watch(path, unit, until, notify)
         finally:
             os._exit(0)
-    os.close(unit)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     os.execvpe(command[0], command, environment)  # noqa: S606
 
 
 def watch(path: str, unit: int, until: float, notify: str) -> None:
-    """The guard's main loop; returns when the unit has ended or has been killed."""
+    """The guard's main loop; returns when the unit has ended or has been killed.
+
+    The unit is the guard's parent, so its process id cannot pass to another process while the guard lives.
+    """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # gone at once when the unit is
     with contextlib.suppress(OSError), open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
         file.write("kvtierd-guard")
     feed(notify, until)
-    while True:
+    while os.getppid() == unit:
         left = until - now_seconds()
         if left <= 0:
             print("kvtierd-guard: the lease has ended: killing the unit", file=sys.stderr, flush=True)
-            signal.pidfd_send_signal(unit, signal.SIGKILL)
+            os.kill(unit, signal.SIGKILL)
             return
-        if select.select([unit], [], [], min(left, POLL_SECONDS))[0]:
-            return
+        time.sleep(min(left, POLL_SECONDS))
         later = read_deadline(path)
         if later is not None and later != until:
             until = later

@@ -44,6 +44,9 @@ if TYPE_CHECKING:
 
 BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
 PR_SET_CHILD_SUBREAPER = 36
+NO_SUBREAPER = (
+    "this kernel or emulator has no subreapers: a process that leaves the unit's session may outlive it"
+)
 PIPE_BYTES = 256 * 1024
 LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of the lock a moment later
 
@@ -119,9 +122,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         with os.fdopen(read_end, "rb") as pipe:
             text = pipe.read()  # ends when the shim has answered or died
         if not text:
-            raise StartRefused(
-                "unit.shim-died", "the shim died before it could answer", "Its error output is in shim.err."
-            )
+            raise shim_died(request["directory"])
         answer: Answer = json.loads(text)
         return answer
     try:
@@ -129,8 +130,20 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         if os.fork() == 0:
             os.close(read_end)
             become_shim(request, lock, write_end)
+    except BaseException:  # noqa: BLE001 - os._exit would end the process without a word
+        sys.excepthook(*sys.exc_info())
+        sys.stderr.flush()
     finally:
         os._exit(1)
+
+
+def shim_died(directory: str) -> StartRefused:
+    """The error for a shim that gave no answer, with the last line of its error output."""
+    path = f"{directory}/{shim_record.ERRORS}"
+    why = "it was killed, or could not write its error output"
+    with contextlib.suppress(OSError, IndexError), open(path, errors="replace", encoding="utf-8") as file:  # noqa: PTH123
+        why = file.readlines()[-1].strip()[:300]
+    return StartRefused("unit.shim-died", f"the shim died before it could answer: {why}", f"See {path}.")
 
 
 def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
@@ -139,6 +152,8 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     os.chdir(request["directory"])  # keeps the socket's address short
     use_own_streams()
     reset_signals_and_limits()
+    if not (request["adopt"] or become_subreaper()):
+        request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
     try:
         listener, fifo = listen(), open_fifo(keep_existing=request["adopt"])
         record = adopted_record() if request["adopt"] else start_unit(request, fifo)
@@ -184,7 +199,7 @@ def use_own_streams() -> None:
 
 
 def reset_signals_and_limits() -> None:
-    """Resets signals and limits inherited from the daemon, and becomes the subreaper of the unit's orphans."""
+    """Resets signals and limits inherited from the daemon."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for signum in signal.valid_signals():
         if signal.getsignal(signum) is signal.SIG_IGN and signum not in {signal.SIGPIPE, signal.SIGXFSZ}:
@@ -198,9 +213,11 @@ def reset_signals_and_limits() -> None:
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:  # noqa: PTH123
         if int(file.read()) < 0:  # the daemon's own protection
             file.write("0")
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")
+
+
+def become_subreaper() -> bool:
+    """Makes the unit's orphans children of the shim. qemu-user 7.2 refuses that."""
+    return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
 
 
 def listen() -> int:

@@ -38,6 +38,7 @@ from kvtierd.units.systemd.properties import (
     service_name,
     setup_problem,
     transient_properties,
+    without_unknown,
 )
 from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.units.systemd.watch import (
@@ -339,6 +340,9 @@ class SystemdBackend:
             except LostCallError:
                 pass
             except SystemdRefusedError as error:
+                if fewer := without_unknown(properties, error.text):
+                    properties = fewer
+                    continue
                 if error.name != "UnitExists":
                     raise refused(unit_id, error) from error
                 there = await self._watch.read(unit_id, load=True)

@@ -1,6 +1,6 @@
 """Converts a unit specification to transient service properties, and service properties to a run. Pure.
 
-Property names and types are those of ``org.freedesktop.systemd1.Unit`` and ``.Service`` (systemd 249 and later).
+Property names and types are those of ``org.freedesktop.systemd1.Unit`` and ``.Service`` (systemd 243 and later).
 """
 
 from __future__ import annotations
@@ -32,6 +32,12 @@ SUFFIX = ".service"
 WATCHDOG_USEC = 10_000_000
 UNLIMITED = 2**64 - 1  # systemd's "infinity"
 LOG_BURST_LINES = 100_000  # in 30 s; journald's own 10,000 would drop lines that a driver needs
+# A unit runs as it should without these, so a systemd that does not know one gets the others.
+_OPTIONAL = frozenset({
+    "CollectMode", "LogRateLimitBurst", "LogRateLimitIntervalUSec", "StartLimitIntervalUSec", "SyslogLevelPrefix",
+    "TasksMax",
+})  # fmt: skip
+_UNKNOWN = re.compile(r"Cannot set property (\w+), or unknown property")
 _UNIT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _MARKER = re.compile(r"kvtierd unit of (?P<owner>.+) \(spec (?P<digest>\S*), start (?P<token>[0-9a-f]+)\)")
 # What systemd adds to the environment of a service by itself, up to version 257.
@@ -177,6 +183,14 @@ def transient_properties(
         if spec.disks:
             properties += _disk_access(spec, spec.user)
     return properties
+
+
+def without_unknown(properties: list[tuple[str, Variant]], refusal: str) -> list[tuple[str, Variant]] | None:
+    """The properties to try next, if systemd has refused one that is optional."""
+    unknown = _UNKNOWN.search(refusal)
+    if unknown is None or unknown[1] not in _OPTIONAL.intersection(name for name, _ in properties):
+        return None
+    return [(name, value) for name, value in properties if name != unknown[1]]
 
 
 def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from waiting import wait_for
 
-from kvtierd.units.guard import EXIT_NO_LEASE, guarded_argv
+from kvtierd.units.guard import BOOT_GUARD, EXIT_NO_LEASE, guarded_argv
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
 
 SLEEPER = (sys.executable, "-I", "-S", "-c", "import time; print('up', flush=True); time.sleep(60)")
@@ -71,6 +71,19 @@ def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
         assert process.poll() is None
         assert process.wait(20) == -signal.SIGKILL
         assert 0 <= now_seconds() - until < LATE_SECONDS
+
+
+def test_it_needs_no_call_that_linux_4_19_or_condas_python_lacks(tmp_path: Path) -> None:
+    file = tmp_path / "lease"
+    write_deadline(str(file), now_seconds() + 60)
+    argv = list(guarded_argv(str(file), SLEEPER))
+    argv[argv.index(BOOT_GUARD)] = (
+        f"import os, signal; os.pidfd_open = signal.pidfd_send_signal = None; {BOOT_GUARD}"
+    )
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "up\n"
+        write_deadline(str(file), now_seconds())
+        assert process.wait(20) == -signal.SIGKILL
 
 
 def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:

@@ -1,9 +1,11 @@
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -88,8 +90,11 @@ def test_signals_reach_only_the_process_that_was_meant() -> None:
         child.kill()
 
 
-def test_signals_work_on_kernels_without_pidfd(monkeypatch) -> None:
-    monkeypatch.delattr(os, "pidfd_open")
+@pytest.mark.parametrize("lacking", ["kernel", "interpreter"])
+def test_signals_work_without_pidfd(monkeypatch, lacking) -> None:
+    monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=OSError(errno.ENOSYS, "")), raising=False)
+    if lacking == "interpreter":
+        monkeypatch.delattr(os, "pidfd_open")
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     found = procfs.read_stat(child.pid)
     assert found is not None

@@ -1,10 +1,13 @@
+import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from waiting import wait_for
 
+import kvtierd
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim import start as shim_start
 
@@ -54,3 +57,31 @@ def test_a_unit_that_ends_at_once_keeps_its_exit_status_for_the_keeper(request_o
     finally:
         os.close(fifo)
         shim_start._STARTED.clear()
+
+
+def answer_of_a_launcher(request, directory, fault):
+    """The real launcher, after a statement that breaks something in it."""
+    code = f"from kvtierd.units.shim import start; {fault}; start.main()"
+    request = request | {
+        "directory": str(directory),
+        "root": str(Path(kvtierd.__file__).parents[1]),
+        "adopt": False,
+    }
+    done = subprocess.run(
+        [sys.executable, "-c", code], input=json.dumps(request), capture_output=True, text=True
+    )
+    return json.loads(done.stdout)
+
+
+def test_a_shim_that_dies_says_why(request_of_a_start, tmp_path):
+    answer = answer_of_a_launcher(
+        request_of_a_start, tmp_path, "start.reset_signals_and_limits = lambda: 1 / 0"
+    )
+    assert answer["code"] == "unit.shim-died"
+    assert answer["message"].endswith("ZeroDivisionError: division by zero")
+
+
+def test_a_unit_starts_where_there_are_no_subreapers(request_of_a_start, tmp_path):
+    answer = answer_of_a_launcher(request_of_a_start, tmp_path, "start.PR_SET_CHILD_SUBREAPER = -1")
+    assert answer["record"]["note"] == shim_start.NO_SUBREAPER
+    wait_for(lambda: shim_record.read_record(str(tmp_path))["exit"])

@@ -125,3 +125,12 @@ def test_a_memory_limit_without_a_controller_is_said(used: int, note: str):
     seen = {"MemoryMax": 1 << 30, "MemoryCurrent": used, "MainPID": 7, "InvocationID": b"i"}
     assert sp.process_of("kvtier-engine-a", seen, MARKER).note.startswith(note)
     assert sp.process_of("kvtier-engine-a", seen | {"MemoryMax": sp.UNLIMITED}, MARKER).note == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "dropped"), [("LogRateLimitBurst", True), ("User", False), ("TasksMax", False)]
+)
+def test_only_an_optional_property_is_dropped_for_an_older_systemd(name, dropped):
+    given = [("LogRateLimitBurst", 1), ("User", "u")]
+    fewer = sp.without_unknown(given, f"Cannot set property {name}, or unknown property.")
+    assert fewer == ([("User", "u")] if dropped else None)
