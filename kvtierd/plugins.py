@@ -6,6 +6,7 @@ import dataclasses
 import difflib
 import functools
 import importlib.metadata
+import platform
 import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -15,6 +16,7 @@ import pluggy
 from kvtierd import hookspecs
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
+from kvtierd.extras import pip_command
 from kvtierd.foreign import DeadlineCalls, describe_exception
 from kvtierd.gateway.bounded import BoundedGateway
 from kvtierd.gateway.smg import SmgDriver
@@ -115,7 +117,9 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
             if duplicates:
                 raise PluginError(f"the driver {duplicates[0]!r} is already brought by another plugin")
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
-            plugins.append(dataclasses.replace(info, problem=describe_exception(error)))
+            plugins.append(
+                dataclasses.replace(info, problem=_for_another_python(entry) or describe_exception(error))
+            )
             continue
         checks += plugin_checks
         gateways.update(plugin_gateways)
@@ -124,6 +128,32 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
         warnings = tuple(text for driver, _ in found.values() for text in warnings_about(driver))
         plugins.append(dataclasses.replace(info, drivers=tuple(found), warnings=warnings))
     return PluginSet(drivers, tuple(plugins), bounded, tuple(checks), gateways)
+
+
+def _for_another_python(entry: importlib.metadata.EntryPoint) -> str:
+    """Says what to do if the plugin, or a library that was installed beside it, has the machine code of another Python."""
+    from packaging.tags import parse_tag, sys_tags
+
+    if entry.dist is None:
+        return ""
+    usable = {(tag.interpreter, tag.abi) for tag in sys_tags()}
+    for dist in importlib.metadata.distributions(path=[str(entry.dist.locate_file(""))]):
+        lines = re.findall(r"(?m)^Tag: (\w+-\w+-[\w.]+)", dist.read_text("WHEEL") or "")
+        built = {(tag.interpreter, tag.abi) for line in lines for tag in parse_tag(line)}
+        if built and not built & usable and _belongs_to(dist, entry.dist):
+            command = pip_command("--force-reinstall", f"{dist.name}=={dist.version}")
+            return (
+                f"{dist.name} was built for {min(built)[0]}, and kvtierd runs in Python {platform.python_version()};"
+                f" install it again, by this name or from its file: {command}"
+            )
+    return ""
+
+
+def _belongs_to(dist: importlib.metadata.Distribution, plugin: importlib.metadata.Distribution) -> bool:
+    from packaging.utils import canonicalize_name
+
+    names = [plugin.name, *(re.split(r"[^\w.-]", line)[0] for line in plugin.requires or ())]
+    return canonicalize_name(dist.name) in map(canonicalize_name, names)
 
 
 def _load_plugin(

@@ -145,6 +145,20 @@ def test_a_plugin_that_cannot_be_imported_is_named():
     assert "ModuleNotFoundError" in load_plugins([entry]).plugins[0].problem
 
 
+@pytest.mark.parametrize("compiled", ["kvtierd_acme", "acme_kernels"])
+def test_a_plugin_with_parts_for_another_python_is_named_with_the_command(tmp_path, compiled):
+    for name in ("kvtierd_acme", "acme_kernels", "unrelated"):
+        info = tmp_path / f"{name}-1.2.dist-info"
+        info.mkdir()
+        (info / "METADATA").write_text(f"Name: {name}\nVersion: 1.2\nRequires-Dist: Acme-Kernels>=1\n")
+        tag = "cp39-cp39-manylinux2014_x86_64" if name in {compiled, "unrelated"} else "py3-none-any"
+        (info / "WHEEL").write_text(f"Tag: {tag}\n")
+    info = tmp_path / "kvtierd_acme-1.2.dist-info"
+    (info / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\nacme = no_such_module_at_all\n")
+    (found,) = load_plugins(importlib.metadata.Distribution.at(info).entry_points).plugins
+    assert found.problem == Mentions(f"{compiled} was built for cp39", f"--force-reinstall {compiled}==1.2")
+
+
 def test_two_plugins_with_one_driver_name(plugin):
     found = load_plugins([plugin("a", lambda: [Driver()]), plugin("b", lambda: [Driver()])])
     assert [p.name for p in found.plugins if p.problem] == ["b"]
