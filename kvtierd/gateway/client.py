@@ -28,6 +28,12 @@ async def list_workers(
     return await _ask(plan.url, plan.workers_call, driver.read_workers, timeout_seconds)
 
 
+async def remove_worker(plan: GatewayPlan, removal: HttpCall, *, timeout_seconds: float = 2.0) -> None:
+    """Makes a driver's call, with the key of the control plane. Raises GatewayError."""
+    key_file = plan.workers_call.bearer_file if plan.workers_call else None
+    await _ask(plan.url, removal.model_copy(update={"bearer_file": key_file}), bytes, timeout_seconds)
+
+
 async def observe(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> GatewayObservation:

@@ -89,7 +89,11 @@ class Launcher:
         self._addresses = _addresses(argv[-1])
         self._listeners = [_listen(*address) for address in self._addresses]
         self._control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._control.bind(f"\0kvtierd-restart-{os.getpid()}")
+        name = f"\0kvtierd-restart-{os.getpid()}"
+        try:
+            self._control.bind(name)
+        except OSError:  # any user can take a name that can be foreseen
+            self._control.bind(f"{name}-{os.urandom(16).hex()}")
         self._control.listen()
         self._draining: list[subprocess.Popen[bytes]] = []
         self._child, self._channel = self._start(argv)

@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.engine import API_VERSION
@@ -52,15 +53,23 @@ class SmgDriver:
         return json.dumps({"version": 1, "workers": list(entries.values())}, indent=2) + "\n"
 
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
+        states: dict[str, WorkerState] = {}
         try:
-            return {
-                worker.get("labels", {}).get(_ID_LABEL, worker["url"]): WorkerState(
-                    routable=worker["status"] == "ready", in_flight=worker.get("load")
+            for worker in json.loads(body)["workers"]:
+                name = worker.get("labels", {}).get(_ID_LABEL, worker["url"])
+                removal = HttpCall(
+                    method="DELETE", path=f"/workers/{quote(worker['id'], safe='')}", ok=(200, 202)
                 )
-                for worker in json.loads(body)["workers"]
-            }
+                # Whoever adds a worker chooses its labels, and must not hide it behind another's.
+                states[worker["id"] if name in states else name] = WorkerState(
+                    routable=worker["status"] == "ready",
+                    in_flight=worker.get("load"),
+                    url=worker["url"],
+                    removal=removal,
+                )
         except (KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"not SMG's list of workers: {error!r}") from None
+        return states
 
     def observe(self, metrics_text: str) -> GatewayObservation:
         samples = read_samples(metrics_text, (_RESPONSES, _RETRIES, _IN_FLIGHT, _HEALTH))

@@ -6,9 +6,11 @@ Each node reports its own engines; a gateway's list is made from the last report
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from typing import Literal
 
+from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
 from kvtierd.units.views import UnitView
 
@@ -16,6 +18,7 @@ Listing = Literal["in", "fallback", "out"]
 RestartClaim = Literal["", "waiting", "running"]
 
 ADOPTED_SECONDS = 90.0  # for the token proof of an adopted engine
+_URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[\da-fA-F:.]+\]):(?P<port>\d{1,5})", re.ASCII)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -116,19 +119,42 @@ def engine_entry(
 _STATES: Mapping[str, str] = {"planned": "not started yet", "backoff": "down", "failed": "down"}
 
 
+def is_well_formed(worker: Worker, node: str) -> bool:
+    """Whether the id is one of this node's, and the ports exist. A gateway refuses its whole list for one bad worker."""
+    ports = _host_and_port(worker)[1], worker.bootstrap_port or 1
+    own_id = re.fullmatch(rf"{re.escape(node)}/[!-~]+", worker.id)
+    return bool(own_id) and all(0 < port <= MAX_PORT for port in ports)
+
+
+def _host_and_port(worker: Worker) -> tuple[str, int]:
+    """The same for all spellings of an address; the port is 0 if the URL is none."""
+    url = _URL.fullmatch(worker.url)
+    return (canonical_host(url["host"]), int(url["port"])) if url else (worker.url, 0)
+
+
 def worker_list(
-    reports: Mapping[str, WorkerReport], here: str, model: str | None, *, disaggregated: bool = False
+    reports: Mapping[str, WorkerReport],
+    here: str,
+    model: str | None,
+    peer_hosts: Mapping[str, Collection[str]],
+    *,
+    disaggregated: bool = False,
 ) -> tuple[list[Worker], dict[str, str]]:
     """The workers of the gateway on node ``here``, and by id why other offered ones are left out.
 
     While no engine has ``model``, as when it is being changed in the settings, one other model is served.
+
+    Args:
+        peer_hosts: For each other node that may run engines, the addresses that its workers may have.
     """
     offered, excluded = [], {}
     for node, entry in ((node, entry) for node, report in reports.items() for entry in report.engines):
         if (worker := entry.worker) is None or entry.listing == "out":
             continue
-        if worker.local_only and node != here:
-            excluded[worker.id] = f"it listens on loopback, which the gateway on {here} cannot reach"
+        if node != here and not is_well_formed(worker, node):
+            continue  # saved by an earlier release; the id may be another node's
+        if node != here and (why := _why_not_from_peer(worker, node, here, peer_hosts)):
+            excluded[worker.id] = why
         elif (worker.role != "both") != disaggregated:
             excluded[worker.id] = f"the gateway on {here} takes no engine of role {worker.role}"
         else:
@@ -136,15 +162,30 @@ def worker_list(
     models = {worker.model for _, worker in offered}
     served = model if model in models else min(models, default="")
     healthy_roles = {w.role for e, w in offered if e.listing == "in" and w.model == served}
-    by_url: dict[str, Worker] = {}
+    by_address: dict[tuple[str, int], Worker] = {}
     for entry, worker in sorted(offered, key=lambda pair: (pair[0].listing != "in", pair[1].id)):
         if worker.model != served:
             excluded[worker.id] = f"its model is {worker.model!r}, and the gateway serves {served!r}"
         elif entry.listing == "fallback" and worker.role in healthy_roles:
             excluded[worker.id] = entry.reason
-        elif by_url.setdefault(worker.url, worker) is not worker:
+        elif by_address.setdefault(_host_and_port(worker), worker) is not worker:
             excluded[worker.id] = f"another worker has the address {worker.url}"
-    return sorted(by_url.values(), key=lambda w: w.id), excluded
+    return sorted(by_address.values(), key=lambda w: w.id), excluded
+
+
+def _why_not_from_peer(
+    worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]]
+) -> str:
+    host, _ = _host_and_port(worker)
+    if node not in peer_hosts:
+        return f"{node} runs no engines, by the settings of {here}"
+    if worker.local_only:
+        return f"it listens on loopback, which the gateway on {here} cannot reach"
+    if host not in peer_hosts[node]:
+        return (
+            f"{here} does not know {host} as an address of {node}; add it there to [gateway] engine_addresses"
+        )
+    return ""
 
 
 def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:

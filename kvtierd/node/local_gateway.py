@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
+import itertools
+import math
 import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
@@ -13,9 +16,11 @@ from pydantic import TypeAdapter
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.files import holds, write_atomic
 from kvtierd.foreign import DeadlineCalls, describe_exception
-from kvtierd.gateway.client import GatewayError, list_workers
+from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
-from kvtierd.plan.gateway import GatewayDriver, GatewayPlan
+from kvtierd.plan.addresses import engine_hosts
+from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, WorkerState
+from kvtierd.readable import readable
 from kvtierd.state_file import StateFile
 from kvtierd.state_formats import GATEWAY_WORKERS
 
@@ -24,6 +29,8 @@ if TYPE_CHECKING:
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
 ASK_SECONDS = 1.5
+UNLISTED_SECONDS = 15.0  # by then a gateway has dropped a worker that has left its list
+MAX_REMOVALS = 8  # for each look at the gateway
 
 
 @functools.cache
@@ -47,6 +54,10 @@ class LocalGateway:
         self._heard_seconds: dict[str, float] = {}
         self._turn = ""
         self._excluded: dict[str, str] = {}
+        self._left_seconds: dict[
+            str, float
+        ] = {}  # when each id and address left the list; infinite while in it
+        self._unlisted: set[str] = set()  # reported already, and still there
         self._write_problem = "its list of workers has not been written yet"
         self._writing = asyncio.Lock()
         self._calls = DeadlineCalls()
@@ -78,6 +89,8 @@ class LocalGateway:
         plan = self._plan
         if plan is None and sender != self.name:
             return Confirmation(running=False)
+        if any(peer.witness and peer.name == sender for peer in self._node.settings.cluster.peers):
+            report = WorkerReport()  # it has no engine to list or to restart
         self.reports[sender], self._heard_seconds[sender] = report, time.monotonic()
         peers = {peer.name for peer in self._node.settings.cluster.peers} if plan is not None else set()
         for gone in self.reports.keys() - peers - {self.name, sender}:
@@ -135,16 +148,15 @@ class LocalGateway:
 
     async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:
         """Also repairs a file that somebody else has changed or removed."""
-        workers, self._excluded = worker_list(
-            reports, self.name, plan.model, disaggregated=plan.disaggregated
+        choose = functools.partial(
+            worker_list, reports, self.name, plan.model, engine_hosts(self._node.settings)
         )
+        workers, self._excluded = choose(disaggregated=plan.disaggregated)
         view = self._node.view(plan.unit or "")
-        if (
-            not workers and view is not None and view.stale
-        ):  # the roles have changed, and nothing was restarted yet
-            workers, self._excluded = worker_list(
-                reports, self.name, plan.model, disaggregated=not plan.disaggregated
-            )
+        if not workers and view is not None and view.stale:
+            # The roles have changed, and nothing was restarted yet.
+            workers, self._excluded = choose(disaggregated=not plan.disaggregated)
+        self._note_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
             data = await self._calls.ask(
                 "render_workers()",
@@ -158,6 +170,11 @@ class LocalGateway:
             self._write_problem = error.message_with_reason()
         except Exception as error:  # noqa: BLE001 - the driver is plugin code
             self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
+
+    def _note_listed(self, names: Iterable[str]) -> None:
+        now = time.monotonic()
+        left = {name: min(at, now) for name, at in self._left_seconds.items() if now - at < UNLISTED_SECONDS}
+        self._left_seconds = left | dict.fromkeys(names, math.inf)
 
     def _driver(self, plan: GatewayPlan) -> GatewayDriver:
         if (driver := self._node.plugins.gateways.get(plan.driver)) is None:
@@ -174,3 +191,27 @@ class LocalGateway:
             self._seen = Confirmation({i: max(0, s.in_flight or 0) for i, s in states.items() if s.routable})
         except KvtierError as error:
             self._seen = Confirmation(problem=error.message_with_reason())
+        else:
+            await self._remove_unlisted(plan, states)
+
+    async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:
+        """Whoever has the admin key can add a worker, which then gets prompts and the clients' key."""
+        if self._write_problem or time.monotonic() - self._started_seconds < UNLISTED_SECONDS:
+            return  # the gateway may still have an earlier list
+        by_name = {state.url or name: state for name, state in states.items()}
+        unlisted = {name: state for name, state in by_name.items() if name not in self._left_seconds}
+        for name, state in itertools.islice(unlisted.items(), MAX_REMOVALS):
+            outcome = "its driver cannot remove it"
+            if state.removal is not None:
+                try:
+                    await remove_worker(plan, state.removal, timeout_seconds=ASK_SECONDS)
+                    outcome = "it is removed"
+                except KvtierError as error:
+                    outcome = f"it cannot be removed: {error.message}"
+            if name not in self._unlisted:
+                message = (
+                    f"the gateway has a worker that kvtierd did not list, {readable(name[:200])}; {outcome}. It may"
+                    ' have received prompts and the clients\' key: see docs/security.md, "The gateway"'
+                )
+                self._node.events.add("error", "gateway.unlisted-worker", message, unit=plan.unit or "")
+        self._unlisted = set(unlisted)

@@ -131,6 +131,27 @@ def is_loopback(address: str) -> bool:
     return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
 
 
+def canonical_host(host: str) -> str:
+    """One spelling of an address or a host name, without brackets."""
+    bare = host.strip("[]")
+    return str(ipaddress.ip_address(bare)) if is_ip_address(bare) else bare.lower()
+
+
+def engine_hosts(settings: Settings) -> dict[str, set[str]]:
+    """For each node but the witnesses, the addresses at which the settings allow its engines."""
+    further = settings.gateway.engine_addresses if settings.gateway else {}
+    found = {}
+    for peer in settings.cluster.nodes:
+        named = {engine.host for engine in settings.engine if peer.name in engine.nodes}
+        # Another host's loopback or wildcard would be this host's.
+        named = {host for host in named if not is_loopback(host) and host not in {"0.0.0.0", "::"}}
+        same_host = {LOOPBACK} if is_loopback(peer.address) else set()
+        found[peer.name] = set(
+            map(canonical_host, {peer.address, *named, *same_host, *further.get(peer.name, ())})
+        )
+    return found
+
+
 def node_address(cluster: ClusterSettings, node: str) -> str:
     """The address of a node; loopback for one that is not among the peers (there are none, or no master is known)."""
     return next((p.address for p in cluster.peers if p.name == node), LOOPBACK)

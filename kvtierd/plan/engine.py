@@ -124,6 +124,7 @@ class EngineContext(Record):
     profile: EngineProfile = EngineProfile()
     first_prefill: PrefillEngine | None = None  # for what all prefill and decode engines must share
     ready_within_seconds: float | None = None  # the operator's, which replaces the launch's deadline
+    gateway_host: str | None = None  # where this node's gateway listens, if it serves this engine's model
 
     @property
     def url(self) -> str:

@@ -45,8 +45,16 @@ def engine_context(
         l3_switch=engine.l3_switch,
         first_prefill=_first_prefill(node, engine.plugin),
         ready_within_seconds=engine.ready_within,
+        gateway_host=_gateway_host(node, engine),
         profile=_profile(node, driver, engine, version),
     )
+
+
+def _gateway_host(node: NodeContext, engine: EngineSettings) -> str | None:
+    gateway = node.settings.gateway
+    if gateway is None or node.name not in (gateway.nodes or (node.name,)):
+        return None
+    return gateway.host if gateway.model in {None, engine.model} else None
 
 
 def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:

@@ -65,10 +65,19 @@ class GatewayLaunch(Record):
 
 
 class WorkerState(Record):
-    """A worker as the gateway sees it: whether it gets new requests, and how many it has (``None``: unknown)."""
+    """A worker as the gateway sees it.
+
+    Attributes:
+        routable: Whether it gets new requests.
+        in_flight: How many it has; ``None`` is unknown.
+        url: Its address, if the gateway tells it.
+        removal: The call that removes it, which kvtierd makes for a worker that it did not list.
+    """
 
     routable: bool
     in_flight: int | None = None
+    url: str = ""
+    removal: HttpCall | None = None
 
 
 class GatewayObservation(Record):

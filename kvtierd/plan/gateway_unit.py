@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Sequence
 
 from kvtierd.foreign import describe_exception
@@ -21,9 +22,10 @@ from kvtierd.plan.model import (
 )
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.plan.units import FATAL_EXITS, engine_id, gateway_id
-from kvtierd.settings import GatewaySettings
+from kvtierd.settings import GatewaySettings, Settings
 
 DEFAULT_METRICS_PORT = 29000
+GATEWAY_USER = "kvtier-gateway"  # the packages make it
 _WILDCARDS = {"0.0.0.0": LOOPBACK, "::": "::1"}
 
 
@@ -40,14 +42,16 @@ def plan_gateway(
             node.remarks.note("gateway.elsewhere", f"no gateway runs here: [gateway] nodes lacks {node.name}")
         return plan, [], []
     unit_id = gateway_id(settings.name)
-    directory = f"{node.settings.paths.state}/gateway"
+    settings = settings.model_copy(update={"user": settings.user or node.toolchain.gateway_user})
+    _note_shared_user(node, settings.user)
+    directory = posixpath.dirname(admin_key_file(node.settings))
     context = GatewayContext(
         settings=settings,
         python=settings.python or node.toolchain.python,
         metrics_port=_claim_ports(node, settings, unit_id),
         conf_dir=directory,
         workers_file=f"{directory}/workers.json",
-        admin_key_file=f"{directory}/admin.key",
+        admin_key_file=admin_key_file(node.settings),
         disaggregated=plan.disaggregated,
     )
     launch = _launch(node, context)
@@ -91,6 +95,20 @@ def plan_gateway(
         "workers_call": launch.workers_call,
     }
     return plan.model_copy(update=local), [unit], files
+
+
+def admin_key_file(settings: Settings) -> str:
+    """The generated key of the gateway's control plane. The gateway's user owns it."""
+    return f"{settings.paths.state}/gateway/admin.key"
+
+
+def _note_shared_user(node: NodeContext, user: str | None) -> None:
+    if user in node.settings.unit_users:
+        node.remarks.note(
+            "gateway.shared-user",
+            f"the gateway runs as {user}, as other units do: they can read its keys and add workers to it;"
+            f' write [gateway] user = "{GATEWAY_USER}", and give its key files to that user',
+        )
 
 
 def _claim_ports(node: NodeContext, settings: GatewaySettings, unit_id: str) -> int:

@@ -26,6 +26,7 @@ class Toolchain(Record):
     run_pool_script: str
     emulation: Emulation | None = None
     docker: str | None = None  # where docker is, when a unit's PATH would not find the same one
+    gateway_user: str | None = None  # the default of [gateway] user
     runtime_dir: str = "/run/kvtierd"  # marks containers as this daemon's
     base_env: dict[str, str] = Field(
         default_factory=lambda: {

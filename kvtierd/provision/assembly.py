@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import sys
@@ -13,9 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 import platformdirs
 
+from kvtierd.accounts import find_account
 from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare, shm_dir_for
-from kvtierd.errors import KvtierError
+from kvtierd.errors import HostError, KvtierError
+from kvtierd.extras import is_packaged
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.environment import (
     SEARCH_PATHS,
@@ -24,6 +27,7 @@ from kvtierd.plan.environment import (
     start_environment,
     with_npu_env,
 )
+from kvtierd.plan.gateway_unit import GATEWAY_USER, admin_key_file
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.planner import make_plan
@@ -81,8 +85,29 @@ def make_toolchain(settings: Settings) -> Toolchain:
         run_pool_script=str(scripts.joinpath("run_pool.py")),
         emulation=emulation,
         docker=_docker_override(settings),
+        gateway_user=default_gateway_user(settings),
         runtime_dir=settings.paths.runtime,
     )
+
+
+def default_gateway_user(settings: Settings) -> str | None:
+    """The packages' user for the gateway, unless it has run as another here or could not read its files."""
+    gateway = settings.gateway
+    if gateway is None or not is_packaged():
+        return None
+    try:
+        uid = find_account(GATEWAY_USER).owner[0]
+    except HostError:
+        return None
+    with contextlib.suppress(OSError):
+        return GATEWAY_USER if Path(admin_key_file(settings)).stat().st_uid == uid else None
+    if gateway.python or os.geteuid() != 0:
+        return None
+    for name in filter(None, (gateway.api_key_file, gateway.tls_key_file)):
+        with contextlib.suppress(OSError):
+            if Path(name).stat().st_uid != uid:
+                return None
+    return GATEWAY_USER
 
 
 def _docker_override(settings: Settings) -> str | None:

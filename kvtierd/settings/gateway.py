@@ -38,6 +38,11 @@ class GatewaySettings(Section):
         description="the engines with this model are the workers; default: the only model of the settings",
         examples=["/data/weights/Qwen3-32B"],
     )
+    engine_addresses: dict[UnitName, tuple[str, ...]] = Field(
+        default_factory=dict,
+        description="by node, where its engines may listen besides its address and the hosts of its [[engine]] here",
+        examples=[{"host-b": ["192.168.5.2"]}],
+    )
     api_key_file: AbsolutePath | None = Field(
         None,
         description="file with the key that clients must send, which the engines also receive; default: no key",
@@ -68,8 +73,9 @@ class GatewaySettings(Section):
     )
     user: str | None = Field(
         None,
-        description="user that runs the gateway and reads its key files; default: the user of kvtierd",
-        examples=["kvtier-engine"],
+        description="user that runs the gateway and reads its key files; default: kvtier-gateway for a new gateway"
+        " from the packages, else the user of kvtierd",
+        examples=["kvtier-gateway"],
     )
     python: AbsolutePath | None = Field(
         None,

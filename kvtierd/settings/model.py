@@ -329,6 +329,11 @@ class Settings(Section):
         """Whether there is a ``[pool]`` table; without one, ``pool`` has the defaults and no memory."""
         return "pool" in self.model_fields_set
 
+    @property
+    def unit_users(self) -> set[str]:
+        """The users that are named for MemCache and the engines."""
+        return set(filter(None, (self.meta.user, *(engine.user for engine in self.engine))))
+
     @model_validator(mode="before")
     @classmethod
     def _require_pool_or_engine(cls, values: Any) -> Any:
@@ -361,7 +366,7 @@ class Settings(Section):
     @model_validator(mode="after")
     def _gateway_nodes(self) -> Self:
         known = [p.name for p in self.cluster.nodes]
-        for name in self.gateway.nodes if self.gateway and known else ():
+        for name in (*self.gateway.nodes, *self.gateway.engine_addresses) if self.gateway and known else ():
             if name not in known:
                 raise ValueError(f"[gateway] names node {name!r}; the cluster's nodes are {', '.join(known)}")
         return self

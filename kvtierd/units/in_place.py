@@ -1,15 +1,18 @@
 """Asks a unit's main process to replace its server while the ports stay open (``UnitSpec.restarts_in_place``).
 
-The process listens on the abstract SOCK_SEQPACKET socket ``kvtierd-restart-PID``. It receives the new command line as a
-JSON list and answers ``ok``, or why the old server keeps running. Without an answer the unit is stopped and started.
+The process listens on the abstract SOCK_SEQPACKET socket ``kvtierd-restart-PID``, or, if another process has taken that
+name, on ``kvtierd-restart-PID-RANDOM``. It receives the new command line as a JSON list and answers ``ok``, or why the old
+server keeps running. Without an answer the unit is stopped and started.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 import socket
 import struct
+from pathlib import Path
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
@@ -32,12 +35,8 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
     """
     loop = asyncio.get_running_loop()
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as peer:
-            peer.setblocking(False)
-            async with asyncio.timeout(spec.readiness.deadline_seconds):
-                await loop.sock_connect(peer, f"\0kvtierd-restart-{pid}")
-                if struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0] != pid:
-                    return False
+        async with asyncio.timeout(spec.readiness.deadline_seconds):
+            with await asyncio.to_thread(_connect, pid) as peer:
                 await loop.sock_sendall(peer, json.dumps(spec.argv).encode())
                 answer = await loop.sock_recv(peer, MAX_ANSWER_BYTES)
     except OSError:  # including the timeout
@@ -48,3 +47,16 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
             f"the restart failed and the old process still serves: {why}", code="unit.restart-failed"
         )
     return bool(answer)
+
+
+def _connect(pid: int) -> socket.socket:
+    """Any user can make a socket with such a name, so the kernel is asked who listens."""
+    names = re.findall(rb" @(kvtierd-restart-%d(?:-\w+)?)\n" % pid, Path("/proc/net/unix").read_bytes())
+    for name in dict.fromkeys(names):
+        peer = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        if peer.connect_ex(b"\0" + name) == 0:
+            listener, _, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if listener == pid:
+                return peer
+        peer.close()
+    raise ConnectionRefusedError

@@ -3,7 +3,7 @@
 # Whether a systemd runs here: not in a chroot, an image being built, or a container without one.
 systemd_runs() { [ -d /run/systemd/system ]; }
 
-# The group of the control socket, the user for engines, and the directories.
+# The group of the control socket, the users for engines and gateway, and the directories.
 make_users_and_directories() {
     if command -v systemd-sysusers >/dev/null 2>&1; then
         systemd-sysusers kvtierd.conf || true
@@ -11,6 +11,8 @@ make_users_and_directories() {
         getent group kvtierd >/dev/null 2>&1 || groupadd --system kvtierd || true
         getent passwd kvtier-engine >/dev/null 2>&1 ||
             useradd --system --user-group --home-dir /var/lib/kvtier-engine --shell /usr/sbin/nologin kvtier-engine || true
+        getent passwd kvtier-gateway >/dev/null 2>&1 ||
+            useradd --system --user-group --home-dir / --shell /usr/sbin/nologin kvtier-gateway || true
     fi
     if command -v systemd-tmpfiles >/dev/null 2>&1; then
         systemd-tmpfiles --create kvtierd.conf || true

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
+import urllib.request
 from collections.abc import Iterator
 
 import pytest
 from gateway_clients import Load, errors, reference_texts
 from gateway_lab import GatewayNode, kvtierctl, replace_gateway
+from lab import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -35,3 +38,37 @@ def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(node: Ga
         load.wait_for_more(10)
     assert errors(load.answers) == []
     assert before.isdisjoint(node.pid(unit) for unit in units)
+
+
+def test_a_worker_that_kvtierd_did_not_list_is_removed_and_reported() -> None:
+    with GatewayNode(count=1) as node:
+        (key_file,) = node.directory.rglob("gateway/admin.key")
+        headers = {
+            "Authorization": f"Bearer {key_file.read_text().strip()}",
+            "Content-Type": "application/json",
+        }
+
+        def call(body: object = None) -> dict:
+            request = urllib.request.Request(
+                f"{node.url}/workers", body and json.dumps(body).encode(), headers
+            )
+            with urllib.request.urlopen(request, timeout=30) as answer:
+                return json.load(answer)
+
+        (listed,) = call()["workers"]
+        # The node's own engine by another name, and with the listed worker's labels.
+        stranger = listed["url"].replace("127.0.0.1", "localhost")
+        call({"url": stranger, "labels": listed["labels"]})
+
+        def reports() -> list[str]:
+            return [
+                event.message for event in node.client.events() if event.kind == "gateway.unlisted-worker"
+            ]
+
+        (message,) = wait_until(reports, 60, "the worker is reported")
+        assert f"{stranger}; it is removed" in message
+        wait_until(
+            lambda: [w["url"] for w in call()["workers"]] == [listed["url"]],
+            30,
+            "only the listed one is left",
+        )

@@ -9,7 +9,9 @@ import http.client
 import http.server
 import json
 import os
+import re
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -263,6 +265,33 @@ def test_keys_are_required_hidden_and_changed_by_a_restart(gateway) -> None:
     public = str([(p.cmdline(), p.environ()) for p in (gateway.process, gateway.process.children()[-1])])
     public += gateway.log() + (gateway.root / "smg.json").read_text()
     assert not [secret for secret in (key, new_key, gateway.admin_key) if secret in public]
+
+
+def test_another_process_cannot_take_the_name_of_its_socket(gateway) -> None:
+    with subprocess.Popen(["true"]) as last:
+        pids = range(last.pid, last.pid + 500)
+    for pid in pids:
+        for name in (f"\0kvtierd-restart-{pid}", f"\0kvtierd-restart-{pid}-0")[: 1 + (pid < last.pid + 20)]:
+            taken = gateway.stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            taken.bind(name)
+            taken.listen()
+    gateway.start()
+    assert gateway.process.pid in pids
+    gateway.restart()
+    assert gateway.status() == 200
+
+
+def test_which_routes_need_no_key(gateway) -> None:
+    """docs/security.md lists them."""
+    gateway.new_key("api.key")
+    gateway.start(api_key_file=f"{gateway.root}/api.key")
+    text = (Path(__file__).parents[2] / "docs/security.md").read_text()
+    open_routes = re.findall(r"`(/[\w/]+)`", text.partition("**Without the key**")[2].partition("\n- ")[0])
+    assert "/get_server_info" in open_routes
+    for route in [*open_routes, "/workers"]:
+        with contextlib.closing(gateway.connect()) as connection:
+            connection.request("GET", route)
+            assert (connection.getresponse().status == 401) == (route not in open_routes), route
 
 
 def test_https_and_a_broken_certificate(gateway) -> None:

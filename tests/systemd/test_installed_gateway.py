@@ -37,9 +37,7 @@ def host(dists: tuple[Path, Path]) -> Iterator[Host]:
             made.install("this")
             made.allow_emulation()
             made.stand_in_for_hugepages()
-            (guest.shared / "kvtierd.toml").write_text(
-                f"{SETTINGS}[gateway]\nport = {PORT}\nuser = 'kvtier-engine'\n"
-            )
+            (guest.shared / "kvtierd.toml").write_text(f"{SETTINGS}[gateway]\nport = {PORT}\n")
             made.run("cp", "/mnt/kvtierd.toml", "/etc/kvtierd/kvtierd.toml")
             made.run("systemctl", "enable", "--now", "kvtierd")
             yield made
@@ -55,6 +53,7 @@ def running(host: Host, pids: dict[str, int]) -> set[str]:
 def test_no_request_through_the_gateway_fails_during_an_upgrade(host: Host) -> None:
     started = host.pids()
     assert host.run("cat", f"/proc/{started[UNIT]}/cmdline").startswith("/usr/lib/kvtierd/bin/python")
+    assert host.run("stat", "--format=%U", f"/proc/{started[UNIT]}").strip() == "kvtier-gateway"
     argv = host.guest.argv(sys.executable, "-c", CLIENT)
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
         assert client.stdin is not None

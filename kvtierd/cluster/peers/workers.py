@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any, get_args
 
 from kvtierd.cluster.peers.events import one_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, bounded, malformed, text
 from kvtierd.cluster.v1 import peers_pb2 as pb
-from kvtierd.gateway.workers import Confirmation, EngineEntry, Listing, RestartClaim, WorkerReport
+from kvtierd.gateway.workers import (
+    Confirmation,
+    EngineEntry,
+    Listing,
+    RestartClaim,
+    WorkerReport,
+    is_well_formed,
+)
 from kvtierd.plan.gateway import Worker
-
-_URL = re.compile(r"https?://([\w.-]+|\[[\da-fA-F:.]+\]):\d{1,5}")
 
 
 def report_to_wire(cluster: str, sender: str, report: WorkerReport) -> pb.ReportWorkersRequest:
@@ -36,7 +40,7 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
         EngineEntry(
             text("unit", wire.unit),
             text("instance", wire.instance),
-            _worker(wire) if wire.id else None,
+            _worker(wire, request.sender) if wire.id else None,
             _one_of("listing", wire.listing, Listing),
             text("reason", wire.reason),
         )
@@ -63,17 +67,18 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
     )
 
 
-def _worker(wire: pb.ReportedEngine) -> Worker:
-    if not _URL.fullmatch(text("url", wire.url)) or wire.bootstrap_port > 65535:
-        raise malformed(f"the address of worker {wire.id[:80]!r}")
-    return Worker(
+def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:
+    worker = Worker(
         id=text("id", wire.id),
-        url=wire.url,
+        url=text("url", wire.url),
         model=text("model", wire.model),
         role=_one_of("role", wire.role, Worker.model_fields["role"].annotation),
         bootstrap_port=wire.bootstrap_port or None,
         local_only=wire.local_only,
     )
+    if not is_well_formed(worker, sender):
+        raise malformed(f"the id or the address of worker {wire.id[:80]!r}")
+    return worker
 
 
 def _one_of(what: str, value: str, literal: object) -> Any:

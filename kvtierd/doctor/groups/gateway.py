@@ -14,6 +14,8 @@ from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, validity
 from kvtierd.doctor.host_files import local_path, present
 from kvtierd.extras import install_hint
 from kvtierd.plan.addresses import is_loopback
+from kvtierd.plan.gateway_unit import GATEWAY_USER
+from kvtierd.provision.assembly import default_gateway_user
 from kvtierd.secret_files import MIN_SECRET_CHARS, read_secret
 from kvtierd.settings import GatewaySettings
 
@@ -23,8 +25,12 @@ NOT_HERE: Final = "no gateway runs on this node"
 
 
 async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
-    gateway = context.settings.gateway if context.settings is not None else None
-    if gateway is None or not gateway.nodes:
+    """The settings with the user that it runs as; ``None`` if no gateway runs on this node."""
+    if context.settings is None or context.settings.gateway is None:
+        return None
+    gateway = context.settings.gateway
+    gateway = gateway.model_copy(update={"user": gateway.user or default_gateway_user(context.settings)})
+    if not gateway.nodes:
         return gateway
     plan = await context.plan()
     return gateway if plan is not None and plan.node in gateway.nodes else None
@@ -151,6 +157,24 @@ async def exposure(context: CheckContext) -> Outcome:
     if missing := [name for name, file in guards.items() if not file]:
         return warn(f"{detail} without {' or '.join(missing)}")
     return ok(f"{detail} with an API key and TLS")
+
+
+@GROUP.check(
+    "user",
+    title="Gateway user",
+    why="The gateway's user can read the clients' key and add workers. As root, a flaw in the gateway opens the host.",
+    fix=f'give its key files to {GATEWAY_USER}, write [gateway] user = "{GATEWAY_USER}", and run kvtierctl apply',
+)
+async def user(context: CheckContext) -> Outcome:
+    """The gateway runs as a user that no other unit has."""
+    gateway = await _local_gateway(context)
+    if gateway is None or context.settings is None:
+        return absent(NOT_HERE)
+    if gateway.user is None:
+        return warn("it runs as the user of kvtierd")
+    if gateway.user in context.settings.unit_users:
+        return warn(f"it runs as {gateway.user}, as other units do")
+    return ok(f"it runs as {gateway.user}")
 
 
 @GROUP.check(

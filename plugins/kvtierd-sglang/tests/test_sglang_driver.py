@@ -391,6 +391,12 @@ def test_an_engine_with_a_key_listens_on_loopback_only(host: str) -> None:
     assert "127.0.0.1" in refusal.hint
 
 
+@pytest.mark.parametrize(("host", "refusals"), [("0.0.0.0", ["engine.key-exposed"]), ("127.0.0.1", [])])
+def test_no_gateway_passes_the_key_on_to_the_network(host: str, refusals: list[str]) -> None:
+    launch = DRIVER.launch(context(l3_switch=True, gateway_host=host))
+    assert [refusal.code for refusal in launch.refusals] == refusals
+
+
 def test_sglang_1_0_keeps_its_key_to_itself() -> None:
     launch = DRIVER.launch(context(l3_switch=True, host="192.0.2.7", version="1.0.1"))
     assert launch.refusals == ()

@@ -544,8 +544,9 @@ async def test_workers_are_reported_and_a_bad_address_is_refused(tmp_path):
         served.network.handlers.report_workers = accept
         link = served.link_of("b").links["a"]
         assert await link.report_workers(worker_report(local_only=True), 30) == answer
-        with pytest.raises(ClusterError):
-            await link.report_workers(worker_report(url="no url"), 30)
+        for odd in ({"url": "no url"}, {"url": "http://b:99999"}, {"url": "http://b:0"}, {"id": "a/e/1"}):
+            with pytest.raises(ClusterError):
+                await link.report_workers(worker_report(**odd), 30)
     assert received == [("b", worker_report(local_only=True))]
 
 

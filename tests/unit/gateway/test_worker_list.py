@@ -15,7 +15,9 @@ from kvtierd.gateway.workers import (
     worker_list,
     worker_state,
 )
+from kvtierd.plan.addresses import engine_hosts
 from kvtierd.plan.gateway import Worker
+from kvtierd.settings import Settings
 from kvtierd.units.views import UnitView
 
 
@@ -34,8 +36,8 @@ def view(state, instance="1", *, serving=False):
     )
 
 
-def ids(*engines, node="here", **options):
-    return [w.id for w in worker_list({node: WorkerReport(engines)}, "here", "m", **options)[0]]
+def ids(*engines, **options):
+    return [w.id for w in worker_list({"here": WorkerReport(engines)}, "here", "m", {}, **options)[0]]
 
 
 # event -> the unit's state, whether it serves, whether it must be out
@@ -96,11 +98,42 @@ def test_an_adopted_engine_that_is_not_proven_in_time_is_only_a_fallback():
 
 
 @pytest.mark.parametrize(
-    "odd", [{"model": "other"}, {"role": "decode"}, {"url": "http://a:1"}, {"local_only": True}]
-)
+    "odd",
+    [
+        {"model": "other"}, {"role": "decode"}, {"local_only": True}, {"url": "http://a:1"}, {"url": "https://A:01"},
+        {"url": "http://elsewhere:1"}, {"url": "http://127.0.0.1:1"},
+    ],
+)  # fmt: skip
 def test_a_worker_that_does_not_fit_is_excluded(odd):
-    workers, excluded = worker_list({"peer": WorkerReport((listed("a"), listed("b", **odd)))}, "here", "m")
-    assert (workers, list(excluded)) == ([worker("a")], ["b"])
+    report = WorkerReport((listed("a", id="peer/a"), listed("b", id="peer/b", **odd)))
+    workers, excluded = worker_list({"peer": report}, "here", "m", {"peer": {"a", "b"}})
+    assert (workers, list(excluded)) == ([worker("a", id="peer/a")], ["peer/b"])
+
+
+@pytest.mark.parametrize(
+    "odd", [{"id": "here/a"}, {"id": "peer/b "}, {"url": "http://b:99999"}, {"url": "b"}]
+)
+def test_a_bad_report_that_was_saved_harms_no_other(odd):
+    reports = {"here": listed("a", id="here/a"), "peer": listed("b", **{"id": "peer/b"} | odd)}
+    reports = {node: WorkerReport((entry,)) for node, entry in reports.items()}
+    assert worker_list(reports, "here", "m", {"peer": {"b"}}) == ([worker("a", id="here/a")], {})
+
+
+def test_the_addresses_that_the_settings_allow_each_node():
+    peers = [
+        {"name": name, "address": f"10.0.0.{n}", "witness": name == "w"} for n, name in enumerate("abw", 1)
+    ]
+    hosts = {"192.168.5.2": ["b"], "0.0.0.0": ["b"], "127.0.0.1": ["b"]}
+    settings = Settings(
+        pool={"dram": 1 << 30},
+        cluster={"mode": "lease", "peers": peers},
+        engine=[
+            {"name": f"e{n}", "plugin": "refengine", "host": host, "nodes": nodes}
+            for n, (host, nodes) in enumerate(hosts.items())
+        ],
+        gateway={"engine_addresses": {"a": ["FD00:0::1"]}},
+    )
+    assert engine_hosts(settings) == {"a": {"10.0.0.1", "fd00::1"}, "b": {"10.0.0.2", "192.168.5.2"}}
 
 
 def test_a_changed_model_neither_empties_the_list_nor_mixes_models():

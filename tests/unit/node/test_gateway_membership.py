@@ -12,9 +12,15 @@ from kvtierd.gateway.workers import EngineEntry, WorkerReport
 from kvtierd.node import gateway, local_gateway
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
 
-from .node_lab import change_plan, event_kinds, make_node
+from .node_lab import change_plan, event_kinds, event_messages, make_node, set_settings
 
 A, B, GATEWAY = "kvtier-engine-a", "kvtier-engine-b", "kvtier-gateway-main"
+PEERS = [
+    {"name": "a", "address": "near"},
+    {"name": "b", "address": "far"},
+    {"name": "w", "address": "w", "witness": True},
+]
+CLUSTER = {"mode": "lease", "peers": PEERS}
 
 
 class Lab:
@@ -117,12 +123,31 @@ async def test_without_a_gateway_nothing_is_written_or_delayed(tmp_path):
 
 async def test_a_peers_unchanged_report_reaches_the_gateway_only_until_it_is_confirmed(lab):
     await lab.node.gateway.close()
-    report = WorkerReport((EngineEntry(A, "1", Worker(id="far", url="http://far:1"), "in"),))
+    set_settings(lab.node, cluster=CLUSTER)
+    report = WorkerReport((EngineEntry(A, "1", Worker(id="b/far", url="http://far:1"), "in"),))
     lab.frozen, lab.asked = lab.written(), 0
     accept = lab.node.gateway.local.accept
     assert not (await accept("b", report)).routed
     lab.frozen = None
-    assert [list((await accept("b", report)).routed) for _ in range(10)] == [["far"]] * 10
+    assert [list((await accept("b", report)).routed) for _ in range(10)] == [["b/far"]] * 10
     assert lab.asked == 2
     await accept("b", WorkerReport())
     assert (lab.asked, lab.written()) == (3, ["a/1", "b/1"])
+
+
+async def test_a_witness_lists_no_worker_and_holds_up_no_restart(lab):
+    set_settings(lab.node, cluster=CLUSTER)
+    report = WorkerReport((EngineEntry(A, "1", Worker(id="w/e", url="http://w:1"), "in"),), "running")
+    answer = await lab.node.gateway.local.accept("w", report)
+    assert (lab.written(), answer.turn) == (["a/1", "b/1"], "")
+
+
+async def test_only_a_worker_that_was_not_listed_lately_is_reported(lab, monkeypatch):
+    await lab.node.gateway.close()
+    local = lab.node.gateway.local
+    monkeypatch.setattr(local, "_started_seconds", -600.0)
+    lab.frozen = [*lab.written(), "stranger"]
+    for _ in range(2):  # the gateway still has the two engines that have just left
+        await local.accept("a", WorkerReport())
+    (message,) = event_messages(lab.node, "gateway.unlisted-worker")
+    assert "stranger; its driver cannot remove it" in message

@@ -165,6 +165,7 @@ def test_systemd_takes_the_users_and_the_directories(tmp_path):
     assert users["kvtierd"].split(":")[2] == operators, "settings of 0.1.0 name this user"
     engine = users["kvtier-engine"].split(":")
     assert engine[2] != operators
+    assert users["kvtier-gateway"].split(":")[2] not in {operators, engine[2]}
     assert "kvtier-engine" not in groups[operators], "who runs engines may not command kvtierd"
     assert (tmp_path / "var/lib/kvtierd").is_dir()
     assert (tmp_path / engine[4].lstrip("/")).stat().st_uid == int(engine[1])

@@ -106,3 +106,27 @@ def test_a_faulty_driver_costs_only_the_gateway(plugin, code):
 def test_wrong_settings(table):
     with pytest.raises(ValidationError, match="gateway"):
         configured(gateway=table, cluster=CLUSTER)
+
+
+def test_a_user_that_an_engine_has_too_is_named():
+    assert codes(planned({"user": "web"}, {"user": "web"}, meta={"user": "web"}).notes) == [
+        "gateway.shared-user"
+    ]
+    assert codes(planned({"user": "own"}, {"user": "web"}, meta={"user": "web"}).notes) == []
+
+
+@pytest.mark.parametrize(
+    ("table", "listens"), [({}, "0.0.0.0"), ({"nodes": ["b"]}, None), ({"model": "/other"}, None)]
+)
+def test_a_driver_learns_where_the_gateway_of_its_engine_listens(table, listens):
+    driver = FakeDriver()
+    seen = []
+    launch, driver.launch = (
+        driver.launch,
+        lambda context: seen.append(context.gateway_host) or launch(context),
+    )
+    settings = configured(
+        engine=[engine(name="e", devices=[0])], gateway={"host": "0.0.0.0"} | table, cluster=CLUSTER
+    )
+    plan(settings, host(HOST), {"fake": driver}, node="a", gateways={"smg": SmgDriver()})
+    assert set(seen) == {listens}

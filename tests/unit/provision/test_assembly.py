@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import pwd
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -9,8 +11,9 @@ import pytest
 
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plugins import load_plugins
+from kvtierd.provision import assembly
 from kvtierd.provision.assembly import inventory_of_this_host
-from kvtierd.settings import load_settings
+from kvtierd.settings import Settings, load_settings
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "emulation.toml"
 BARE_HOST = Inventory(hostname="a", memory_total_bytes=1, memory_available_bytes=1)
@@ -47,3 +50,26 @@ async def test_config_json_tells_whether_a_model_is_hybrid(tmp_path, monkeypatch
     engine = settings.engine[0].model_copy(update={"model": str(tmp_path)})
     found = await inventory_of_this_host(settings.model_copy(update={"engine": [engine]}), load_plugins())
     assert found.hybrid_models.get(str(tmp_path)) is hybrid
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("owners", "own_user"),
+    [({}, True), ({"key": 1}, True), ({"key": 0}, False), ({"gateway/admin.key": 0}, False),
+     ({"gateway/admin.key": 1, "key": 0}, True)],
+)  # fmt: skip
+def test_only_a_new_gateway_of_the_packages_gets_its_own_user(tmp_path, monkeypatch, owners, own_user):
+    if os.geteuid() != 0:
+        pytest.skip("only root can give files to another user")
+    user = pwd.getpwuid(1).pw_name
+    settings = Settings(
+        pool={"dram": 1}, paths={"state": str(tmp_path)}, gateway={"api_key_file": f"{tmp_path}/key"}
+    )
+    (tmp_path / "gateway").mkdir()
+    for name, uid in owners.items():
+        (tmp_path / name).touch()
+        os.chown(tmp_path / name, uid, -1)
+    monkeypatch.setattr(assembly, "GATEWAY_USER", user)
+    assert assembly.make_toolchain(settings).gateway_user is None
+    monkeypatch.setattr(assembly, "is_packaged", lambda: True)
+    assert assembly.make_toolchain(settings).gateway_user == (user if own_user else None)

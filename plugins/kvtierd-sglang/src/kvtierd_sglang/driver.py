@@ -318,6 +318,13 @@ class SglangDriver:
                 f" reaches {context.host}:{context.port}; whoever has it can make the engine load code",
                 'write host = "127.0.0.1", use SGLang 1.0, or remove l3_switch from this engine',
             )
+        elif _shows_key(context) and not ipaddress.ip_address(context.gateway_host or "::1").is_loopback:
+            remarks.refuse(
+                "engine.key-exposed",
+                "l3_switch gives SGLang an admin key, which SGLang before 1.0 shows at /server_info, and the gateway"
+                f" on {context.gateway_host} passes that on to everybody, without asking for its own key",
+                'write [gateway] host = "127.0.0.1", use SGLang 1.0, or remove l3_switch from this engine',
+            )
         if "config" in options.flags:
             remarks.refuse(
                 "engine.config-twice",

@@ -55,3 +55,11 @@ def test_prefill_alone_serves_nothing(host, decode, severity):
     workers = [{"node": "a", "unit": role, "role": role, "state": state} for role, state in states.items()]
     daemon = {"status": {"gateway": {"workers": workers}}, "peers": {}}
     assert host.find("gateway.workers", settings="[gateway]\n", daemon=daemon).severity == severity
+
+
+@pytest.mark.parametrize(
+    ("line", "severity"), [("", "warn"), ('user = "web"', "warn"), ('user = "own"', "ok")]
+)
+def test_the_gateway_should_have_a_user_of_its_own(host, line, severity):
+    settings = f'user = "web"\n[gateway]\n{line}\n'  # the first line is in [meta]
+    assert host.find("gateway.user", settings=settings).severity == severity
