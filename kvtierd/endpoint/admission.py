@@ -182,7 +182,8 @@ class AdmissionControl:
             reached = await self._dial(connection, client, Port.CONFIG_STORE)
             if reached is not None:
                 self._record_generation(client, Port.CONFIG_STORE, reached[1])
-                connection.process, connection.store_since = process, self._state.backend.since or 0.0
+                connection.process = process
+                connection.store_since = max(self._state.backend.since or 0.0, self._state.cut_unix_seconds)
                 connection.attach(reached[0])
                 return
 

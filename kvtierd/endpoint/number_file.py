@@ -1,4 +1,4 @@
-"""Tells the next endpoint which requests may have been in flight when this one was killed.
+"""Tells the next endpoint which requests may have been in flight when this one ended.
 
 MemCache's client waits 60 s for the answer to a request, even after it has reconnected. Any answer with the request's
 sequence number wakes it, so the endpoint keeps each process's oldest unanswered number in a file: four bytes at four
@@ -39,10 +39,9 @@ class NumberFile:
             os.pwrite(self._descriptor, number.to_bytes(_NUMBER_BYTES, "little"), pid * _NUMBER_BYTES)
 
     def close(self) -> None:
-        """Removes the file, since an endpoint that stops in order has answered everything."""
+        """The file stays: also at an orderly stop, a call that begins as its connection closes is lost."""
         with contextlib.suppress(OSError):
             os.close(self._descriptor)
-            self._path.unlink()
 
     def _read(self, pid: int) -> int:
         return int.from_bytes(os.pread(self._descriptor, _NUMBER_BYTES, pid * _NUMBER_BYTES), "little")

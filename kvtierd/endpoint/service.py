@@ -319,6 +319,7 @@ class EndpointService:
     def cut(self) -> int:
         """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
         connected = [c for c in self._connections if c not in self._admissions]
+        self.state.cut_unix_seconds = time.time()
         for connection in connected:
             connection.cut()
         self.state.set_connection_generation(secrets.randbits(63) | 1)

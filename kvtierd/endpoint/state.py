@@ -90,6 +90,7 @@ class EndpointState:
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
         self.newcomers_wait_until: float | None = None  # after a planned stop; not saved
+        self.cut_unix_seconds = 0.0  # when all clients were last made to reconnect; not saved
         self.drains = 0  # planned actions that wait for loads and saves; not saved
         self.likely_meta_pid: int | None = None  # spares the search of all processes for a new MetaService
         self.revision = 0

@@ -14,6 +14,8 @@ from kvtierd_vllm.pool_faults import RECONNECT_KEYS
 from lab import wait_until
 from test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
 
+from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
+
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
@@ -98,6 +100,21 @@ def test_the_next_metaservice_waits_for_a_save_that_outlives_its_own(real_tier, 
     assert front.status()["survivors"] == {"expected": 2, "back": 1}
     assert worker.call("end_layerwise_save", keys=["open"], size=SIZE) == [0, 0]
     front.await_back(2, 5.0)
+
+
+def test_a_cut_leaves_a_provider_the_time_to_reconnect(real_tier, front):
+    """A client that is back first must not release the provider's memory: its blocks still hit."""
+    real_tier.start_meta()
+    holder, worker = real_tier.start_pool(), real_tier.client()
+    assert worker.put_many(["a"], size=SIZE) == [0]
+    time.sleep(RECONNECT_SECONDS)  # the wait after the MetaService's start is over
+    holder.signal(signal.SIGSTOP)
+    front.do("cut")
+    wait_until(lambda: "Reconnect to server successful" in worker.unit.output(), 10, "the client is back")
+    time.sleep(0.4)
+    assert "REMWLST" not in worker.unit.output()
+    holder.signal(signal.SIGCONT)
+    wait_until(lambda: worker.get_many(["a"], size=SIZE) == ["ok"], 20, "it hits again")
 
 
 def test_a_killed_endpoint_leaves_no_caller_waiting(real_tier, endpoint):  # noqa: F811

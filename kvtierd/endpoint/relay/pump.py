@@ -265,7 +265,7 @@ class StoreConnection(ClientConnection):
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
         self.process: ClientProcess | None = None  # ``client``, or one of the processes behind its address
-        self.store_since = 0.0  # when this endpoint began to reach the store, in Unix seconds
+        self.store_since = 0.0  # since when providers can have reconnected to the store, in Unix seconds
         self._handshake_reply: StoreHandshake | None = StoreHandshake()
         self._ranks = RankReuseGuard("", {})
 
