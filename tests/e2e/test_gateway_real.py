@@ -56,9 +56,9 @@ def test_a_worker_that_kvtierd_did_not_list_is_removed_and_reported() -> None:
                 return json.load(answer)
 
         (listed,) = call()["workers"]
-        # The node's own engine by another name, and with the listed worker's labels.
+        # The node's own engine by another name.
         stranger = listed["url"].replace("127.0.0.1", "localhost")
-        call({"url": stranger, "labels": listed["labels"]})
+        call({"url": stranger})
 
         def reports() -> list[str]:
             return [
