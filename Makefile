@@ -1,6 +1,7 @@
 # Everything works from a fresh checkout: each target sets up what it needs.
 SHELL := /bin/bash
-PYTHON ?= python3
+# Empty: packaging/find-python.sh chooses.
+PYTHON ?=
 VENV := .venv
 BIN := $(VENV)/bin
 PLUGINS := plugins/kvtierd-refengine plugins/kvtierd-vllm plugins/kvtierd-sglang
@@ -20,7 +21,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
@@ -37,8 +38,8 @@ help:  ## show this list
 setup: $(VENV)/.ready  ## make .venv with kvtierd, kvtierctl and the in-tree plugins
 
 $(VENV)/.ready: pyproject.toml requirements.lock $(PLUGINS:%=%/pyproject.toml)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "kvtierd needs Python >= 3.11; name one with: make setup PYTHON=python3.12"; exit 1; }
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@test -z "$(PYTHON)" || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "kvtierd needs Python >= 3.11, which $(PYTHON) is not; without PYTHON, make looks for one"; exit 1; }
+	test -x $(BIN)/python || { python="$(or $(PYTHON),$$(packaging/find-python.sh))" && "$$python" -m venv $(VENV); }
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable . $(PLUGINS:%=--editable %)
 	$(BIN)/python -m compileall -q -j 0 kvtierd $(PLUGINS:%=%/src)
@@ -87,7 +88,7 @@ test-endurance: setup  ## a simulated week of load and faults on three nodes; MI
 	@$(BIN)/python tests/endurance/run.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(ONLY),--only $(ONLY))
 
 test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table (up to half an hour)
-	test -x $(ANSIBLE)/bin/ansible-playbook || { $(PYTHON) -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }
+	test -x $(ANSIBLE)/bin/ansible-playbook || { $(BIN)/python -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }
 	ANSIBLE_PLAYBOOK=$(ANSIBLE)/bin/ansible-playbook $(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 
 test-ssd: setup  ## the SSD tier of the real MemCache on loop devices: hit rates, faults and purges as a table (root, 12 GB of memory, minutes)
@@ -112,7 +113,7 @@ test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, a
 	$(BIN)/pytest -rs tests/engines $(PYTEST_ARGS)
 
 test-aisbench: setup  ## kvtierctl bench and the real AISBench side by side; installs it into a cache outside the checkout (minutes, GBs)
-	test -x $(AISBENCH)/bin/ais_bench || { $(PYTHON) -m venv $(AISBENCH) && $(AISBENCH)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/aisbench/requirements.txt; }
+	test -x $(AISBENCH)/bin/ais_bench || { $(BIN)/python -m venv $(AISBENCH) && $(AISBENCH)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/aisbench/requirements.txt; }
 	AISBENCH=$(AISBENCH)/bin/ais_bench $(BIN)/pytest -rs tests/aisbench $(PYTEST_ARGS)
 
 test-systemd: setup  ## units, daemon, faults and the packages inside a booted systemd (root)
@@ -124,8 +125,15 @@ test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and up
 	$(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
 	$(BIN)/pytest -rs tests/host $(PYTEST_ARGS)
 
-packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/, for this Python's X.Y
-	$(BIN)/python packaging/build.py $(PACKAGES_ARGS)
+# The packages' own Python is 3.11, and so must the one be that compiles their byte code.
+packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/; with micromamba on PATH they carry their own Python
+	@if [ -z "$(PYTHON)" ] && command -v micromamba >/dev/null && [ ! -d $(VENV)/lib/python3.11 ]; then \
+	  python="$$(packaging/find-python.sh 3.11)" && $(MAKE) packages VENV=.cache/venv-3.11 PYTHON="$$python"; \
+	else $(BIN)/python packaging/build.py $(PACKAGES_ARGS); fi
+
+lock-python: setup  ## renew packaging/python.lock, the packages' own Python (needs micromamba)
+	PYTHONPATH=packaging $(BIN)/python -m kvpack.own_python
+
 
 $(VENV)/.packages-ready: $(VENV)/.ready packaging/requirements.txt
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r packaging/requirements.txt

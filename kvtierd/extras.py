@@ -23,9 +23,8 @@ def is_packaged() -> bool:
 def pip_command(*arguments: str) -> str:
     """The shell command that installs these requirements where this kvtierd finds them."""
     if is_packaged():
-        return shlex.join(
-            ["python3", "-m", "pip", "install", "--no-deps", "--target", LOCAL_PLUGINS, *arguments]
-        )
+        pip = [f"{PACKAGE_PREFIX}/bin/python", "-Im", "pip"]
+        return shlex.join([*pip, "install", "--no-deps", "--upgrade", "--target", LOCAL_PLUGINS, *arguments])
     if importlib.util.find_spec("pip") is not None:
         return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
     if _metadata("INSTALLER").strip() == "uv":

@@ -1,7 +1,8 @@
 """Builds the packages: python packaging/build.py [--arch x86_64] [--out dist]
 
-For the Python X.Y that runs this: a package fits the distributions whose python3 is that one. Needs the development
-environment (make setup) and what packaging/requirements.txt lists; `make packages` installs both.
+With micromamba on PATH, and run by Python 3.11, the packages carry their own Python. Otherwise they need the Python X.Y that
+runs this from the distribution. Needs the development environment (make setup) and
+what packaging/requirements.txt lists; `make packages` installs both.
 
 SOURCE_DATE_EPOCH is the time written into the packages; without it, the time of the last commit. Two builds of the
 same commit with the same Python are the same, byte for byte.
@@ -18,7 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from kvpack import closure, contents, nfpm, stage, wheels
+from kvpack import closure, contents, nfpm, own_python, stage, wheels
 from kvpack.nfpm import Package, Release
 
 SOURCE = Path(__file__).resolve().parent.parent
@@ -52,7 +53,7 @@ def main() -> None:
     parser.add_argument("--arch", action="append", choices=sorted(wheels.PLATFORMS), help="default: all")
     parser.add_argument("--form", action="append", choices=["deb", "rpm"], help="default: both")
     parser.add_argument("--out", type=Path, default=SOURCE / "dist")
-    parser.add_argument("--cache", type=Path, default=SOURCE / ".cache/packages", help="downloaded wheels")
+    parser.add_argument("--cache", type=Path, default=SOURCE / ".cache/packages", help="for downloads")
     parser.add_argument("--package-version", help="default: the version of kvtierd")
     parser.add_argument("--release", default="1", help="counts packages of one version")
     parser.add_argument(
@@ -60,7 +61,9 @@ def main() -> None:
     )
     parser.add_argument("--sign-with", type=Path, metavar="KEY", help="file with an OpenPGP secret key")
     parser.add_argument("--fast", action="store_true", help="little or no compression: for tests")
+    parser.add_argument("--host-python", action="store_true", help="use the distribution's Python")
     arguments = parser.parse_args()
+    own = not arguments.host_python and stage.X_Y == own_python.X_Y and shutil.which("micromamba") is not None
     os.umask(0o022)
     release = Release(
         version=arguments.package_version or contents.project_version(SOURCE),
@@ -69,6 +72,7 @@ def main() -> None:
         maintainer=arguments.maintainer,
         signing_key=arguments.sign_with.resolve() if arguments.sign_with else None,
         fast=arguments.fast,
+        own_python=own,
     )
     with tempfile.TemporaryDirectory(prefix="kvtierd-packages-") as work:
         forms = arguments.form or ["deb", "rpm"]
@@ -76,6 +80,11 @@ def main() -> None:
             build(
                 arch, forms, release, Path(work), arguments.out.resolve(), arguments.cache, noarch=index == 0
             )
+    if not own:
+        print(
+            f"These packages have no Python: they install only where the distribution has Python {stage.X_Y}."
+            " With micromamba on PATH, make packages builds ones that carry their own (docs/packages.md)."
+        )
 
 
 def build_time() -> int:
@@ -99,10 +108,11 @@ def build(
     daemon = closure.closure(["kvtierd"], extras=frozenset({"memcache"}))
     base = closure.closure(["kvtierd"], extras=frozenset({"memcache", "workload"}))
     root = work / arch / "kvtierd"
-    stage.stage_interpreter(root)
+    stage.stage_interpreter(root, arch, cache, own=release.own_python)
     own = wheels.build([SOURCE], work / "own", release.epoch)
     libraries = wheels.download(closure.locked(lock, daemon), arch, cache)
-    stage.stage_distributions(root, [*libraries, *own], arch)
+    pip = wheels.download(closure.locked(SOURCE / "packaging/bundled.txt", ["pip"]), arch, cache)
+    stage.stage_distributions(root, [*libraries, *pip, *own], arch)
     contents.stage_system(root, SOURCE, version=release.version, epoch=release.epoch)
     package = Package(
         "kvtierd", arch, "Node daemon for a tiered KV cache on Ascend hosts", DESCRIPTION, with_scripts=True
@@ -154,7 +164,7 @@ def build_gateway(
     libraries = wheels.download(closure.locked(SOURCE / "requirements.lock", names), arch, cache)
     root = work / arch / package.name
     stage.stage_distributions(root, libraries, arch)
-    contents.stage_components(root, package.name)
+    contents.stage_components(root, SOURCE, package.name)
     write(package, forms, release, [root], work, out)
 
 
@@ -169,6 +179,8 @@ def write(
             extra, SOURCE, package=package.name, form=form, full_version=release.full_version,
             maintainer=release.maintainer, epoch=release.epoch,
         )  # fmt: skip
+        if release.own_python and package.name == "kvtierd":
+            own_python.link_authorities(extra, form)
         path = nfpm.make(
             package, release, form, [*roots, extra], SOURCE / "packaging/scripts", work / "nfpm", out
         )

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 from kvpack import completion, conffile, man
-from kvpack.stage import SITE, write_gzip, write_text
+from kvpack.stage import HOME, SITE, write_gzip, write_text
 
 SYSTEM = {
     "kvtierd.service": "usr/lib/systemd/system/kvtierd.service",
@@ -79,23 +79,34 @@ def stage_format(
         write_text(root / "usr/share/lintian/overrides" / package, overrides.read_text(encoding="utf-8"))
 
 
-def stage_components(root: Path, package: str) -> None:
-    """Lists what is linked into the staged wheels, with licences, from their CycloneDX SBOMs."""
-    lines = set()
+def stage_components(root: Path, source: Path, package: str) -> None:
+    """Lists what is linked into the staged wheels, from their CycloneDX SBOMs, and adds the text of each licence.
+
+    Raises:
+        FileNotFoundError: packaging/licences lacks a text.
+    """
+    lines, names = set(), set()
     for sbom in (root / SITE).glob("*.dist-info/sboms/*.cyclonedx.json"):
         for component in json.loads(sbom.read_bytes())["components"]:
             licences = ", ".join(each["expression"] for each in component["licenses"])
-            lines.add(f"{component['name']} {component['version']}: {licences}\n")
+            authors = f"; by {component['author']}" if component.get("author") else ""
+            lines.add(f"{component['name']} {component['version']}: {licences}{authors}\n")
+            # An exception only adds permissions.
+            names |= set(re.findall(r"[\w.-]+", re.sub(r" WITH [\w.-]+", "", licences))) - {"AND", "OR"}
     text = f"{BUNDLED[package]}\n\n{''.join(sorted(lines))}"
     write_text(root / "usr/share/doc" / package / "components.txt", text)
+    for name in ("README", *(f"{name}.txt" for name in names)):
+        text = (source / "packaging/licences" / name).read_text(encoding="utf-8")
+        write_text(root / HOME / "licenses-of-smg" / name, text)
 
 
 BUNDLED = {
     "kvtierd-gateway": "SMG (Apache-2.0, source: https://github.com/smg-project/smg) and setproctitle (BSD-3-Clause):"
     " each with its licence in *.dist-info beside it. The Rust crates linked into SMG have their own licences,"
-    " some of them copyleft, listed in components.txt.",
+    " some of them copyleft, listed in components.txt; their texts are in /usr/lib/kvtierd/licenses-of-smg.",
     "kvtierd": "Libraries from the Python package index: each with its own licence, in *.dist-info beside it."
-    " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2.",
+    " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2."
+    " Where the package has its own Python, the licences of that and its libraries are in /usr/lib/kvtierd/licenses.",
     "kvtierd-plugin-refengine": "Libraries from the Python package index, such as NumPy and aiohttp:"
     " each with its own licence, in *.dist-info beside it.",
 }

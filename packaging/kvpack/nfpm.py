@@ -15,8 +15,16 @@ from pathlib import Path
 from kvpack.stage import X_Y
 
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
-DEPENDS_DEB = (f"python{X_Y}", "libc6 (>= 2.28)")
-DEPENDS_RPM = (f"python(abi) = {X_Y}", f"/usr/bin/python{X_Y}")
+# What the wheels load from the host. For rpm by soname, since distributions name the packages differently.
+LIBRARIES = {
+    "deb": ("libc6 (>= 2.28)", "libstdc++6 (>= 6.1)", "libgcc-s1 | libgcc1", "zlib1g"),
+    "rpm": (
+        "libc.so.6(GLIBC_2.28)(64bit)", "libstdc++.so.6(GLIBCXX_3.4.22)(64bit)", "libgcc_s.so.1()(64bit)",
+        "libz.so.1()(64bit)",
+    ),
+}  # fmt: skip
+HOST_PYTHON = {"deb": (f"python{X_Y}",), "rpm": (f"python(abi) = {X_Y}", f"/usr/bin/python{X_Y}")}
+INTERPRETER = f"kvtierd-python{X_Y}"  # kvtierd provides it; the others install into this version's directory
 SCRIPTS = {
     "deb": {"postinstall": "deb-postinst", "preremove": "deb-prerm", "postremove": "deb-postrm"},
     "rpm": {"postinstall": "rpm-post", "preremove": "rpm-preun", "postremove": "rpm-postun"},
@@ -59,6 +67,7 @@ class Release:
     maintainer: str
     signing_key: Path | None = None
     fast: bool = False  # little or no compression, which takes most of a build's time
+    own_python: bool = False
 
     @property
     def full_version(self) -> str:
@@ -120,11 +129,12 @@ def configuration(
     package: Package, release: Release, form: str, roots: Sequence[Path], scripts: Path, work: Path
 ) -> dict[str, object]:
     """nfpm's settings as JSON, which is YAML too."""
-    depends = list(DEPENDS_DEB if form == "deb" else DEPENDS_RPM)
+    depends = [*(LIBRARIES[form] if package.arch != "noarch" else ())]
     if package.depends_on_base:
         base = f"kvtierd (>= {release.version})" if form == "deb" else f"kvtierd >= {release.version}"
-        # Only packages with machine code depend on the C library.
-        depends = [base, *(depends if package.arch != "noarch" else depends[:1])]
+        depends = [base, INTERPRETER, *depends]
+    elif not release.own_python:
+        depends = [*HOST_PYTHON[form], *depends]
     signature = {"key_file": str(release.signing_key)} if release.signing_key else None
     config: dict[str, object] = {
         "name": package.name,
@@ -159,7 +169,8 @@ def configuration(
     }
     if package.with_scripts:
         # util-linux has wipefs and partx, for the SSD tier. On Debian it is essential and must not be named.
-        config["recommends"] = ["systemd"] if form == "deb" else ["systemd", "util-linux"]
+        config["recommends"] = ["systemd", "ca-certificates", *(["util-linux"] if form == "rpm" else [])]
+        config["provides"] = [INTERPRETER]
         config["suggests"] = ["smartmontools"]  # not recommended: installing it starts a daemon
         config["scripts"] = {
             event: str(_script(scripts, name, form, work)) for event, name in SCRIPTS[form].items()

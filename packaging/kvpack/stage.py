@@ -1,7 +1,7 @@
 """Stages the Python environment of a package under a root directory.
 
-The bundled interpreter directory is a virtual environment at its final path, /usr/lib/kvtierd, without pip and
-activate: ``bin/python`` links to the distribution's own Python X.Y, so its security updates are the distribution's.
+The bundled interpreter directory is a virtual environment at its final path, /usr/lib/kvtierd. It has its own Python
+(``own_python``), or else ``bin/python`` links to the distribution's Python X.Y.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvpack import wheels
+from kvpack import own_python, wheels
 from kvtierd.extras import LOCAL_PLUGINS, PACKAGE_PREFIX
 
 HOME = PACKAGE_PREFIX.lstrip("/")
@@ -34,20 +34,25 @@ sys.exit(main())
 NOT_INSTALLED = ("tests", "_pyinstaller", "conftest.py", "include", "pkgconfig", ".agents")
 # Kept whole: MemFabric brings sources that it compiles on the host.
 KEPT_WHOLE = ("kvtierd", "memcache_hybrid", "memfabric_hybrid")
-SOURCES = frozenset({".c", ".h", ".hpp", ".pyx", ".pxd", ".pxi", ".in", ".cc", ".a", ".pc"})
+SOURCES = frozenset({".c", ".h", ".hpp", ".pyx", ".pxd", ".pxi", ".in", ".cc", ".a", ".pc", ".exe"})
 # Only for pip, or with the path of the machine that built it.
 NOT_KEPT_OF_METADATA = ("RECORD", "direct_url.json", "REQUESTED", "INSTALLER")
 
 
-def stage_interpreter(root: Path) -> None:
+def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
     """The interpreter directory without anything installed in it, and the programs on PATH."""
     home = root / HOME
     (home / "bin").mkdir(parents=True)
     (root / SITE).mkdir(parents=True)
+    if own:
+        own_python.stage(root, arch, cache)
+        _set_modes(home)
+    # With its own Python too: that keeps users' site directories out.
+    base = f"{PACKAGE_PREFIX}/bin" if own else "/usr/bin"
     (home / "pyvenv.cfg").write_text(
-        f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {X_Y}\n", encoding="ascii"
+        f"home = {base}\ninclude-system-site-packages = false\nversion = {X_Y}\n", encoding="ascii"
     )
-    (home / "bin" / "python").symlink_to(f"../../../bin/python{X_Y}")
+    (home / "bin" / "python").symlink_to(f"python{X_Y}" if own else f"../../../bin/python{X_Y}")
     (home / "bin" / "python3").symlink_to("python")
     for name, module in PROGRAMS.items():
         program = home / "bin" / name

@@ -79,7 +79,9 @@ def build_packages(out: Path, *arguments: str, source: Path = ROOT) -> list[Path
     return sorted(path for path in out.rglob("*") if path.is_file())
 
 
-def debian_image(name: str = f"{SUITE}-{IMAGE_VERSION}", packages: str = PACKAGES) -> Path:
+def debian_image(
+    name: str = f"{SUITE}-{IMAGE_VERSION}", packages: str = PACKAGES, suite: str = SUITE
+) -> Path:
     """The archive, made once and kept in the user's cache directory. A name stands for one choice of packages.
 
     Raises:
@@ -98,7 +100,7 @@ def debian_image(name: str = f"{SUITE}-{IMAGE_VERSION}", packages: str = PACKAGE
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_suffix(f".{os.getpid()}.tar")
-        command = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={packages}", SUITE, str(part)]
+        command = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={packages}", suite, str(part)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             part.unlink(missing_ok=True)

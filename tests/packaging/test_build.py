@@ -15,6 +15,7 @@ from kvpack.stage import X_Y
 
 SITE = f"/usr/lib/kvtierd/lib/python{X_Y}/site-packages"
 PLUGINS = ("kvtierd-plugin-vllm", "kvtierd-plugin-sglang")
+OWN_PYTHON = X_Y == "3.11" and shutil.which("micromamba") is not None
 
 
 def needs(tool: str, package: str) -> None:
@@ -86,6 +87,15 @@ def test_a_link_is_packed_alike_from_every_working_directory(
     assert len(made) == 1
 
 
+def test_without_micromamba_they_need_the_hosts_python(tmp_path: Path, monkeypatch, capfd) -> None:
+    directories = [each for each in os.get_exec_path() if not Path(each, "micromamba").exists()]
+    monkeypatch.setenv("PATH", os.pathsep.join(directories))
+    build_packages(tmp_path, "--arch", "x86_64", "--form", "deb", "--fast")
+    assert f"only where the distribution has Python {X_Y}" in capfd.readouterr().out
+    assert subprocess.check_output(["dpkg-deb", "--field", deb(tmp_path), "Depends"]).startswith(b"python3")
+    assert "/usr/lib/kvtierd/licenses" not in deb_files(deb(tmp_path))
+
+
 def test_the_minimal_package_lacks_only_libraries(dist: Path) -> None:
     full, minimal = deb_files(deb(dist)).keys(), deb_files(deb(dist / "minimal")).keys()
     assert minimal < full
@@ -105,7 +115,7 @@ def test_contents_of_the_deb(dist: Path) -> None:
         "/usr/share/doc/kvtierd/operator.md", "/usr/share/doc/kvtierd/copyright", f"{SITE}/kvtierd/daemon.py",
     ):  # fmt: skip
         assert path in files, path
-    unwanted = {"pip", "setuptools", "activate", "RECORD", "direct_url.json", "tests"}
+    unwanted = {"setuptools", "activate", "RECORD", "direct_url.json", "tests"}
     assert not [f for f in files if unwanted & set(f.split("/")) and "/skeleton/" not in f]
     assert not [f for f, mode in files.items() if mode[5] == "w" or mode[8] == "w"], "writable for others"
     modules = [f for f in files if f.startswith(f"{SITE}/kvtierd/") and f.endswith(".py")]
@@ -122,7 +132,11 @@ def test_nothing_of_the_building_machine_is_inside(dist: Path, tmp_path: Path) -
         assert data[4:8] == b"\x01\0\0\0", f"{path} is not unchecked-hash"
         assert str(ROOT).encode() not in data
         assert b"kvtierd-packages-" not in data
-    assert (tmp_path / "usr/lib/kvtierd/bin/python").readlink() == Path(f"../../../bin/python{X_Y}")
+    python = f"python{X_Y}" if OWN_PYTHON else f"../../../bin/python{X_Y}"
+    assert (tmp_path / "usr/lib/kvtierd/bin/python").readlink() == Path(python)
+    assert (
+        subprocess.run(["grep", "-rlF", f"{ROOT}/", tmp_path / "usr/lib"], capture_output=True).stdout == b""
+    )
 
 
 def test_the_architectures_have_machine_code_of_their_own(dist: Path, tmp_path: Path) -> None:
@@ -157,6 +171,7 @@ def test_the_gateway_package_has_smg_and_its_licences(
     assert {path.name.split("-")[0] for path in site.iterdir()} == {"smg", "setproctitle"}
     assert len(list(site.glob("*.dist-info/licenses/LICENSE"))) == 2
     assert "\ntokio 1." in (tmp_path / "usr/share/doc/kvtierd-gateway/components.txt").read_text()
+    assert "Mozilla Public License" in (tmp_path / "usr/lib/kvtierd/licenses-of-smg/MPL-2.0.txt").read_text()
     needs("rpm", "rpm")
     listed = subprocess.check_output(["rpm", "-qlp", str(rpm(dist, "kvtierd-gateway", rpm_arch))], text=True)
     assert {f"/{path.relative_to(tmp_path)}" for path in site.rglob("*")} <= set(listed.splitlines())
@@ -205,15 +220,16 @@ def test_dependencies(dist: Path) -> None:
             ["dpkg-deb", "--field", str(package)], capture_output=True, text=True, check=True
         ).stdout
 
-    assert f"Depends: python{X_Y}, libc6 (>= 2.28)\n" in fields(deb(dist))
+    assert f"Depends: {'' if OWN_PYTHON else f'python{X_Y}, '}libc6 (>= 2.28), " in fields(deb(dist))
+    assert f"Provides: kvtierd-python{X_Y}\n" in fields(deb(dist))
     for name in PLUGINS:
-        assert f", python{X_Y}\n" in fields(deb(dist, name, "all"))
+        assert f", kvtierd-python{X_Y}\n" in fields(deb(dist, name, "all"))
         assert "Depends: kvtierd (>= " in fields(deb(dist, name, "all"))
     needs("rpm", "rpm")
     required = subprocess.run(
         ["rpm", "-qp", "--requires", str(rpm(dist))], capture_output=True, text=True, check=True
     )
-    assert f"python(abi) = {X_Y}" in required.stdout.splitlines()
+    assert ("python" in required.stdout) != OWN_PYTHON
 
 
 def test_lintian_finds_nothing(dist: Path, tmp_path: Path) -> None:

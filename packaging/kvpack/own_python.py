@@ -1,0 +1,132 @@
+"""Stages conda-forge's Python, so that the packages need none of the host's. As a program, it renews the pins."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from kvtierd.extras import PACKAGE_PREFIX
+
+X_Y = "3.11"
+LOCK = Path(__file__).resolve().parent.parent / "python.lock"
+PLATFORMS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+# The packages whose libraries the kept modules load. The C and C++ libraries are the host's, as for the NPU's driver.
+PACKAGES = ("python", "bzip2", "libexpat", "libffi", "liblzma", "libsqlite", "libuuid", "libzlib", "openssl")
+# For terminals, windows, compiling against Python, and its own tests.
+NOT_KEPT = (
+    "site-packages", "__pycache__", "test", "tests", "idlelib", "tkinter", "turtle*", "ensurepip", "lib2to3", "venv",
+    "pydoc_data", "config-3*", "*.orig", "_sysconfigdata_*conda*", "_tkinter*", "readline.*", "_curses*", "nis.*",
+    "_crypt.*", "_test*", "_ctypes_test*", "xx*", "_xx*", "*.exe", "fetch_macholib*",
+)  # fmt: skip
+# Where each family of distributions keeps its certificate authorities, by the name under which OpenSSL looks here.
+AUTHORITIES = {
+    "deb": {"cert.pem": "/etc/ssl/certs/ca-certificates.crt", "certs": "/etc/ssl/certs"},
+    "rpm": {"cert.pem": "/etc/pki/tls/certs/ca-bundle.crt", "certs": "/etc/pki/tls/certs"},
+}
+HEADER = "# The Python in the packages, from conda-forge: platform, name, version, build, SHA-256. See docs/packages.md.\n"
+
+
+def stage(root: Path, arch: str, cache: Path) -> None:
+    """The interpreter, its standard library, the shared objects that those load, and the licences of all."""
+    source, home = _environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
+    library = f"lib/python{X_Y}"
+    shutil.copytree(
+        source / library, home / library, ignore=shutil.ignore_patterns(*NOT_KEPT), dirs_exist_ok=True
+    )
+    waiting = [Path(shutil.copy(source / f"bin/python{X_Y}", home / "bin"))]
+    waiting += (home / library / "lib-dynload").glob("*.so")
+    while waiting:
+        # The names that a file loads are among its strings, whatever its architecture.
+        for name in map(
+            bytes.decode, re.findall(rb"(?<=\0)lib[\w+-]+\.so[\d.]*(?=\0)", waiting.pop().read_bytes())
+        ):
+            if (
+                (source / "lib" / name).exists()
+                and not (home / "lib" / name).exists()
+                and "python" not in name
+            ):
+                waiting.append(Path(shutil.copy(source / "lib" / name, home / "lib" / name)))
+    shutil.copytree(source / "licenses", home / "licenses")
+
+
+def link_authorities(root: Path, form: str) -> None:
+    """Makes the bundled OpenSSL trust what the host trusts."""
+    directory = root / PACKAGE_PREFIX.lstrip("/") / "ssl"
+    directory.mkdir(parents=True)
+    for name, target in AUTHORITIES[form].items():
+        # Relative: nfpm would look at an absolute target on the building machine, and pack a directory for it.
+        (directory / name).symlink_to(f"../../../..{target}")
+
+
+def pins(arch: str) -> list[list[str]]:
+    """Name, version, build and hash of each package."""
+    rows = [line.split() for line in LOCK.read_text(encoding="ascii").splitlines()]
+    return [row[1:] for row in rows if row[:1] == [PLATFORMS[arch]]]
+
+
+def _environment(arch: str, cache: Path) -> Path:
+    """The pinned packages, unpacked for their final path. What was made once for the same pins is used again."""
+    pinned = pins(arch)
+    prefix = cache.resolve() / f"python-{arch}-{hashlib.sha256(str(pinned).encode()).hexdigest()[:16]}"
+    if not (prefix / ".complete").exists():
+        shutil.rmtree(prefix, ignore_errors=True)
+        specs = [f"{name}={version}={build}" for name, version, build, _ in pinned]
+        _create(prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", PACKAGE_PREFIX, *specs])
+        for name, version, build, sha256 in pinned:
+            record = json.loads((prefix / f"conda-meta/{name}-{version}-{build}.json").read_bytes())
+            if record["sha256"] != sha256:
+                raise ValueError(f"{name} {version} has the hash {record['sha256']}, not that in {LOCK.name}")
+            licences = Path(record["extracted_package_dir"], "info/licenses")
+            target = prefix / f"licenses/{name}-{version}"
+            if licences.exists():
+                shutil.copytree(licences, target)
+            else:  # SQLite is in the public domain
+                target.mkdir(parents=True)
+                (target / "LICENSE").write_text(f"{record['license']}\n", encoding="utf-8")
+        (prefix / ".complete").touch()
+    return prefix
+
+
+def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
+    """Raises ``subprocess.CalledProcessError``: micromamba says why."""
+    command = [
+        "micromamba",
+        "create",
+        "--yes",
+        "--json",
+        "--prefix",
+        str(prefix),
+        "--platform",
+        PLATFORMS[arch],
+    ]
+    command += ["--override-channels", "--channel", "conda-forge", *words]
+    environment = {**os.environ, "CONDA_OVERRIDE_GLIBC": "2.28"}
+    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        print(done.stdout[-2000:])
+    done.check_returncode()
+    return json.loads(done.stdout)
+
+
+def renew() -> None:
+    """Pins the newest Python 3.11 and the libraries that go with it."""
+    lines = [HEADER]
+    for arch, platform in PLATFORMS.items():
+        with tempfile.TemporaryDirectory() as directory:
+            answer = _create(Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}"])
+        found = {package["name"]: package for package in answer["actions"]["LINK"]}
+        rows = [[found[name][key] for key in ("name", "version", "build", "sha256")] for name in PACKAGES]
+        lines += [f"{platform} {' '.join(row)}\n" for row in rows]
+    LOCK.write_text("".join(lines), encoding="ascii")
+
+
+if __name__ == "__main__":
+    renew()
