@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from packaging.version import Version
+
 from kvtierd.extras import PACKAGE_PREFIX
 
 X_Y = "3.11"
@@ -31,6 +33,7 @@ AUTHORITIES = {
     "deb": {"cert.pem": "/etc/ssl/certs/ca-certificates.crt", "certs": "/etc/ssl/certs"},
     "rpm": {"cert.pem": "/etc/pki/tls/certs/ca-bundle.crt", "certs": "/etc/pki/tls/certs"},
 }
+_CHANNEL = ("--override-channels", "--channel", "conda-forge")
 HEADER = "# The Python in the packages, from conda-forge: platform, name, version, build, SHA-256. See docs/packages.md.\n"
 
 
@@ -107,7 +110,7 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
         "--platform",
         PLATFORMS[arch],
     ]
-    command += ["--override-channels", "--channel", "conda-forge", *words]
+    command += [*_CHANNEL, *words]
     environment = {**os.environ, "CONDA_OVERRIDE_GLIBC": "2.28"}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
@@ -116,12 +119,23 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
     return json.loads(done.stdout)
 
 
+def _sqlite(platform: str) -> str:
+    """The newest build of SQLite that does not load ICU, which is larger than Python."""
+    command = ["micromamba", "search", "--json", "--platform", platform, *_CHANNEL, "libsqlite"]
+    builds = json.loads(subprocess.check_output(command))["result"]["pkgs"]
+    plain = [each for each in builds if not any(name.startswith("icu") for name in each["depends"])]
+    newest = max(plain, key=lambda each: Version(each["version"]))
+    return f"libsqlite={newest['version']}={newest['build']}"
+
+
 def renew() -> None:
     """Pins the newest Python 3.11 and the libraries that go with it."""
     lines = [HEADER]
     for arch, platform in PLATFORMS.items():
         with tempfile.TemporaryDirectory() as directory:
-            answer = _create(Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}"])
+            answer = _create(
+                Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}", _sqlite(platform)]
+            )
         found = {package["name"]: package for package in answer["actions"]["LINK"]}
         rows = [[found[name][key] for key in ("name", "version", "build", "sha256")] for name in PACKAGES]
         lines += [f"{platform} {' '.join(row)}\n" for row in rows]
