@@ -152,8 +152,13 @@ class Launcher:
             channel.close()
             raise StartError(f"{argv[0]} cannot be run: {error.strerror}; check [gateway] python") from None
         answer = f"SMG did not start within {START_SECONDS:g} s"
-        if select.select([channel], [], [], START_SECONDS)[0]:
-            answer = channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
+        try:
+            if select.select([channel], [], [], START_SECONDS)[0]:
+                answer = channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
+        except SystemExit:  # SIGTERM; the child serves nobody yet
+            child.kill()
+            child.wait()
+            raise
         if answer == OK:
             return child, channel
         channel.close()

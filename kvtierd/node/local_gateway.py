@@ -54,9 +54,8 @@ class LocalGateway:
         self._heard_seconds: dict[str, float] = {}
         self._turn = ""
         self._excluded: dict[str, str] = {}
-        self._left_seconds: dict[
-            str, float
-        ] = {}  # when each id and address left the list; infinite while in it
+        # When each id and each address left the list; infinite while it is in.
+        self._left_seconds: dict[str, float] = {}
         self._unlisted: set[str] = set()  # reported already, and still there
         self._write_problem = "its list of workers has not been written yet"
         self._writing = asyncio.Lock()

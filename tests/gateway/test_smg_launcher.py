@@ -281,6 +281,19 @@ def test_another_process_cannot_take_the_name_of_its_socket(gateway) -> None:
     assert gateway.status() == 200
 
 
+def test_a_stop_during_the_start_leaves_no_process(gateway) -> None:
+    gateway.start()
+    config = json.loads((gateway.root / "smg.json").read_text())
+    config["options"]["port"], config["options"]["prometheus_port"] = free_ports(2)
+    (gateway.root / "second.json").write_text(json.dumps(config))
+    with psutil.Popen([*gateway.spec.argv[:-1], gateway.root / "second.json"], env={}) as launcher:
+        (child,) = wait_until(launcher.children, 10, "SMG is starting")
+        time.sleep(0.05)  # the launcher waits for it
+        launcher.terminate()
+        assert launcher.wait(10) == 0
+    assert not child.is_running()
+
+
 def test_which_routes_need_no_key(gateway) -> None:
     """docs/security.md lists them."""
     gateway.new_key("api.key")

@@ -216,7 +216,7 @@ def reset_signals_and_limits() -> None:
 
 
 def become_subreaper() -> bool:
-    """Makes the unit's orphans children of the shim. qemu-user 7.2 refuses that."""
+    """Makes the unit's orphans children of the shim. An emulator may refuse that."""
     return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
 
 
