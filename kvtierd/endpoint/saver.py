@@ -78,7 +78,10 @@ class StateSaver:
         joined = (p for c in state.clients if c.joined for p in (c, *c.by_rank.values()))
         mark = (
             state.revision,
-            [(c.identity, c.provider, c.left, c.joins, dict(c.rank_owners)) for c in joined],
+            [
+                (c.identity, c.provider, c.left, c.joins, dict(c.rank_owners), tuple(c.carried))
+                for c in joined
+            ],
         )
         if mark == self._saved:
             return None

@@ -25,7 +25,7 @@ from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
 from kvtierd.endpoint.number_file import NumberFile
 from kvtierd.endpoint.peers.certificates import Certificates
-from kvtierd.endpoint.relay.actions import LinkState, Mode
+from kvtierd.endpoint.relay.actions import LinkState, LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS, ClientConnection, StoreConnection
@@ -196,7 +196,7 @@ class EndpointService:
             admission.cancel()
         for connection in list(self._connections):
             connection.cut(shutdown=True)
-        deadline = time.monotonic() + CLOSE_SECONDS
+        deadline = time.monotonic() + LinkTimes().last_call + CLOSE_SECONDS
         while self._connections and time.monotonic() < deadline:
             pause = self._tick()
             await asyncio.sleep(min(pause, POLL_SECONDS))

@@ -15,6 +15,7 @@ stay open. The next target may be the same, and a provider that loses its link m
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import enum
 from typing import Any
@@ -320,6 +321,7 @@ class EndpointState:
                     "joins": c.joins,
                     "rank_owners": [[rank, owner] for rank, owner in c.rank_owners.items()],
                     **({"by_rank": _saved_processes(c)} if c.by_rank else {}),
+                    **({"carried": base64.b64encode(b"".join(c.carried)).decode()} if c.carried else {}),
                     "eras": [
                         [port, connection_generation]
                         for port, connection_generation in c.connection_generations.items()
@@ -359,7 +361,7 @@ class EndpointState:
             self.suspended = bool(saved.get("suspended")) and saved_target is not None
             self.backend.instance_id, self.backend.process = instance_id, process
         for survivor in survivors:
-            survivor.put_into(self.clients, unix_seconds)
+            survivor.put_into(self.clients, now, unix_seconds)
         if survivors:
             self.admission = Admission.SURVIVORS
         if survivors or (self.epochs.assigned and self.backend.instance_id):
@@ -381,6 +383,7 @@ class _Survivor:
     left: bool
     joins: int
     by_rank: dict[int, ClientProcess]
+    carried: bytes  # answers that its callers wait for
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
@@ -400,10 +403,14 @@ class _Survivor:
             value.get("left") is True,
             int(value.get("joins", 1)),
             {int(rank): _restored_process(*rest) for rank, *rest in value.get("by_rank", [])},
+            base64.b64decode(value.get("carried", ""), validate=True),
         )
 
-    def put_into(self, clients: ClientTable, unix_seconds: float) -> None:
+    def put_into(self, clients: ClientTable, now: float, unix_seconds: float) -> None:
         client = clients.obtain(self.identity, self.name, unix_seconds)
+        if self.carried:
+            client.carried.append(self.carried)
+            client.carried_since = now
         client.joined, client.has_rank, client.rank = True, self.has_rank, self.rank
         client.left, client.joins, client.by_rank = self.left, self.joins, self.by_rank
         client.rank_owners, client.ranks_stale = dict(self.rank_owners), bool(self.rank_owners)

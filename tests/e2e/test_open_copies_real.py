@@ -17,6 +17,8 @@ from test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
+# Between a client's calls. Without pauses, a stop of the endpoint is sure to meet a call.
+PAUSES_SECONDS = {"MetaService": (0.03, 0.09), "endpoint": (0.0, 0.002)}
 
 
 @pytest.fixture
@@ -144,9 +146,8 @@ def test_a_layerwise_engine_gets_no_error_while_the_endpoint_restarts(real_tier,
     assert call.result(15)["result"] == [0]
 
 
-def test_a_layerwise_lookup_is_not_lost_when_its_client_changes_to_the_next_metaservice(
-    real_tier, front, meta
-):
+@pytest.mark.parametrize("restarted", ["MetaService", "endpoint"])
+def test_a_layerwise_lookup_is_not_lost_in_a_planned_restart(real_tier, front, meta, restarted):
     """A lost call is woken with an error, and so was one that MemCache repeats 200 ms after a closed connection."""
     real_tier.local_keys = dict(RECONNECT_KEYS)
     workers = [real_tier.client(), real_tier.client(), real_tier.client(init_bm=False)]
@@ -154,7 +155,7 @@ def test_a_layerwise_lookup_is_not_lost_when_its_client_changes_to_the_next_meta
 
     def malformed_answers(worker):
         pauses, malformed = random.Random(workers.index(worker)), []
-        while not done.wait(pauses.uniform(0.03, 0.09)):
+        while not done.wait(pauses.uniform(*PAUSES_SECONDS[restarted])):
             answers = worker.readable_many(["a", "b"]), worker.exist_many(["a", "b"])
             if answers != ([False, False], [0, 0]):
                 malformed.append(answers)
@@ -163,13 +164,19 @@ def test_a_layerwise_lookup_is_not_lost_when_its_client_changes_to_the_next_meta
     with concurrent.futures.ThreadPoolExecutor(len(workers)) as threads:
         results = [threads.submit(malformed_answers, worker) for worker in workers]
         try:
-            for _ in range(6):
-                front.do("quiesce", 5.0)
-                meta.kill()
-                meta = real_tier.start_meta()
-                front.await_back(3)
+            for _ in range(4):
+                time.sleep(0.7)  # the wake-ups are due, and every client has called
+                if restarted == "endpoint":
+                    front.process.terminate()
+                    assert front.process.wait(20) == 0
+                    front.launch()
+                else:
+                    front.do("quiesce", 5.0)
+                    meta.kill()
+                    meta = real_tier.start_meta()
+                front.await_back(4 if restarted == "endpoint" else 3)
                 front.do("serve")
-                time.sleep(0.7)  # the wake-ups are due
+            time.sleep(0.7)
         finally:
             done.set()
         assert [result.result(15) for result in results] == [[], [], []]

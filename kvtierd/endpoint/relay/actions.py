@@ -92,12 +92,13 @@ class LinkTimes:
     settle: float = 0.005  # between the handshake and the first carried answer
     quiet_gap: float = 0.010  # nothing in flight and nothing heard: a good moment for FIN
     next_query: float = 0.7  # how long after a layer-wise lookup the FIN waits for another
+    last_call: float = 2.0  # how long the FIN of a stopping endpoint waits for a layer-wise client's call
     force_after: float = 0.3  # no quiet moment came: withhold answers
     withhold: float = 0.015  # until every thread of the client waits
     missing: float = 0.15  # a number given out and not seen for this long will not come
-    stuck: float = (
-        0.5  # no word on a new link; MemCache repeats a failed call after 0.2, which a guess would hit
-    )
+    # A new link without a request for so long may belong to a caller whose request was lost. MemCache repeats a
+    # call that found no link after 0.2 s, and an earlier guess would wake that one with an error.
+    guess_after: float = 0.5
     linger: float = 0.5  # after FIN: listen for requests that crossed it
     tick: float = 0.02  # precise enough for the longer times above
     fast_tick: float = 0.003  # while looking for a quiet moment

@@ -25,6 +25,7 @@ requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that n
 
 A lost request can only be answered with an error, since its kind is unknown, and that ends a layer-wise engine. So the
 FIN waits for the next lookup of such a client if one is likely: a thread that waits for an answer begins no call.
+A stopping endpoint does the same, and leaves the answer to its successor in the state file.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ class Link:
         self._settles_at: float | None = now + times.settle
         self._has_server = connected
         self._deliveries: list[bytes] = []
-        self._shutdown = False
+        self._shutdown_at: float | None = None
         self._cut_due = False  # as soon as the client's layer-wise copy has ended
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
         self._created_at = now
@@ -185,8 +186,15 @@ class Link:
 
     @property
     def _carries_answers(self) -> bool:
-        """Whether answers can be sent on the client's next link."""
-        return self.client.identity.is_process and not self._shutdown
+        """Whether the last answers go out on the client's next link.
+
+        After a shutdown there may be none, so only a client that a lost call would end is left waiting for it.
+        """
+        return self.client.identity.is_process and (self._shutdown_at is None or self._is_layerwise)
+
+    @property
+    def _is_layerwise(self) -> bool:
+        return self.client.traffic.layerwise or self._accounting.activity.queried_at > -math.inf
 
     def _transparent(self) -> bool:
         """Whether every frame passes unchanged, whatever it and the open batch contain."""
@@ -286,9 +294,9 @@ class Link:
         A client that has left the pool keeps the connection until it closes it: a reconnect during MemCache's
         ``close`` can wait 60 s for an answer that no thread reads any more.
 
-        ``shutdown``: the endpoint is stopping, so every answer must be sent on this connection.
+        ``shutdown``: the endpoint is stopping, and the client's next link will be to another process.
         """
-        self._shutdown = shutdown
+        self._shutdown_at = now if shutdown else None
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
@@ -326,6 +334,7 @@ class Link:
         """A carried answer for this process: sent when the client has settled."""
         if self._settles_at is not None:
             self._deliveries.append(answer)
+            self._guessed |= bool(answer)  # the caller's next request will show what else was lost
             return []
         return [self._to_client(answer)] if self.open else []
 
@@ -347,7 +356,7 @@ class Link:
                 actions += self._expire_held(now)
                 if self._cut_due:
                     actions += self.cut(now)
-            case LinkState.LEAVING if self._expects_query(now):
+            case LinkState.LEAVING if self._expects_call(now):
                 self._entered_at = now
             case LinkState.LEAVING:
                 quiet = now - max(self._client_spoke_at, self._entered_at)
@@ -408,16 +417,22 @@ class Link:
             return self._data_request(frame, keys, now)
         return self._forward(frame, keys, now)
 
-    def _expects_query(self, now: float) -> bool:
-        """Whether a layer-wise client has looked up keys a moment ago, and not yet since the cut."""
-        if self._mode is Mode.HOLD or not self.client.identity.is_process:
+    def _expects_call(self, now: float) -> bool:
+        """Whether the FIN should wait for the next call of a layer-wise client.
+
+        A cut waits only if the client has looked up keys a moment ago, and not yet since.
+        """
+        if self._mode is Mode.HOLD or not self._carries_answers:
             return False
+        if self._shutdown_at is not None:
+            return now < self._shutdown_at + self._times.last_call and not self.client.left
         return now - self._times.next_query < self._accounting.activity.queried_at <= self._entered_at
 
     def _data_request(self, frame: Frame, keys: int, now: float) -> list[Action]:
-        orphan_leaves = self.state is LinkState.LEAVING and not self._has_server
-        if orphan_leaves and frame.opcode == _BATCH_QUERY and self._carries_answers:
-            self._enter(LinkState.HOLDING, now)
+        if self.state is LinkState.LEAVING and self._carries_answers:
+            orphan_looks_up = frame.opcode == _BATCH_QUERY and not self._has_server
+            if orphan_looks_up or self._shutdown_at is not None:
+                self._enter(LinkState.HOLDING, now)
         holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
         if holds or self.state is LinkState.HOLDING:
             return self._hold(frame, keys, now)
@@ -510,7 +525,7 @@ class Link:
         if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
             return []
         numbers = client.numbers.take_missing(now - self._times.missing)
-        if not self._guessed and now - self._created_at > self._times.stuck:
+        if not self._guessed and now - self._created_at > self._times.guess_after:
             self._guessed = True
             # A request on this link would have shown the lost numbers as a gap.
             if self._client_spoke_at <= self._created_at:

@@ -256,6 +256,27 @@ def test_shutdown_answers_with_the_fin() -> None:
     assert answers(actions) == [(1, Opcode.IS_EXIST)]
 
 
+def test_shutdown_sends_a_layerwise_client_off_while_it_waits_for_an_answer() -> None:
+    link = make(Mode.RECOVER)
+    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.1)
+    link.cut(5.0, shutdown=True)
+    assert link.tick(5.02) == link.tick(6.5) == []
+    assert link.client_data(request(Opcode.BATCH_QUERY, 2), 6.6) == []
+    assert kinds(link.tick(6.62)) == [FinishClient, DropServer]
+    successor = Link(link.client, Mode.SERVE, 9.0, TIMES)
+    successor.deliver(link.client.take_carried())
+    assert answers(successor.tick(9.01)) == [(2, Opcode.BATCH_QUERY)]
+    assert successor.tick(10.0) == [], "a guessed number could be that of the next call"
+
+
+def test_shutdown_does_not_wait_long_for_an_idle_layerwise_client() -> None:
+    link = make(Mode.RECOVER)
+    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.1)
+    link.cut(5.0, shutdown=True)
+    assert link.tick(6.99) == []
+    assert kinds(link.tick(7.01)) == [FinishClient, DropServer]
+
+
 def test_cut_waits_for_the_real_answer() -> None:
     link = make()
     link.client_data(request(Opcode.IS_EXIST, 1), 1.0)
@@ -276,16 +297,6 @@ def test_a_layerwise_client_is_sent_off_while_it_waits_for_a_lookup() -> None:
     assert kinds(link.tick(1.47)) == [FinishClient]
     carried = FrameDecoder().feed(link.client.take_carried())
     assert [(frame.sequence, frame.opcode) for frame in carried] == [(2, Opcode.BATCH_QUERY)]
-
-
-def test_a_stopping_endpoint_sends_a_layerwise_client_off_just_after_a_lookup() -> None:
-    link = make(Mode.RECOVER)
-    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.9)
-    link.cut(1.0, shutdown=True)
-    assert link.tick(1.02) == link.tick(1.449) == []
-    assert answers(link.client_data(request(Opcode.BATCH_QUERY, 2), 1.45)) == [(2, Opcode.BATCH_QUERY)]
-    assert link.tick(1.453) == []
-    assert kinds(link.tick(1.465)) == [FinishClient, DropServer]
 
 
 def test_a_layerwise_client_that_has_gone_quiet_is_not_waited_for() -> None:
