@@ -21,7 +21,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo test test-fast sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages test-aarch64 packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
@@ -33,7 +33,8 @@ help:  ## show this list
 	  test-observe 'prometheus chromium chromium-driver' \
 	  test-systemd 'mmdebstrap systemd-container (as root)' \
 	  test-host 'mmdebstrap systemd-container (as root); docker and podman run only inside its guest' \
-	  test-packages 'mmdebstrap iproute2 runc rpm rpmlint lintian debsig-verify gnupg binutils (as root)'
+	  test-packages 'mmdebstrap iproute2 runc rpm rpmlint lintian debsig-verify gnupg binutils (as root)' \
+	  test-aarch64 'mmdebstrap qemu-system-arm cpio (as root)'
 
 setup: $(VENV)/.ready  ## make .venv with kvtierd, kvtierctl and the in-tree plugins
 
@@ -140,7 +141,10 @@ $(VENV)/.packages-ready: $(VENV)/.ready packaging/requirements.txt
 	touch $@
 
 test-packages: $(VENV)/.packages-ready  ## packages and sdist: built twice, checked, installed into a small Debian (minutes)
-	$(BIN)/pytest -rs tests/packaging $(PYTEST_ARGS)
+	$(BIN)/pytest -rs tests/packaging --ignore tests/packaging/test_aarch64.py $(PYTEST_ARGS)
+
+test-aarch64: $(VENV)/.packages-ready  ## the arm64 packages' demo on an emulated aarch64 machine (root, a quarter of an hour)
+	$(BIN)/pytest -rs tests/packaging/test_aarch64.py $(PYTEST_ARGS)
 
 lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/ruff check .

@@ -14,6 +14,7 @@ from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings import ClusterSettings, MetaSettings, Settings
 
 LOOPBACK = "127.0.0.1"
+WILDCARDS = {"0.0.0.0": LOOPBACK, "::": "::1"}  # and where this host reaches a server that listens on one
 DEFAULT_METRICS_PORT = 8000
 MAX_PORT = 65535
 
@@ -127,6 +128,11 @@ def bracketed(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
+def local_address(host: str, port: int) -> str:
+    """``host:port`` at which this host reaches a server that listens on ``host``."""
+    return f"{bracketed(WILDCARDS.get(host, host))}:{port}"
+
+
 def is_loopback(address: str) -> bool:
     return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
 
@@ -144,7 +150,7 @@ def engine_hosts(settings: Settings) -> dict[str, set[str]]:
     for peer in settings.cluster.nodes:
         named = {engine.host for engine in settings.engine if peer.name in engine.nodes}
         # Another host's loopback or wildcard would be this host's.
-        named = {host for host in named if not is_loopback(host) and host not in {"0.0.0.0", "::"}}
+        named = {host for host in named if not is_loopback(host) and host not in WILDCARDS}
         same_host = {LOOPBACK} if is_loopback(peer.address) else set()
         found[peer.name] = set(
             map(canonical_host, {peer.address, *named, *same_host, *further.get(peer.name, ())})

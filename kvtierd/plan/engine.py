@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, Protocol
 from pydantic import Field
 
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
+from kvtierd.plan.addresses import local_address
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
@@ -129,8 +130,7 @@ class EngineContext(Record):
     @property
     def url(self) -> str:
         """The engine's API as seen from this host, without a slash at the end."""
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
-        return f"http://[{host}]:{self.port}" if ":" in host else f"http://{host}:{self.port}"
+        return f"http://{local_address(self.host, self.port)}"
 
     @property
     def model_link(self) -> str:

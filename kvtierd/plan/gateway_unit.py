@@ -6,7 +6,7 @@ import posixpath
 from collections.abc import Sequence
 
 from kvtierd.foreign import describe_exception
-from kvtierd.plan.addresses import LOOPBACK, bracketed, is_loopback, node_address
+from kvtierd.plan.addresses import LOOPBACK, WILDCARDS, bracketed, is_loopback, local_address, node_address
 from kvtierd.plan.engines import PlannedEngine
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch
 from kvtierd.plan.model import (
@@ -26,7 +26,6 @@ from kvtierd.settings import GatewaySettings, Settings
 
 DEFAULT_METRICS_PORT = 29000
 GATEWAY_USER = "kvtier-gateway"  # the packages make it
-_WILDCARDS = {"0.0.0.0": LOOPBACK, "::": "::1"}
 
 
 def plan_gateway(
@@ -65,8 +64,7 @@ def plan_gateway(
     key = FileSpec(path=context.admin_key_file, mode="0600", content=f"{SECRET_MARK}\n")
     files = [f.model_copy(update={"user": settings.user}) if f.private else f for f in (key, *launch.files)]
     tls = LOCAL_TLS if settings.tls_cert_file else None
-    host = bracketed(_WILDCARDS.get(settings.host, settings.host))
-    url = f"{'https' if tls else 'http'}://{host}:{settings.port}"
+    url = f"{'https' if tls else 'http'}://{local_address(settings.host, settings.port)}"
     unit = UnitSpec(
         id=unit_id,
         kind="gateway",
@@ -107,7 +105,7 @@ def _note_shared_user(node: NodeContext, user: str | None) -> None:
         node.remarks.note(
             "gateway.shared-user",
             f"the gateway runs as {user}, as other units do: they can read its keys and add workers to it;"
-            f' write [gateway] user = "{GATEWAY_USER}", and give its key files to that user',
+            f" name a user of its own in [gateway] user (the packages make {GATEWAY_USER}), and give it the key files",
         )
 
 
@@ -178,7 +176,7 @@ def _plan_workers(
                 f"engine {engine.name} requires an API key, and the gateway has none",
                 "set [gateway] api_key_file to a file with the same key",
             )
-        by_node_address = engine.host in _WILDCARDS and not node.standalone
+        by_node_address = engine.host in WILDCARDS and not node.standalone
         workers[unit_id] = Worker(
             id=f"{node.name}/{engine.name}",
             url=f"http://{bracketed(address)}:{planned.context.port}"

@@ -80,9 +80,14 @@ def build_packages(out: Path, *arguments: str, source: Path = ROOT) -> list[Path
 
 
 def debian_image(
-    name: str = f"{SUITE}-{IMAGE_VERSION}", packages: str = PACKAGES, suite: str = SUITE
+    name: str = f"{SUITE}-{IMAGE_VERSION}",
+    packages: str = PACKAGES,
+    suite: str = SUITE,
+    architecture: str = "",
 ) -> Path:
     """The archive, made once and kept in the user's cache directory. A name stands for one choice of packages.
+
+    The packages of another ``architecture`` are only unpacked, since their scripts cannot run here.
 
     Raises:
         CannotHaveError: a tool is missing, or no package archive can be reached.
@@ -100,7 +105,12 @@ def debian_image(
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_suffix(f".{os.getpid()}.tar")
-        command = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={packages}", suite, str(part)]
+        kind = (
+            ["--variant=extract", f"--architectures={architecture}"]
+            if architecture
+            else ["--variant=minbase"]
+        )
+        command = ["mmdebstrap", "--quiet", *kind, f"--include={packages}", suite, str(part)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             part.unlink(missing_ok=True)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
+import subprocess
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +21,7 @@ PACKAGES = ("kvtierd_", "kvtierd-plugin-vllm_", "kvtierd-plugin-refengine_")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
 APT_GET = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "--yes")
 PAGES = 64
+ENGINE_PORT = 8113
 SETTINGS = f"""
 [node]
 series = "emulated"
@@ -29,8 +33,19 @@ hugepages = {PAGES}
 name = "ref"
 plugin = "refengine"
 model = "refengine"
-port = 8113
+port = {ENGINE_PORT}
 args = {{ preset = "tiny" }}
+"""
+# Prints a line for each request until its input is closed.
+CLIENT = """
+import select, sys
+from kvtierd.workload.stream import complete
+while not select.select([sys.stdin], [], [], 0.1)[0]:
+    try:
+        complete("127.0.0.1", int(sys.argv[1]), model="refengine", prompt="tell me more " * 40, max_tokens=16)
+        print("ok", flush=True)
+    except Exception as error:
+        print(repr(error), flush=True)
 """
 
 
@@ -91,10 +106,20 @@ class Host:
         done = self.guest.run(*command, check=check, timeout=timeout)
         return done.stdout + done.stderr
 
-    def install(self, version: str) -> None:
-        self.run(
-            *APT_GET, "install", "--allow-downgrades", "--reinstall", *self._versions[version], timeout=300
-        )
+    def install(self, version: str, *options: str) -> None:
+        self.run(*APT_GET, "install", "--allow-downgrades", "--reinstall", *options, *self._versions[version])
+
+    @contextlib.contextmanager
+    def load(self, port: int) -> Iterator[list[str]]:
+        """Sends requests from the first answer until the block ends. The list then has "ok" or the error of each."""
+        results: list[str] = []
+        argv = self.guest.argv(sys.executable, "-c", CLIENT, str(port))
+        with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+            deadline = time.monotonic() + 60
+            while (line := client.stdout.readline()) != "ok\n":
+                assert time.monotonic() < deadline, (line, self.status())
+            yield results
+            results += client.communicate()[0].splitlines()
 
     def status(self) -> dict[str, Any]:
         done = self.guest.run("kvtierctl", "status", "--json", check=False)

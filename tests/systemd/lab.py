@@ -69,11 +69,12 @@ def suite() -> str:
     return release.get("VERSION_CODENAME", "bookworm") if release.get("ID") == "debian" else "bookworm"
 
 
-def image(extra: tuple[str, str] | None = None) -> Path:
+def image(extra: tuple[str, str] | None = None, release: str = "") -> Path:
     """The guest's root file system, a directory that nobody writes to; made when there is none.
 
     Args:
         extra: A name and the further packages that it stands for.
+        release: Another Debian than this host's, whose interpreter may not run there.
 
     Raises:
         CannotBootError: a tool is missing, or no package archive can be reached.
@@ -83,19 +84,19 @@ def image(extra: tuple[str, str] | None = None) -> Path:
     for tool, package in (("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")):
         if shutil.which(tool) is None:
             raise CannotBootError(f"{tool} is missing: apt-get install {package}")
-    name = f"guest-{suite()}-{platform.machine()}-{IMAGE_VERSION}"
+    name = f"guest-{release or suite()}-{platform.machine()}-{IMAGE_VERSION}"
     if extra is None:
-        return debian(name, PACKAGES)
-    return debian(f"{name}-{extra[0]}", f"{PACKAGES},{extra[1]}")
+        return debian(name, PACKAGES, release)
+    return debian(f"{name}-{extra[0]}", f"{PACKAGES},{extra[1]}", release)
 
 
-def debian(name: str, packages: str) -> Path:
+def debian(name: str, packages: str, release: str = "") -> Path:
     """A small Debian with these packages, kept under this name. Raises ``CannotBootError``."""
 
     def make(root: Path) -> None:
         archive = root.with_suffix(".tar")
         made = subprocess.run(
-            ["mmdebstrap", "--variant=minbase", f"--include={packages}", suite(), str(archive)],
+            ["mmdebstrap", "--variant=minbase", f"--include={packages}", release or suite(), str(archive)],
             capture_output=True, text=True, check=False,
         )  # fmt: skip
         if made.returncode:
@@ -141,6 +142,7 @@ class Guest:
         cgroup: ``v2``, or ``v1`` for the hybrid layout of older distributions.
         extra: See ``image``.
         options: Further options of systemd-nspawn.
+        release: See ``image``.
     """
 
     def __init__(
@@ -150,13 +152,14 @@ class Guest:
         cgroup: str = "v2",
         extra: tuple[str, str] | None = None,
         options: Sequence[str] = (),
+        release: str = "",
     ) -> None:
         self.name = name
         self.shared = directory / "shared"  # /mnt in the guest, writable
         self._written = directory / "written"
         self._console = directory / "console"
         self._cgroup_version = cgroup
-        self._extra = extra
+        self._extra, self._release = extra, release
         self._options = options
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._leader = 0
@@ -175,8 +178,8 @@ class Guest:
         mount = 'mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work" "$2/root"'
         overlay = f'{mount} && shift 2 && exec "$@"'
         argv = [
-            "unshare", "--mount", "--propagation=slave", "--", "/bin/sh", "-c", overlay, "overlay", str(image(self._extra)),
-            str(self._written),
+            "unshare", "--mount", "--propagation=slave", "--", "/bin/sh", "-c", overlay, "overlay",
+            str(image(self._extra, self._release)), str(self._written),
             "systemd-nspawn", "--quiet", f"--directory={self._written}/root", f"--machine={self.name}", "--boot",
             "--capability=all", "--private-network", "--resolv-conf=off", "--timezone=off", "--link-journal=no",
             "--console=read-only", f"--bind={self.shared}:/mnt", *binds, *self._options,
@@ -266,10 +269,12 @@ class Guest:
 
 
 @contextlib.contextmanager
-def booted(name: str, cgroup: str = "v2", extra: tuple[str, str] | None = None) -> Iterator[Guest]:
+def booted(
+    name: str, cgroup: str = "v2", extra: tuple[str, str] | None = None, release: str = ""
+) -> Iterator[Guest]:
     """A guest for the time of the block. Raises ``CannotBootError``."""
     directory = Path(tempfile.mkdtemp(prefix=f"kvtierd-guest-{name}-"))
-    guest = Guest(f"{name}-{os.getpid()}", directory, cgroup, extra)
+    guest = Guest(f"{name}-{os.getpid()}", directory, cgroup, extra, release=release)
     try:
         guest.start()
         yield guest

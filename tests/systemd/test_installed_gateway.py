@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -16,17 +15,6 @@ from packages import NEXT_VERSION
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 UNIT, PORT = "kvtier-gateway-main", 8100
-# Prints a line for each request until its input is closed.
-CLIENT = f"""
-import select, sys
-from kvtierd.workload.stream import complete
-while not select.select([sys.stdin], [], [], 0.1)[0]:
-    try:
-        complete("127.0.0.1", {PORT}, model="refengine", prompt="tell me more " * 40, max_tokens=16)
-        print("ok", flush=True)
-    except Exception as error:
-        print(repr(error), flush=True)
-"""
 
 
 @pytest.fixture(scope="module")
@@ -54,21 +42,13 @@ def test_no_request_through_the_gateway_fails_during_an_upgrade(host: Host) -> N
     started = host.pids()
     assert host.run("cat", f"/proc/{started[UNIT]}/cmdline").startswith("/usr/lib/kvtierd/bin/python")
     assert host.run("stat", "--format=%U", f"/proc/{started[UNIT]}").strip() == "kvtier-gateway"
-    argv = host.guest.argv(sys.executable, "-c", CLIENT)
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
-        assert client.stdin is not None
-        assert client.stdout is not None
-        deadline = time.monotonic() + 60
-        while (line := client.stdout.readline()) != "ok\n":  # until the engine is a worker
-            assert time.monotonic() < deadline, (line, host.status())
+    with host.load(PORT) as results:
         old = host.daemon_pid()
         host.install("next")
         host.until_another_daemon(old, 60)
         assert host.pids() == started
         host.run("kvtierctl", "restart", "gateway-main")  # runs the new package's SMG
         time.sleep(5)  # requests for the new SMG
-        client.stdin.close()
-        results = client.stdout.read().splitlines()
     print(f"{len(results)} requests")
     assert set(results) == {"ok"}
     assert host.run("dpkg-query", "-W", "-f", "${Version}", "kvtierd-gateway").startswith(NEXT_VERSION)

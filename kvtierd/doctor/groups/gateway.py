@@ -163,7 +163,8 @@ async def exposure(context: CheckContext) -> Outcome:
     "user",
     title="Gateway user",
     why="The gateway's user can read the clients' key and add workers. As root, a flaw in the gateway opens the host.",
-    fix=f'give its key files to {GATEWAY_USER}, write [gateway] user = "{GATEWAY_USER}", and run kvtierctl apply',
+    fix=f"name a user of its own in [gateway] user (the packages make {GATEWAY_USER}), give it the key files, and run"
+    " kvtierctl apply; only a kvtierd that runs as root can change the user",
 )
 async def user(context: CheckContext) -> Outcome:
     """The gateway runs as a user that no other unit has."""

@@ -1,0 +1,43 @@
+"""From each release's .deb to this one and back, under load."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from installed import ENGINE_PORT, Host
+from lab import INSTALLING, CannotBootError, booted
+from packages import RELEASED_COMMITS, released
+
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(params=RELEASED_COMMITS)
+def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
+    """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
+    try:
+        with booted("releases", extra=INSTALLING) as guest:
+            made = Host(guest, (released(request.param), dist))
+            made.install("this")
+            made.allow_emulation()
+            made.stand_in_for_hugepages()
+            made.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
+            yield made
+    except CannotBootError as error:
+        pytest.skip(f"no systemd can be booted here: {error}")
+
+
+def test_an_upgrade_and_the_way_back_fail_no_request_and_restart_no_unit(host: Host) -> None:
+    units = host.pids()
+    versions = [json.loads(host.run("kvtierctl", "version", "--json"))]
+    with host.load(ENGINE_PORT) as results:
+        for version in ("next", "this"):
+            old = host.daemon_pid()
+            host.install(version, "--option=Dpkg::Options::=--force-confold")
+            host.until_another_daemon(old, 60)
+            assert host.pids() == units
+            versions.append(json.loads(host.run("kvtierctl", "version", "--json")))
+    assert set(results) == {"ok"}
+    assert versions[0] == versions[2] != versions[1]
