@@ -16,8 +16,9 @@ PACKAGES = "linux-image-arm64,dash,coreutils,mount,iproute2,gcc,libc6-dev,libstd
 RESULT_MARK = "the demo ended with"
 INIT = f"""#!/bin/sh
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
+mkdir -p /proc /sys /dev /root /run /tmp
 mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev
-mkdir -p /dev/shm /root /run /tmp; mount -t tmpfs tmpfs /dev/shm
+mkdir /dev/shm; mount -t tmpfs tmpfs /dev/shm
 echo root:x:0:0::/root:/bin/sh >/etc/passwd; echo root:x:0: >/etc/group
 ip link set lo up
 kvtierctl demo --no-compare --prompts 1 --length 600 --json >/tmp/demo.json
