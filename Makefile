@@ -127,9 +127,11 @@ test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and up
 	$(BIN)/pytest -rs tests/host $(PYTEST_ARGS)
 
 # The packages' own Python is 3.11, and so must the one be that compiles their byte code.
+# A line that names $(MAKE) itself is run even under --dry-run, and this one would then build the packages.
+SUBMAKE := $(MAKE)
 packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/; with micromamba on PATH they carry their own Python
 	@if [ -z "$(PYTHON)" ] && command -v micromamba >/dev/null && [ ! -d $(VENV)/lib/python3.11 ]; then \
-	  python="$$(packaging/find-python.sh 3.11)" && $(MAKE) packages VENV=.cache/venv-3.11 PYTHON="$$python"; \
+	  python="$$(packaging/find-python.sh 3.11)" && $(SUBMAKE) packages VENV=.cache/venv-3.11 PYTHON="$$python"; \
 	else $(BIN)/python packaging/build.py $(PACKAGES_ARGS); fi
 
 lock-python: setup  ## renew packaging/python.lock, the packages' own Python (needs micromamba)

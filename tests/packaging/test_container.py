@@ -135,14 +135,14 @@ def host(tmp_path: Path) -> Path:
 
 
 def test_the_users_are_there_without_systemd_s_tools(rootfs: Path) -> None:
-    (user,) = (
-        line.split(":") for line in (rootfs / "etc/passwd").read_text().splitlines() if "kvtier" in line
-    )
+    entries = (line.split(":") for line in (rootfs / "etc/passwd").read_text().splitlines())
+    users = {entry[0]: entry for entry in entries if "kvtier" in entry[0]}
     groups = [line for line in (rootfs / "etc/group").read_text().splitlines() if "kvtier" in line]
-    assert user[0] == "kvtier-engine"
-    assert (rootfs / user[5].lstrip("/")).stat().st_uid == int(user[2])
-    assert sorted(line.split(":")[0] for line in groups) == ["kvtier-engine", "kvtierd"]
-    assert all(line.endswith(":") for line in groups), "the one is not in the other's group"
+    assert sorted(users) == ["kvtier-engine", "kvtier-gateway"]
+    engine = users["kvtier-engine"]
+    assert (rootfs / engine[5].lstrip("/")).stat().st_uid == int(engine[2])
+    assert sorted(line.split(":")[0] for line in groups) == ["kvtier-engine", "kvtier-gateway", "kvtierd"]
+    assert all(line.endswith(":") for line in groups), "no user is in another's group"
 
 
 def test_units_outlive_the_daemon_and_a_stop_is_orderly(fresh: Path, host: Path, tmp_path: Path) -> None:

@@ -108,8 +108,9 @@ def test_the_documented_command_reaches_the_build() -> None:
         capture_output=True,
         text=True,
         check=True,
+        timeout=60,  # a dry run builds nothing
     )
-    assert done.stdout.splitlines()[-1].endswith("packaging/build.py --sign-with key.asc")
+    assert "packaging/build.py --sign-with key.asc" in done.stdout.splitlines()[-1]
 
 
 def test_a_signed_rpm_says_who_made_it(tmp_path: Path, home: Path) -> None:
