@@ -150,9 +150,10 @@ def test_the_architectures_have_machine_code_of_their_own(dist: Path, tmp_path: 
                 machines.add(int.from_bytes(start[18:20], "little"))
         assert machines == {machine}
     modules = [
-        {f for f in deb_files(deb(dist, arch=arch)) if f.endswith(".py") and "/kvtierd" in f}
+        {f for f in deb_files(deb(dist, arch=arch)) if f.endswith(".py") and "/site-packages/kvtierd" in f}
         for arch in ("amd64", "arm64")
     ]
+    assert modules[0]
     assert modules[0] == modules[1]
 
 
