@@ -84,7 +84,7 @@ def note_faults(
         remarks.note(
             "engine.layerwise-faults",
             f"with use_layerwise, {who} ends the engine when a process with the pool's memory or the endpoint dies"
-            " during a save or load, and now and then when the endpoint is restarted; kvtierd then starts it again",
+            " during a save or load, and in rare cases when the endpoint is restarted; kvtierd then starts it again",
         )
     if (0, 0) < version < _REPORTS_FAILED_LOADS or (hybrid and version < _SURVIVES_MORE):
         what = " of a model with hybrid attention" if hybrid else ""
