@@ -25,7 +25,7 @@ from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair
 from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.report import Row, print_table
-from kvtierd.cli.demo import CPU_SETTINGS, HUB_MODEL
+from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 from kvtierd.cli.progress import progress
 
 T = TypeVar("T")

@@ -28,7 +28,7 @@ from bench import report
 from bench.endpoint import _ask, _Bench
 from kvtierd.endpoint.access_log import AccessLogReader
 from kvtierd.endpoint.commands import Commands
-from kvtierd.observe.curve.sample import AccessKind, sample_requests
+from kvtierd.pool.curve.sample import AccessKind, sample_requests
 
 MAX_SHARE = 0.03
 CASES = (

@@ -8,9 +8,9 @@ import time
 from pathlib import Path
 
 from bench.report import Row
-from kvtierd.act.journal import ActionJournal
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.proposals import AddHolder, Proposal
+from kvtierd.policy.journal import ActionJournal
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.proposals import AddHolder, Proposal
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
     HostSnapshot,

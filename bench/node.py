@@ -24,7 +24,7 @@ from bench.cpu import cpu_seconds
 from bench.report import Row, print_table
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.errors import KvtierError
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 from kvtierd.workload.demo import DemoNode, free_ports
 from tests.systemd.lab import CannotBootError, booted
 

@@ -17,13 +17,13 @@ import tracemalloc
 from pathlib import Path
 
 from bench.report import Row, print_table
-from kvtierd.decide.decider import Decider
+from kvtierd.policy.decider import Decider
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
-from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import metric_families
-from kvtierd.observe.export.status import History, status_json
+from kvtierd.daemon.export.encode import encode
+from kvtierd.daemon.export.families import metric_families
+from kvtierd.daemon.export.status import History, status_json
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import read_meta_metrics

@@ -20,7 +20,7 @@ from pathlib import Path
 from bench.report import Row, print_table
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache import framing
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "e2e"))
 

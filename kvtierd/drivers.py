@@ -11,7 +11,7 @@ from typing import Any
 
 from packaging.version import InvalidVersion, Version
 
-from kvtierd.foreign import DeadlineCalls
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.plan.engine import (
     EngineContext,
     EngineDriver,

@@ -16,8 +16,8 @@ import pluggy
 from kvtierd import hookspecs
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
-from kvtierd.extras import pip_command
-from kvtierd.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.extras import pip_command
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.gateway.bounded import BoundedGateway
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineDriver

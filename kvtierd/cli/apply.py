@@ -17,7 +17,7 @@ from kvtierd.quantities import format_size
 if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
-    from kvtierd.workload.rollout.verdict import Thresholds
+    from kvtierd.cli.rollout.verdict import Thresholds
 
 _BLOCKS = {"kept": "kept", "partly_lost": "PARTLY LOST", "lost": "LOST, this node's pool is emptied"}
 _WAIT_PANEL = "With --wait"
@@ -73,7 +73,7 @@ def apply(
         if not dry_run and not as_json:
             said = _announce(client, may_ask=not yes and _on_terminal())
         if wait:
-            from kvtierd.workload.rollout.verdict import Thresholds
+            from kvtierd.cli.rollout.verdict import Thresholds
 
             limits = Thresholds(
                 timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
@@ -123,7 +123,7 @@ def _check_usage(context: typer.Context) -> None:
 def _apply_and_wait(client: ControlClient, limits: Thresholds, said: list[str], *, as_json: bool) -> int:
     """Returns the exit code."""
     from kvtierd.cli.progress import progress
-    from kvtierd.workload.rollout.watch import RolloutWatch
+    from kvtierd.cli.rollout.watch import RolloutWatch
 
     with progress(quiet=as_json) as say:
         watch = RolloutWatch(client, limits, say)

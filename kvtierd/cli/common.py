@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 
 if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient

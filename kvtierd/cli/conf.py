@@ -134,7 +134,7 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     from kvtierd.plan.engines import ARGUMENTS
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
-    from kvtierd.provision.assembly import plan_for
+    from kvtierd.node.assembly import plan_for
 
     found: dict[str, dict[str, Any]] = {}
     plugins = load_plugins()

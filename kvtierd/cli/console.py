@@ -10,7 +10,7 @@ from rich.segment import Segment, Segments
 from rich.text import Text
 
 from kvtierd.cli.common import piped_width
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 
 GAP = "  "
 

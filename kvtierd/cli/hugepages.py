@@ -51,7 +51,7 @@ def hugepages(
 def _show(settings: Any) -> tuple[dict[str, Any], str]:
     from kvtierd.host.memory import read_pools
     from kvtierd.host.view import HostView
-    from kvtierd.provision.carry_out import hugepage_manager
+    from kvtierd.node.carry_out import hugepage_manager
 
     pools = read_pools(HostView())
     # A read-only command must not create the state directory.
@@ -81,10 +81,10 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
 
     from kvtierd.errors import PlanError
     from kvtierd.plugins import load_plugins
-    from kvtierd.provision.carry_out import hugepage_manager
-    from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
-    from kvtierd.provision.host_plan import plan_this_host
-    from kvtierd.provision.witness import is_witness
+    from kvtierd.node.carry_out import hugepage_manager
+    from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
+    from kvtierd.node.host_plan import plan_this_host
+    from kvtierd.node.witness import is_witness
 
     plan, inventory = asyncio.run(plan_this_host(settings, load_plugins()))
     witness = is_witness(settings)
@@ -115,7 +115,7 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
 
 
 def _release(settings: Any) -> tuple[dict[str, Any], str]:
-    from kvtierd.provision.carry_out import hugepage_manager
+    from kvtierd.node.carry_out import hugepage_manager
 
     if not Path(settings.paths.state).is_dir():
         return {"given_back_bytes": 0, "still_in_use_bytes": 0}, "kvtierd has reserved nothing here"

@@ -85,13 +85,13 @@ def _engine_waits(made: NodePlan, loaded: Settings, plugins: PluginSet) -> list[
 
 
 def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
-    from kvtierd.provision.assembly import plan_for, read_inventory
+    from kvtierd.node.assembly import plan_for, read_inventory
 
     if inventory is not None:
         return plan_for(loaded, read_inventory(inventory), plugins, node=node)
     import asyncio
 
-    from kvtierd.provision.host_plan import plan_this_host
+    from kvtierd.node.host_plan import plan_this_host
 
     made, _ = asyncio.run(plan_this_host(loaded, plugins, node=node))
     return made

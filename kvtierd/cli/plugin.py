@@ -33,7 +33,7 @@ def new(
 
     JSON: name, directory, files (relative to it).
     """
-    from kvtierd.extras import pip_command
+    from kvtierd.base.extras import pip_command
     from kvtierd.testing.new_plugin import write_skeleton
 
     directory = (dest or Path(f"kvtierd-{name}")).absolute()

@@ -27,11 +27,11 @@ from kvtierd.cli.completion import unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import StateError, UsageError
 from kvtierd.quantities import format_duration, format_size
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 
 if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
-    from kvtierd.decide.simulate import Replay
+    from kvtierd.policy.simulate import Replay
 
 policy_app = typer.Typer(
     help="Show, reset or simulate the policy for automatic actions.",
@@ -210,8 +210,8 @@ def simulate(
     JSON: pictures, first_seconds, last_seconds; decided [{at_seconds, rule, target, severity, disruptive, action, text,
     reason, numbers}]; kept_back {rule: {why: snapshots}}.
     """
-    from kvtierd.decide.simulate import replay, snapshots_of
-    from kvtierd.text_files import errors_as, read_lines
+    from kvtierd.policy.simulate import replay, snapshots_of
+    from kvtierd.base.text_files import errors_as, read_lines
 
     with errors_as(UsageError):
         lines = (line.decode() for _, line in read_lines(file))

@@ -71,7 +71,7 @@ def prepare(
     """
     import asyncio
 
-    from kvtierd.host import disk_ownership
+    from kvtierd.pool.ssd import ownership as disk_ownership
     from kvtierd.host.disks import is_same_disk
     from kvtierd.host.view import HostView
 
@@ -102,7 +102,7 @@ def release(
 
     JSON: identity.
     """
-    from kvtierd.host import disk_ownership
+    from kvtierd.pool.ssd import ownership as disk_ownership
     from kvtierd.host.view import HostView
 
     loaded = load(settings)

@@ -20,8 +20,8 @@ from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import PluginSet
-from kvtierd.provision.assembly import inventory_of_this_host, plan_for
-from kvtierd.provision.host_plan import beside_last_plan, owned_pids_and_pages
+from kvtierd.node.assembly import inventory_of_this_host, plan_for
+from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages
 from kvtierd.settings import check_settings
 
 

@@ -17,7 +17,7 @@ from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, PathLookup, check_conf_path
 from kvtierd.mmc_conf.rules import METRICS_URL
 from kvtierd.mmc_conf.values import LOG_PATH
-from kvtierd.openat import opener
+from kvtierd.base.openat import opener
 from kvtierd.plan.series import detect_series
 
 ASSUMED_VERSION = "1.3.0"

@@ -23,8 +23,8 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.registry import built_in
 from kvtierd.errors import PluginError
-from kvtierd.foreign import DeadlineCalls, describe_exception
-from kvtierd.redact import redact
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.secrets.redact import redact
 
 ALL_SECONDS: Final = 9.0
 PAGE: Final = "docs/checks.md"

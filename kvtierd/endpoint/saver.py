@@ -17,8 +17,8 @@ from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import AnyTarget, target_dict
 from kvtierd.errors import EndpointError, StateError
-from kvtierd.state_file import StateFile, as_stored
-from kvtierd.state_formats import ENDPOINT
+from kvtierd.base.state_file import StateFile, as_stored
+from kvtierd.base.state_formats import ENDPOINT
 
 _log = logging.getLogger(__name__)
 SAVE_EVERY_SECONDS = 0.5

@@ -16,8 +16,8 @@ from kvtierd.engines.drain import Observe, drain
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import HttpCall, UnitSpec
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import L3_DETACHED
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import L3_DETACHED
 
 CALL_SECONDS = 60.0  # an engine with many ranks joins the pool in this time, or something is wrong
 RETRY_SECONDS = 0.5

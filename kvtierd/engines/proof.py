@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from kvtierd.engines.talk import ask
 from kvtierd.errors import UnitError
-from kvtierd.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess

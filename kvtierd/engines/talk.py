@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvtierd.errors import UnitError
-from kvtierd.http_get import HttpError, http_get
+from kvtierd.base.http import HttpError, http_get
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
-from kvtierd.secret_files import MASK, read_secret
+from kvtierd.base.secrets.files import MASK, read_secret
 
 MAX_ANSWER_BYTES = 1024 * 1024
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from kvtierd.foreign import DeadlineCalls
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.plan.gateway import (
     GatewayContext,
     GatewayDriver,

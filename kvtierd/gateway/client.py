@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from kvtierd.errors import KvtierError
-from kvtierd.foreign import describe_exception
-from kvtierd.http_get import HttpError, TlsFiles, http_get
+from kvtierd.base.foreign import describe_exception
+from kvtierd.base.http import HttpError, TlsFiles, http_get
 from kvtierd.plan.gateway import GatewayDriver, GatewayObservation, GatewayPlan, WorkerState
 from kvtierd.plan.model import LOCAL_TLS, HttpCall
-from kvtierd.secret_files import read_secret
+from kvtierd.base.secrets.files import read_secret
 
 T = TypeVar("T")
 

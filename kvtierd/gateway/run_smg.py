@@ -172,7 +172,7 @@ class Launcher:
 
 
 def _read_key(path: str) -> str:
-    """Follows the rules of ``kvtierd.secret_files``."""
+    """Follows the rules of ``kvtierd.base.secrets.files``."""
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
@@ -192,7 +192,7 @@ def _api_key(config: dict[str, Any]) -> str | None:
 
 def _install_hint() -> str:
     try:
-        from kvtierd.extras import install_hint
+        from kvtierd.base.extras import install_hint
     except ImportError:
         return f"{sys.executable} -m pip install smg"
     return install_hint("gateway")

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.errors import HostError, StateError
-from kvtierd.files import try_lock
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import DISKS
+from kvtierd.base.files import try_lock
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import DISKS
 
 Entries = dict[str, dict[str, Any]]  # identity -> {"name": what it was prepared as}
 

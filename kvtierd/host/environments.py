@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from kvtierd.accounts import find_account, runs_as
+from kvtierd.base.accounts import find_account, runs_as
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.containers import image_id
 from kvtierd.host.interpreters import PROBE, parse_probe
@@ -27,10 +27,10 @@ from kvtierd.plan.environment import CANN_VARIABLE, SEARCH_PATHS, UnitSettings, 
 from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY
 from kvtierd.plan.inventory import Inventory, StartEnvironment
 from kvtierd.plan.toolchain import Toolchain
-from kvtierd.redact import redact
+from kvtierd.base.secrets.redact import redact
 from kvtierd.settings import Settings
-from kvtierd.state_file import StateFile, StateFormat, as_stored
-from kvtierd.state_formats import ENVIRONMENTS
+from kvtierd.base.state_file import StateFile, StateFormat, as_stored
+from kvtierd.base.state_formats import ENVIRONMENTS
 
 Run = Callable[[Sequence[str], float], Awaitable[CommandResult]]
 """Runs a command within so many seconds."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.errors import HostError, StateError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 from kvtierd.mmc_conf.urls import is_ip_address
 
 HOSTS_FILE: Final = Path("/etc/hosts")

@@ -16,10 +16,10 @@ from pathlib import Path
 from pydantic import Field
 
 from kvtierd.errors import HugepageError, StateError
-from kvtierd.files import try_lock
+from kvtierd.base.files import try_lock
 from kvtierd.plan.inventory import Record
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import HUGEPAGES
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import HUGEPAGES
 
 
 class Intent(Record):

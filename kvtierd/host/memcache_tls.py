@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.errors import HostError
-from kvtierd.files import holds, write_atomic
-from kvtierd.openat import make_directory, opener
+from kvtierd.base.files import holds, write_atomic
+from kvtierd.base.openat import make_directory, opener
 from kvtierd.plan.model import MemcacheTls
 from kvtierd.plan.tls import CA, CERT, KEY, LIBRARIES, OPENSSL
 

@@ -19,9 +19,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from kvtierd.accounts import runs_as
+from kvtierd.base.accounts import runs_as
 from kvtierd.errors import HostError
-from kvtierd.openat import opener
+from kvtierd.base.openat import opener
 
 READ_LIMIT_BYTES = 1024 * 1024
 OUTPUT_LIMIT_BYTES = 1024 * 1024
@@ -82,7 +82,7 @@ class CommandRunner(Protocol):
         """Runs ``argv`` without a shell; ``env`` is the whole environment, ``None`` inherits.
 
         ``user`` owns the unit that the program belongs to: where we are root it is run as that user
-        (``kvtierd.accounts.runs_as``).
+        (``kvtierd.base.accounts.runs_as``).
         """
         ...
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from http import HTTPStatus
 
 from kvtierd.errors import MemcacheError
-from kvtierd.http_get import HttpError, TlsFiles, http_get, keep_connections
+from kvtierd.base.http import HttpError, TlsFiles, http_get, keep_connections
 from kvtierd.memcache.answers import (
     Capacity,
     ClusterStatus,

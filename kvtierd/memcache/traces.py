@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 
-from kvtierd.openat import open_directory
+from kvtierd.base.openat import open_directory
 
 KEPT = 64  # twice the engine processes and pool holders of a large host
 PRUNE_SECONDS = 600.0

@@ -12,13 +12,13 @@ import sys
 from collections.abc import Callable, Iterator
 
 from kvtierd import __version__
-from kvtierd.accounts import file_owner
-from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.base.accounts import file_owner
+from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.engines.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart
 from kvtierd.errors import KvtierError, PlanError
-from kvtierd.events import Severity
+from kvtierd.base.events import Severity
 from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.memcache.health import ExpectedPool
@@ -33,8 +33,8 @@ from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import ENDPOINT_ID, META_ID, engine_id
 from kvtierd.plan.upgrade import accept_earlier_forms
 from kvtierd.plugins import PluginSet, load_plugins
-from kvtierd.provision.assembly import make_toolchain, prepare_emulation, purge_script
-from kvtierd.provision.carry_out import (
+from kvtierd.node.assembly import make_toolchain, prepare_emulation, purge_script
+from kvtierd.node.carry_out import (
     make_directories,
     reserve_hugepages,
     save_plan,
@@ -42,13 +42,13 @@ from kvtierd.provision.carry_out import (
     sync_files,
     writable_program_warnings,
 )
-from kvtierd.provision.container_check import despite_docker
-from kvtierd.provision.early_hugepages import fitting_last_plan, page_refusals
-from kvtierd.provision.host_plan import plan_this_host
-from kvtierd.redact import redact
+from kvtierd.node.container_check import despite_docker
+from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
+from kvtierd.node.host_plan import plan_this_host
+from kvtierd.base.secrets.redact import redact
 from kvtierd.settings import Settings, load_settings
-from kvtierd.tier.keeper import TierKeeper
-from kvtierd.tier.machine import TierMachine
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import TierMachine
 
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 

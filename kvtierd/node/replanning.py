@@ -10,10 +10,10 @@ from collections.abc import Callable
 import structlog
 
 from kvtierd.errors import KvtierError
-from kvtierd.events import NO_PLAN_EVENT
+from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
-from kvtierd.ticks import sleep_to_tick
+from kvtierd.base.tasks import sleep_to_tick
 
 log = structlog.get_logger(__name__)
 

@@ -8,17 +8,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvtierd.cluster.client_recovery import ClientRecovery
+from kvtierd.pool.clients.recovery import ClientRecovery
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.status import relay_counts
 from kvtierd.engines.l3_switch import DetachedEngines
-from kvtierd.engines.restart_queue import Restart, RestartQueue
-from kvtierd.events import EventLog
-from kvtierd.node.cluster.mastership import Mastership
-from kvtierd.node.gateway import GatewayMembership
-from kvtierd.node.report import NodeState, disk_problems, tier_messages, unit_problems
-from kvtierd.observe.engines import EngineScraper
-from kvtierd.observe.logs.engine_lines import LineObserver
+from kvtierd.node.restart_queue import Restart, RestartQueue
+from kvtierd.base.events import EventLog
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.daemon.report import NodeState, disk_problems, tier_messages, unit_problems
+from kvtierd.engines.scraper import EngineScraper
+from kvtierd.engines.output import LineObserver
 from kvtierd.observe.snapshot import ClusterState, Snapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.model import NodePlan
@@ -26,11 +26,11 @@ from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.plugins import PluginSet
-from kvtierd.provision.carry_out import HugepageState
-from kvtierd.provision.identities import Identities
+from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.identities import Identities
 from kvtierd.settings import Settings
-from kvtierd.tier.keeper import TierKeeper
-from kvtierd.tier.machine import NO_POOL, TierView
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import NO_POOL, TierView
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.views import UnitView

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.counters import MAX_COUNT, Change, Counters
-from kvtierd.observe.curve.record import PoolCurve
+from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import COUNTERS, MetaMetrics
 from kvtierd.observe.quantiles import quantile
@@ -37,7 +37,7 @@ from kvtierd.observe.snapshot import (
 from kvtierd.plan.engine import EngineObservation
 
 if TYPE_CHECKING:
-    from kvtierd.observe.ssd.pool import SsdHistory
+    from kvtierd.observe.ssd import SsdHistory
 
 TTFT_WINDOW_SECONDS: Final = 300
 MAX_BUCKETS: Final = 64
@@ -288,7 +288,7 @@ class _PoolHistory:
         if metrics is None or metrics.ssd is None:
             return pool
         if self._ssd is None:
-            from kvtierd.observe.ssd.pool import SsdHistory
+            from kvtierd.observe.ssd import SsdHistory
 
             self._ssd = SsdHistory()
         return self._ssd.apply(pool, metrics, self._counters, now_seconds)

@@ -16,25 +16,25 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
-from kvtierd.http_get import TlsFiles
+from kvtierd.base.http import TlsFiles
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.observe.curve.record import PoolCurve
+from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
-from kvtierd.observe.gateway import GatewayScraper, GatewayTarget
+from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
 from kvtierd.plan.model import SsdDisk
-from kvtierd.ticks import next_tick
+from kvtierd.base.tasks import next_tick
 
 if TYPE_CHECKING:
-    from kvtierd.observe.ssd.disks import DiskWatch
+    from kvtierd.pool.ssd.wear import DiskWatch
 
 log = structlog.get_logger(__name__)
 
@@ -200,7 +200,7 @@ class Observer:
 
     def _disk_watch(self) -> DiskWatch:
         if self._disks is None:
-            from kvtierd.observe.ssd.disks import DiskWatch
+            from kvtierd.pool.ssd.wear import DiskWatch
 
             self._disks = DiskWatch(self._view)
         return self._disks

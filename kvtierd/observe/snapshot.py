@@ -11,8 +11,8 @@ import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
-from kvtierd.observe.benefit.record import Benefit
-from kvtierd.observe.curve.record import PoolCurve
+from kvtierd.observe.benefit import Benefit
+from kvtierd.observe.curve import PoolCurve
 
 Tier = Literal["L1", "L2", "L3"]
 """L1: device memory of the engine; L2: host memory of the engine; L3: the pool."""

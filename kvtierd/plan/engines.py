@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from kvtierd.foreign import describe_exception
+from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.docker import client_env, container_env, docker_argv, renumbers_dies
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems

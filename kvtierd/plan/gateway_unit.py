@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Sequence
 
-from kvtierd.foreign import describe_exception
+from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.addresses import LOOPBACK, WILDCARDS, bracketed, is_loopback, local_address, node_address
 from kvtierd.plan.engines import PlannedEngine
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Final, Literal
 
-from kvtierd.foreign import DeadlineCalls
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.plan.digest import with_files_digest
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import FileSpec, NodePlan, UnitSpec

@@ -55,7 +55,7 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
 
 def record_validated(file: Path, runtime: Path) -> None:
     """Records that these files are valid and lead to ``runtime``, if so. The record is a cache: failures are ignored."""
-    from kvtierd.files import write_atomic
+    from kvtierd.base.files import write_atomic
     from kvtierd.settings.load import check_settings
 
     with contextlib.suppress(OSError, StateError):

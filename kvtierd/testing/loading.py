@@ -12,7 +12,7 @@ from kvtierd.errors import PluginError
 from kvtierd.hookspecs import ENTRY_POINT_GROUP
 from kvtierd.plugins import load_plugins
 from kvtierd.testing.subject import Subject
-from kvtierd.text_files import TextFileError, read_lines, read_text
+from kvtierd.base.text_files import TextFileError, read_lines, read_text
 
 if TYPE_CHECKING:
     import pytest

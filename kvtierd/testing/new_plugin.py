@@ -13,7 +13,7 @@ from importlib.resources.abc import Traversable
 from pathlib import Path
 
 from kvtierd.errors import StateError, UsageError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 from kvtierd.plugins import load_plugins
 from kvtierd.testing.launch_checks import NAME
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 from kvtierd.units.backend import ProcessExit
 from kvtierd.units.progress import informative_line
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 
 MAX_ANSWER_BYTES = 2048
 

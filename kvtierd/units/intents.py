@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.errors import StateError
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import STOPPED
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import STOPPED
 
 
 class StopIntents:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 import structlog
 
 from kvtierd.errors import KvtierError
-from kvtierd.http_get import BATCH_SECONDS
+from kvtierd.base.http import BATCH_SECONDS
 from kvtierd.plan.model import UnitKind, UnitSpec
-from kvtierd.ticks import next_tick
+from kvtierd.base.tasks import next_tick
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.managed import Managed
 from kvtierd.units.port_owner import RunningUnits

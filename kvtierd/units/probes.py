@@ -6,9 +6,9 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtierd.http_get import HttpError, TlsFiles, http_get
+from kvtierd.base.http import HttpError, TlsFiles, http_get
 from kvtierd.plan.model import HttpProbe, LogProbe, Probe, TcpProbe
-from kvtierd.tcp import connect
+from kvtierd.base.tcp import connect
 
 MAX_BODY_BYTES = 256 * 1024
 NO_STATUS = 0  # no answer has it: then no body is read

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitProcess
 

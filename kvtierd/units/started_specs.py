@@ -8,8 +8,8 @@ from pathlib import Path
 
 from kvtierd.errors import StateError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import STARTED_SPEC
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import STARTED_SPEC
 
 
 class StartedSpecs:

@@ -19,8 +19,8 @@ import structlog
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitKind, UnitSpec
-from kvtierd.redact import Redactor, secrets_in
-from kvtierd.ticks import next_tick
+from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.tasks import next_tick
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.container_watch import ContainerWatch
 from kvtierd.units.diagnosis import START_LINES

@@ -7,7 +7,7 @@ import importlib.util
 from typing import Any
 
 from kvtierd.errors import WorkloadError
-from kvtierd.extras import install_hint
+from kvtierd.base.extras import install_hint
 
 
 def need(module: str, purpose: str) -> Any:

@@ -15,7 +15,7 @@ from typing import Any
 
 from packaging.version import Version
 
-from kvtierd.extras import PACKAGE_PREFIX
+from kvtierd.base.extras import PACKAGE_PREFIX
 
 X_Y = "3.11"
 LOCK = Path(__file__).resolve().parent.parent / "python.lock"

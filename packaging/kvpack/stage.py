@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvpack import own_python, wheels
-from kvtierd.extras import LOCAL_PLUGINS, PACKAGE_PREFIX
+from kvtierd.base.extras import LOCAL_PLUGINS, PACKAGE_PREFIX
 
 HOME = PACKAGE_PREFIX.lstrip("/")
 X_Y = f"{sys.version_info.major}.{sys.version_info.minor}"

@@ -25,7 +25,7 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.emulator.launch import MEMORY_OF, cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.plan.units import LEASE_FILE
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 from kvtierd.units.guard_file import read_deadline
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import Completion, complete

@@ -13,7 +13,7 @@ from cluster_lab import Cluster
 from lab import RawClient, RealTier
 
 from kvtierd.emulator.build import ensure_driver
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 
 PAUSE_SECONDS = 0.005
 AFTER_SECONDS = 3.0  # the clients reconnect to the config store within 2 s

@@ -15,7 +15,7 @@ from test_endpoint_real import Endpoint
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 from kvtierd.workload.demo import DemoNode, free_ports
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]

@@ -16,7 +16,7 @@ import pytest
 from cluster_lab import Cluster, hits, wait_until
 
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.tier.machine import LOST_ROLE_REMEDY
+from kvtierd.pool.machine import LOST_ROLE_REMEDY
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(700)]
 

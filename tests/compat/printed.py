@@ -18,16 +18,16 @@ from unittest import mock
 import typer
 
 from kvtierd.cli import main
-from kvtierd.cli.demo import HitTokens, Pass, _print_json
+from kvtierd.cli.workload.demo import HitTokens, Pass, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.decide.recorded import snapshot_line
+from kvtierd.policy.recorded import snapshot_line
 from kvtierd.doctor.bundle import Bundle, Part
 from kvtierd.host.view import HostView
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
 from kvtierd.plan.model import HugepagePlan
-from kvtierd.provision.assembly import read_inventory
+from kvtierd.node.assembly import read_inventory
 from kvtierd.settings import Settings
 from kvtierd.workload.compare.sequence import ComparisonResult
 from kvtierd.workload.report.plots import RenderedPlot
@@ -195,9 +195,9 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     kernel = FakeKernel(directory / "kernel")
     plan = mock.Mock(refusals=(), hugepages=HugepagePlan(pages=5), pool=mock.Mock(dram_bytes_per_provider=1))
     with (
-        mock.patch("kvtierd.provision.carry_out.HugepageFiles", return_value=kernel),
+        mock.patch("kvtierd.node.carry_out.HugepageFiles", return_value=kernel),
         mock.patch("kvtierd.host.view.HostView", functools.partial(HostView, kernel.root)),
-        mock.patch("kvtierd.provision.host_plan.plan_this_host", mock.AsyncMock(return_value=(plan, None))),
+        mock.patch("kvtierd.node.host_plan.plan_this_host", mock.AsyncMock(return_value=(plan, None))),
     ):
         for action in ("reserve", "show", "release"):
             note("hugepages", action, "--settings", settings)
@@ -209,7 +209,7 @@ def _use_disks(directory: Path, note: Note) -> None:
     settings.write_text(f'[paths]\nstate = "{directory}"\n[pool]\ndram = "1GiB"\nssd = ["{disk.name}"]\n')
     found = mock.AsyncMock(return_value=disk)
     with (
-        mock.patch.multiple("kvtierd.host.disk_ownership", prepare=found, release=lambda *_: disk.identity),
+        mock.patch.multiple("kvtierd.pool.ssd.ownership", prepare=found, release=lambda *_: disk.identity),
         mock.patch("kvtierd.host.disks.inspect_disk", found),
     ):
         note("ssd list", "--settings", settings)

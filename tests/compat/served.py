@@ -11,8 +11,8 @@ from kvtierd_refengine.app import EngineServer
 from kvtierd_refengine.options import options
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvtierd.http_get import http_get
-from kvtierd.observe.export.exporter import Exporter, ListenAddress
+from kvtierd.base.http import http_get
+from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 
 from ..unit.observe.full import full
 from .json_fields import json_fields

@@ -39,7 +39,7 @@ from test_policy_real import POLICY, Traffic, change, ctl, policy_events
 
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.host.ledger import Intent, Ledger, LedgerEntry
-from kvtierd.node.cluster import direct
+from kvtierd.pool.failover import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.procfs import boot_id
 from kvtierd.units.systemd.record import UnitRecords

@@ -10,34 +10,34 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.client_recovery import ClientRecovery, MetaServiceState, PoolClient
+from kvtierd.pool.clients.recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
-from kvtierd.cluster.reconcile import ClientsTarget
-from kvtierd.decide.limits import ChargedAction
+from kvtierd.pool.failover.reconcile import ClientsTarget
+from kvtierd.policy.limits import ChargedAction
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import target_dict
-from kvtierd.events import EventLog
+from kvtierd.base.events import EventLog
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node.cluster import coordination
-from kvtierd.node.cluster.direct import DirectClients
-from kvtierd.node.local_gateway import LocalGateway
-from kvtierd.node.policy import controller
-from kvtierd.node.recovery import ClientWatcher
+from kvtierd.cluster import coordination
+from kvtierd.pool.failover.direct import DirectClients
+from kvtierd.gateway.local import LocalGateway
+from kvtierd.policy import controller
+from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.plan.engine_profile import EngineProfile
-from kvtierd.provision.carry_out import last_plan
+from kvtierd.node.carry_out import last_plan
 from kvtierd.settings import load_settings
-from kvtierd.tier.keeper import TierKeeper
-from kvtierd.tier.machine import TierMachine
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import TierMachine
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.started_specs import StartedSpecs

@@ -12,7 +12,7 @@ from test_endpoint_real import Endpoint
 
 from kvtierd.endpoint.access_log import AccessLogReader
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.observe.curve.sample import AccessKind, sample_requests
+from kvtierd.pool.curve.sample import AccessKind, sample_requests
 from kvtierd.workload.demo import free_ports
 
 pytestmark = pytest.mark.real

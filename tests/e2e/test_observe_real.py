@@ -14,8 +14,8 @@ from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.derive import PoolSample
-from kvtierd.observe.export.exporter import Exporter
-from kvtierd.observe.export.families import ExporterState
+from kvtierd.daemon.export.exporter import Exporter
+from kvtierd.daemon.export.families import ExporterState
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import Snapshot
 

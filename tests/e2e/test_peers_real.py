@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 
 CLUSTER = "prod"
 PROGRAM = Path(__file__).with_name("peer_process.py")

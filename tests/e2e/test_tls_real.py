@@ -19,7 +19,7 @@ from lab import RealTier, wait_until
 from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.errors import MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
-from kvtierd.http_get import TlsFiles, tls_context
+from kvtierd.base.http import TlsFiles, tls_context
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpTls, MemcacheTls

@@ -17,7 +17,7 @@ from cluster_lab import ClusterNode
 from week import SPARED
 from week_cluster import WeekCluster
 
-from kvtierd.act.journal import FILE_NAME
+from kvtierd.policy.journal import FILE_NAME
 from kvtierd.emulator.launch import shm_dir_for
 from kvtierd.errors import KvtierError
 

@@ -29,7 +29,7 @@ from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.secret_files import read_secret
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.workload.demo import free_ports
 
 DRIVER = SglangDriver()

@@ -15,7 +15,7 @@ from coordinator_suite import NODES, Cluster
 from etcd_drivers import LEASE_SECONDS, serving
 from etcd_lab import Etcd
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator

@@ -24,13 +24,13 @@ import pytest
 from lab import wait_until
 
 from kvtierd.errors import UnitError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 from kvtierd.gateway import client
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
 from kvtierd.plan.model import UnitSpec
-from kvtierd.provision.carry_out import sync_files
-from kvtierd.secret_files import new_secret
+from kvtierd.node.carry_out import sync_files
+from kvtierd.base.secrets.files import new_secret
 from kvtierd.settings import GatewaySettings
 from kvtierd.units.in_place import restart_in_place
 from kvtierd.workload.demo import free_ports

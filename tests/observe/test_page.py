@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.events import Event
-from kvtierd.http_get import http_get
-from kvtierd.observe.export.exporter import Exporter, ListenAddress
+from kvtierd.base.events import Event
+from kvtierd.base.http import http_get
+from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports

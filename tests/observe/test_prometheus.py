@@ -16,11 +16,11 @@ from urllib.parse import quote
 import pytest
 import trustme
 
-from kvtierd.http_get import fetch_text, http_get
-from kvtierd.observe.export.declared import DECLARED
-from kvtierd.observe.export.exporter import Exporter, ListenAddress
-from kvtierd.observe.export.families import ExporterState
-from kvtierd.observe.export.tls import ServerFiles
+from kvtierd.base.http import fetch_text, http_get
+from kvtierd.daemon.export.declared import DECLARED
+from kvtierd.daemon.export.exporter import Exporter, ListenAddress
+from kvtierd.daemon.export.families import ExporterState
+from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports
 

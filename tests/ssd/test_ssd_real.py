@@ -20,7 +20,7 @@ from test_daemon_real import ask, kvtierctl, quiet, units, wait_until
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB, MIB
 from kvtierd.workload.demo import DemoNode
 

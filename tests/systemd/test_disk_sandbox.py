@@ -19,7 +19,8 @@ from private_dev import private_dev, run
 
 PROBE = """
 import asyncio, json, sys
-from kvtierd.host import disks, smart, view
+from kvtierd.pool.ssd import smart
+from kvtierd.host import disks, view
 host, path = view.HostView(), sys.argv[1]
 disk = asyncio.run(disks.inspect_disk(host, path, "/var/lib/kvtierd"))
 health = asyncio.run(smart.read_health(host, path))

@@ -17,7 +17,7 @@ import pytest
 from lab import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
 
 from kvtierd.emulator.build import ensure_driver
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(600)]
 LATE_SECONDS = 90

@@ -13,7 +13,7 @@ sys.path.append(str(Path(__file__).parents[1]))
 from lab import ROOT, CannotBootError, booted, runs_the_checkout
 from private_dev import private_dev
 
-from kvtierd.provision.assembly import cache_directory
+from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB
 
 pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]

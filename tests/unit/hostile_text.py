@@ -5,7 +5,7 @@ import unicodedata
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 
 PIECES = (
     "[/INST]", "[/dev/davinci0]", "[rank0]", "[bold red]", "[link=x]", ":smile:", "\x1b[31mred\x1b[0m", "\x1b]0;title\x07",

@@ -11,15 +11,15 @@ from unittest import mock
 
 import pytest
 
-from kvtierd import tcp
+from kvtierd.base import tcp
 from kvtierd.doctor.registry import BLOCKING, built_in
-from kvtierd.foreign import DeadlineCalls
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.host import network
-from kvtierd.http_get import fetch_text, keep_connections
-from kvtierd.node.clients import ProcessCache
-from kvtierd.observe.engines import EngineScraper, ScrapeTarget
+from kvtierd.base.http import fetch_text, keep_connections
+from kvtierd.pool.clients.find import ProcessCache
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.ticks import next_tick, seconds_to_tick, sleep_to_tick
+from kvtierd.base.tasks import next_tick, seconds_to_tick, sleep_to_tick
 from kvtierd.units import procfs
 from kvtierd.units.choice import BOOTED
 from kvtierd.units.shim import file_watch
@@ -33,7 +33,7 @@ def test_the_daemon_imports_nothing_large_that_it_does_not_use():
     assert "structlog" in loaded
     unused = {"rich", "pygments", "prometheus_client", "http.server", "lzma", "kvtierd.doctor.groups.cluster"}
     unused |= {"kvtierd.cluster.etcd.client", "kvtierd.cluster.coordinators.lease"}
-    unused |= {"kvtierd.observe.curve.model", "numpy"}
+    unused |= {"kvtierd.pool.curve.model", "numpy"}
     unused |= {"pyexpat", "google.protobuf.text_format"}
     assert ("dbus_fast" in loaded) == BOOTED.exists()
     assert not unused.intersection(loaded)
@@ -42,7 +42,7 @@ def test_the_daemon_imports_nothing_large_that_it_does_not_use():
 def test_free_lists_are_emptied_regularly():
     code = """
 import asyncio, sys
-from kvtierd import footprint
+from kvtierd.daemon import heap as footprint
 
 async def pause(seconds):
     blocks.append(sys.getallocatedblocks())
@@ -124,7 +124,7 @@ async def test_a_change_of_metrics_that_the_driver_ignores_is_not_parsed(ignored
 
 def test_modules_whose_import_is_deferred_work():
     code = (
-        "import kvtierd.footprint, difflib; from dbus_fast.introspection import Node;"
+        "import kvtierd.daemon.heap, difflib; from dbus_fast.introspection import Node;"
         "print(*difflib.get_close_matches('pol', ['pool']), Node.parse('<node/>').to_xml().tag)"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "pool node\n"
@@ -171,7 +171,7 @@ async def test_plugin_calls_share_a_thread():
 
 
 def test_an_idle_plugin_thread_ends_and_is_replaced(monkeypatch):
-    monkeypatch.setattr("kvtierd.foreign.IDLE_SECONDS", 0.001)
+    monkeypatch.setattr("kvtierd.base.foreign.IDLE_SECONDS", 0.001)
     calls = DeadlineCalls()
     first = calls.call("a", threading.current_thread, seconds=5)
     first.join(5)

@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
-from kvtierd.foreign import DeadlineCalls
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plugins import DRIVER_MEMBERS, load_plugins
 from kvtierd.testing import engine_context

@@ -1,7 +1,7 @@
 import asyncio
 
-from kvtierd import events as module
-from kvtierd.events import EventLog
+from kvtierd.base import events as module
+from kvtierd.base.events import EventLog
 
 
 def test_events_survive_a_restart_with_their_numbers(tmp_path):

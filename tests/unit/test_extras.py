@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from kvtierd import extras
+from kvtierd.base import extras
 from kvtierd.cli import main
 
 GIT = "git+https://example.org/k.git@abc"

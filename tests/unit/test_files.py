@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import StateError
-from kvtierd.files import DirectoryLock, write_atomic
+from kvtierd.base.files import DirectoryLock, write_atomic
 
 
 def test_content_and_mode_are_as_asked(tmp_path):
@@ -100,7 +100,7 @@ def test_only_the_owner_can_hold_the_lock(tmp_path, there):
 
 def test_the_lock_ends_with_a_killed_process(tmp_path):
     code = (
-        "import sys,time\nfrom pathlib import Path\nfrom kvtierd.files import DirectoryLock\n"
+        "import sys,time\nfrom pathlib import Path\nfrom kvtierd.base.files import DirectoryLock\n"
         "DirectoryLock(Path(sys.argv[1])).acquire()\nprint('held', flush=True)\ntime.sleep(60)\n"
     )
     holder = subprocess.Popen([sys.executable, "-c", code, str(tmp_path)], stdout=subprocess.PIPE)

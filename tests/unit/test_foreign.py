@@ -4,7 +4,7 @@ import threading
 import pytest
 
 from kvtierd.errors import PluginError, SettingsError
-from kvtierd.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cluster.certificates.authority import Authority, make_authority
-from kvtierd.http_get import HttpError, TlsFiles, http_get, keep_connections
+from kvtierd.base.http import HttpError, TlsFiles, http_get, keep_connections
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
 

@@ -8,8 +8,8 @@ import pytest
 import structlog
 from hypothesis import given
 
-from kvtierd.readable import readable, readable_lines
-from kvtierd.service import configure_logging
+from kvtierd.base.readable import readable, readable_lines
+from kvtierd.daemon.notify import configure_logging
 
 from .hostile_text import FEW, HOSTILE, assert_fit_for_people
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtierd.redact import MASK, Redactor, secrets_in
+from kvtierd.base.secrets.redact import MASK, Redactor, secrets_in
 
 PLANTED = "pl4nted-s3cret"
 redact = Redactor(["kn0wn-by-this-host", "abc"])

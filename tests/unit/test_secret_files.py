@@ -5,8 +5,8 @@ import os
 import pytest
 
 from kvtierd.plan.model import SECRET_MARK, FileSpec
-from kvtierd.provision.carry_out import sync_files
-from kvtierd.secret_files import existing_secret, new_secret, read_secret
+from kvtierd.node.carry_out import sync_files
+from kvtierd.base.secrets.files import existing_secret, new_secret, read_secret
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import pytest
 
 from kvtierd.daemon import NodeDaemon
 from kvtierd.errors import SettingsError
-from kvtierd.provision.witness import is_witness
-from kvtierd.service import ServiceManager
+from kvtierd.node.witness import is_witness
+from kvtierd.daemon.notify import ServiceManager
 from kvtierd.settings import load_settings
 
 

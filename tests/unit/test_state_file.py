@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from mentions import Mentions
 
-from kvtierd import state_formats
+from kvtierd.base import state_formats
 from kvtierd.errors import StateError
-from kvtierd.state_file import StateFile, StateFormat, as_stored, from_stored
+from kvtierd.base.state_file import StateFile, StateFormat, as_stored, from_stored
 
 PAGE = (Path(__file__).parents[2] / "docs" / "stored-files.md").read_text(encoding="utf-8")
 FORMATS = [value for value in vars(state_formats).values() if isinstance(value, StateFormat)]

@@ -10,10 +10,10 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtierd import text_files
+from kvtierd.base import text_files
 from kvtierd.errors import WorkloadError
-from kvtierd.provision.assembly import read_inventory
-from kvtierd.text_files import TextFileError, errors_as, read_chunks, read_json, read_lines, read_text
+from kvtierd.node.assembly import read_inventory
+from kvtierd.base.text_files import TextFileError, errors_as, read_chunks, read_json, read_lines, read_text
 
 BOM = b"\xef\xbb\xbf"
 

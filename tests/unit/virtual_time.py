@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kvtierd.ticks import next_tick
+from kvtierd.base.tasks import next_tick
 
 
 class _Jump(selectors.SelectSelector):

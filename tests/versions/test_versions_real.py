@@ -16,8 +16,8 @@ import pytest
 from test_daemon_real import TEXT, ask, kvtierctl, quiet, units, wait_until
 from wheels import RELEASES, directory_of
 
-from kvtierd.http_get import http_get
-from kvtierd.tier.machine import LOST_MEMBER_REMEDY
+from kvtierd.base.http import http_get
+from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]

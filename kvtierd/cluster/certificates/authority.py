@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 
 KEY_BITS = 3072
 NODE_DAYS = 825

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import structlog
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
 from kvtierd.cluster.coordinators.outbox import Outbox, check_successor

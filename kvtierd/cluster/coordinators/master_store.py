@@ -7,8 +7,8 @@ from pathlib import Path
 
 from kvtierd.cluster.election.epoch_store import read_verified
 from kvtierd.errors import ClusterError
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import MASTER
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import MASTER
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import structlog
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork

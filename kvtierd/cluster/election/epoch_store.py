@@ -23,8 +23,8 @@ from typing import Any
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.messages import EpochState
 from kvtierd.errors import ClusterError, StateError
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import SEEN_EPOCH, VOTER_EPOCH
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import SEEN_EPOCH, VOTER_EPOCH
 
 
 class EpochStore:

@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
 from kvtierd.cluster.etcd.v3 import rpc_pb2_grpc as _stubs
 from kvtierd.settings.cluster import EtcdTlsSettings

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState

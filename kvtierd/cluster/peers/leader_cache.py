@@ -12,7 +12,7 @@ import dataclasses
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.leadership import FOREVER, ClusterView
 from kvtierd.cluster.peers.refusals import Refusals
 

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import grpc
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
@@ -32,11 +32,11 @@ from kvtierd.cluster.peers.wire import (
     text,
     view_from_wire,
 )
-from kvtierd.cluster.peers.workers import confirmation_from_wire, report_to_wire
+from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
-from kvtierd.events import Event
+from kvtierd.base.events import Event
 from kvtierd.gateway.workers import Confirmation, WorkerReport
 
 MAX_ANSWERS = 16  # to one election message

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts, differences

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 
 QUIET_SECONDS = 600.0
 MAX_PAIRS = 512  # bounds memory when callers invent names

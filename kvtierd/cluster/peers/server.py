@@ -19,7 +19,7 @@ import structlog
 from grpc_health.v1 import _async as health_async
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -44,11 +44,11 @@ from kvtierd.cluster.peers.wire import (
     view_from_wire,
     view_to_wire,
 )
-from kvtierd.cluster.peers.workers import confirmation_to_wire, report_from_wire
+from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError, KvtierError
-from kvtierd.events import Event
+from kvtierd.base.events import Event
 from kvtierd.gateway.workers import Confirmation, WorkerReport
 
 SLOW_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped

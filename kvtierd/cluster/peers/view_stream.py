@@ -12,7 +12,7 @@ import math
 import random
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import Offer, PeerLink
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS

@@ -232,7 +232,7 @@ async def ssd_health(context: CheckContext) -> Outcome:
 
 
 async def _ssd_health(context: CheckContext, name: str) -> Outcome:
-    from kvtierd.host.smart import read_health
+    from kvtierd.pool.ssd.smart import read_health
 
     health = await read_health(context.view, resolved(context.view, name), COMMAND_SECONDS)
     if health.problem:

@@ -21,8 +21,8 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.host_files import file_facts
 from kvtierd.doctor.processes import read_processes, user_processes
-from kvtierd.redact import secrets_in
-from kvtierd.secret_rules import means_secret
+from kvtierd.base.secrets.redact import secrets_in
+from kvtierd.base.secrets.rules import means_secret
 from kvtierd.settings import Settings
 
 GROUP = Group("security")

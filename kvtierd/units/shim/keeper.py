@@ -21,7 +21,7 @@ import socket
 import sys
 import time
 
-from kvtierd.secret_files import read_secret
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.units import guard_file, procfs
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim.log import OutputLog

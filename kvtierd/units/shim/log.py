@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import time
 
-from kvtierd.secret_files import MASK
+from kvtierd.base.secrets.files import MASK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

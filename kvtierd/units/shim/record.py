@@ -18,10 +18,10 @@ Imports little on purpose, like all of the shim.
 
 from __future__ import annotations
 
-from kvtierd import files
+from kvtierd.base import files
 from kvtierd.errors import StateError
-from kvtierd.state_file import StateFile
-from kvtierd.state_formats import SHIM_RECORD
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import SHIM_RECORD
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -27,9 +27,9 @@ import subprocess
 import sys
 import time
 
-from kvtierd.accounts import find_account
+from kvtierd.base.accounts import find_account
 from kvtierd.errors import HostError
-from kvtierd.secret_files import read_secret
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.units import procfs
 from kvtierd.units.guard_file import now_seconds, read_deadline
 from kvtierd.units.shim import record as shim_record

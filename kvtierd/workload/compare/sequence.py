@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY

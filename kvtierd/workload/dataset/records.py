@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
-from kvtierd.text_files import MAX_TEXT_BYTES, Progress, TextFileError, json_start, read_chunks
+from kvtierd.base.text_files import MAX_TEXT_BYTES, Progress, TextFileError, json_start, read_chunks
 from kvtierd.workload.dataset import csv_records, json_records, vllm_log
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.needs import need

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
-from kvtierd.text_files import Progress
+from kvtierd.base.text_files import Progress
 from kvtierd.workload.dataset.conversations import (
     Conversation,
     TraceRequest,

@@ -9,7 +9,7 @@ import re
 from importlib import resources
 from pathlib import Path
 
-from kvtierd.files import replacing
+from kvtierd.base.files import replacing
 
 TEXT = "alice_in_wonderland.txt"
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvtierd.errors import WorkloadError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 from kvtierd.workload.load.client import Api
 from kvtierd.workload.load.http_stream import Origin, read_origin
 from kvtierd.workload.load.prompts import Session

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.http_get import fetch_text
+from kvtierd.base.http import fetch_text
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 TIERS: Final = ("l1", "l2", "l3")

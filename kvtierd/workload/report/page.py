@@ -7,7 +7,7 @@ import html
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.rows import Row
 from kvtierd.workload.report.table import comparison_tables, run_text

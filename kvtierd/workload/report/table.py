@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 from kvtierd.workload.report.rows import Row
 
 MAX_TABLE_COLUMNS = 100

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import kvtierd
-from kvtierd.files import write_atomic
-from kvtierd.readable import readable
+from kvtierd.base.files import write_atomic
+from kvtierd.base.readable import readable
 from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.report.page import page
 from kvtierd.workload.report.plots import (

@@ -13,7 +13,7 @@ blocks of those requests less what later requests have reused, which is a sum ov
 at once, bit by bit of p. The number of runs grows with the requests and not with the blocks (it is that of a
 link-cut tree's preferred paths), which is what makes 30 million block references a matter of seconds.
 
-Sampling keeps a block by the hash of its prefix; ``kvtierd.shards`` has its arithmetic, which the live curve shares.
+Sampling keeps a block by the hash of its prefix; ``kvtierd.observe.shards`` has its arithmetic, which the live curve shares.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 
-from kvtierd.shards import GROUPS, DepthDistribution, sampling_error
+from kvtierd.observe.shards import GROUPS, DepthDistribution, sampling_error
 from kvtierd.workload.needs import need
 
 if TYPE_CHECKING:

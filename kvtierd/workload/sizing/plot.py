@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
 from kvtierd.quantities import format_size
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 from kvtierd.workload.needs import need
 from kvtierd.workload.sizing.figures import GB
 from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, HitRates

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
 from kvtierd.errors import WorkloadError
-from kvtierd.text_files import Progress
+from kvtierd.base.text_files import Progress
 from kvtierd.workload.dataset.conversations import Conversation, TraceRequest
 from kvtierd.workload.dataset.forms import Form
 from kvtierd.workload.dataset.requests import RequestReader

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from importlib import resources
 
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.http_get import http_get
+from kvtierd.base.http import http_get
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.workload.verify.subject import EngineUnderTest, miss_memory_seconds
 from kvtierd.workload.verify.verdict import (

@@ -8,7 +8,7 @@ import math
 import random
 from collections.abc import Callable
 
-from kvtierd.observe.benefit.tracker import BenefitTracker
+from kvtierd.engines.benefit.tracker import BenefitTracker
 from kvtierd.plan.engine import EngineObservation
 
 # "vllm-sync" loads on the engine's own time; "sglang-unstreamed" reports the first token with the fiftieth.

@@ -9,11 +9,12 @@ import contextlib
 import sys
 from unittest import mock
 
-from kvtierd.decide import limits
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.limits import DecisionContext, Limits
-from kvtierd.decide.rules import growth, readings
+from kvtierd.policy import limits
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.limits import DecisionContext, Limits
+from kvtierd.policy.rules import growth
+from kvtierd.policy.rules import readings
 from kvtierd.settings.policy import PolicySettings
 
 from .run import play

@@ -6,8 +6,8 @@ import argparse
 import dataclasses
 import sys
 
-from kvtierd.decide.proposals import POOL, opposite_of
-from kvtierd.decide.rules.registry import RULES
+from kvtierd.policy.proposals import POOL, opposite_of
+from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings
 
 from .scenarios import SCENARIOS

@@ -12,9 +12,9 @@ import dataclasses
 import hashlib
 import random
 
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import DecisionContext
-from kvtierd.decide.proposals import (
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.limits import DecisionContext
+from kvtierd.policy.proposals import (
     AddHolder,
     AttachL3,
     DetachL3,
@@ -24,8 +24,8 @@ from kvtierd.decide.proposals import (
     RestartUnit,
     SetThresholds,
 )
-from kvtierd.observe.curve.model import CurveModel
-from kvtierd.observe.curve.sample import AccessKind, KeyAccess
+from kvtierd.pool.curve.model import CurveModel
+from kvtierd.pool.curve.sample import AccessKind, KeyAccess
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
     HostSnapshot,

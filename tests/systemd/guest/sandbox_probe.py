@@ -107,9 +107,9 @@ def a_directory_can_be_given_to_a_unit_s_user() -> None:
 
 @probe
 def a_unit_s_user_runs_its_programs_and_writes_its_files() -> None:
-    from kvtierd.accounts import find_account
+    from kvtierd.base.accounts import find_account
     from kvtierd.host.view import SystemRunner
-    from kvtierd.provision.write_as import write_as
+    from kvtierd.node.write_as import write_as
 
     async def run(*words: str) -> CommandResult:
         return await SystemRunner().run(words, timeout_seconds=2, user="nobody")

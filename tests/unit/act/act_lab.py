@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from kvtierd.act import executor, holders
-from kvtierd.act.interface import UnitCondition
-from kvtierd.decide.proposals import Action, Proposal
+from kvtierd.policy import executor
+from kvtierd.policy import holders
+from kvtierd.policy.interface import UnitCondition
+from kvtierd.policy.proposals import Action, Proposal
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments

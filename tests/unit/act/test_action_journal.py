@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from mentions import InOrder
 
-from kvtierd.act.journal import FILE_NAME, ActionJournal
-from kvtierd.decide.proposals import AddHolder, Advise, Proposal, proposal_from_json
+from kvtierd.policy.journal import FILE_NAME, ActionJournal
+from kvtierd.policy.proposals import AddHolder, Advise, Proposal, proposal_from_json
 
 ROOT = Path(__file__).parents[3]
 
@@ -228,8 +228,8 @@ def test_it_can_be_used_from_several_threads(make):
 WRITER = """
 import sys
 from pathlib import Path
-from kvtierd.act.journal import ActionJournal
-from kvtierd.decide.proposals import Advise, Proposal
+from kvtierd.policy.journal import ActionJournal
+from kvtierd.policy.proposals import Advise, Proposal
 journal = ActionJournal(Path(sys.argv[1]), "a")
 for i in range(10**9):
     number = journal.begin(Proposal("rule", "pool", Advise(f"advice {i}"), "why " * 100))

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from mentions import InOrder
 
-from kvtierd.act.executor import ActionOutcome, Executor
-from kvtierd.act.holders import Holders
-from kvtierd.act.interface import PartiallyAppliedError, UnitCondition
-from kvtierd.decide.proposals import (
+from kvtierd.policy.executor import ActionOutcome, Executor
+from kvtierd.policy.holders import Holders
+from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.proposals import (
     Action,
     AddHolder,
     Advise,

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from mentions import InOrder, raises_code
 
-from kvtierd.act.holders import ADJUST_SECONDS, HolderRequests, Holders
-from kvtierd.act.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.holders import ADJUST_SECONDS, HolderRequests, Holders
+from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 

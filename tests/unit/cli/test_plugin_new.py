@@ -15,7 +15,7 @@ import pytest
 
 from kvtierd.cli import main
 from kvtierd.errors import StateError
-from kvtierd.files import write_atomic
+from kvtierd.base.files import write_atomic
 from kvtierd.plugins import load_plugins
 from kvtierd.testing import new_plugin
 

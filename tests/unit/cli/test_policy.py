@@ -13,8 +13,8 @@ from kvtierd.cli import policy as cli
 from kvtierd.cli import status as cli_status
 from kvtierd.cli.policy import policy_lines, replay_lines, why_lines
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.decide.recorded import snapshot_line
-from kvtierd.decide.simulate import replay
+from kvtierd.policy.recorded import snapshot_line
+from kvtierd.policy.simulate import replay
 from kvtierd.errors import ActionError, DaemonUnreachableError
 from kvtierd.settings.policy import PolicySettings
 

@@ -15,7 +15,9 @@ from rich.cells import cell_len
 
 import kvtierd.cli
 from kvtierd.checks import Check, Outcome
-from kvtierd.cli import demo, doctor, inventory, main, plan, plugins, verify
+from kvtierd.cli.workload import demo
+from kvtierd.cli.workload import verify
+from kvtierd.cli import doctor, inventory, main, plan, plugins
 from kvtierd.cli.progress import progress
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE
@@ -24,7 +26,7 @@ from kvtierd.doctor.run import CheckResult
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plugins import load_plugins
-from kvtierd.provision.assembly import plan_for, read_inventory
+from kvtierd.node.assembly import plan_for, read_inventory
 from kvtierd.settings import load_settings
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof

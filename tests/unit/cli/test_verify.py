@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.cli.verify import _show
+from kvtierd.cli.workload.verify import _show
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.proof import Proof
 from kvtierd.workload.verify.verdict import Fault, VerifyStep

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import pytest
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.leadership import Coordinator, LeadershipState
 from kvtierd.errors import ClusterError
 

@@ -8,7 +8,7 @@ import trustme
 from certificates_lab import CLUSTER, put
 
 from kvtierd.cluster.certificates.tls import PeerTls
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from fake_network import FakeNetwork
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.announcer import Announcer
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 

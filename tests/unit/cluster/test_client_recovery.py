@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvtierd.cluster.client_recovery import (
+from kvtierd.pool.clients.recovery import (
     DEADLINE_SECONDS,
     DIRECT_HOLDER_DEADLINE_SECONDS,
     HOLDER_DEADLINE_SECONDS,

@@ -8,7 +8,7 @@ from fake_network import FakeNetwork
 from virtual_time import Gate
 from waiting import until
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator

@@ -8,7 +8,7 @@ from kvtierd.cluster.peers.events import MAX_EVENTS, events_from_wire, events_to
 from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
-from kvtierd.events import Event
+from kvtierd.base.events import Event
 
 
 def event(number: int, message: str = "it happened") -> Event:

@@ -23,7 +23,7 @@ from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, election_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
-from kvtierd.events import Event
+from kvtierd.base.events import Event
 from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport
 from kvtierd.plan.gateway import Worker
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
-from kvtierd.cluster.reconcile import (
+from kvtierd.pool.failover.reconcile import (
     ArmGuard,
     ClientsTarget,
     EndpointSample,

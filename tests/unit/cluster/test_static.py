@@ -9,7 +9,7 @@ from mentions import Mentions
 from virtual_time import Gate
 from waiting import until
 
-from kvtierd.cluster.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import static as module
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.coordinators.static import StaticCoordinator

@@ -25,9 +25,9 @@ from kvtierd.errors import (
     StateError,
     UnitError,
 )
-from kvtierd.events import Event, EventLog
-from kvtierd.node.verbs.logs import LogVerbs
-from kvtierd.node.verbs.service import NodeVerbs
+from kvtierd.base.events import Event, EventLog
+from kvtierd.daemon.verbs.logs import LogVerbs
+from kvtierd.daemon.verbs.service import NodeVerbs
 
 
 class FakeNode:

@@ -2,9 +2,9 @@
 
 import dataclasses
 
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.rules.registry import RULES
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.rules.registry import RULES
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
     HostSnapshot,

@@ -7,9 +7,9 @@ import json
 import pytest
 from mentions import InOrder
 
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import DecisionContext
-from kvtierd.decide.proposals import (
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.limits import DecisionContext
+from kvtierd.policy.proposals import (
     AddHolder,
     Advise,
     AttachL3,
@@ -24,7 +24,7 @@ from kvtierd.decide.proposals import (
     proposal_from_json,
     proposal_to_json,
 )
-from kvtierd.decide.rules.registry import RULES
+from kvtierd.policy.rules.registry import RULES
 from kvtierd.errors import StateError
 
 from .scenes import GIB, NOW, PRESSED, at, engine, host, play, policy, pool, snapshot, verdict

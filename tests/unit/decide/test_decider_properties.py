@@ -9,12 +9,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtierd.decide import limits
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.limits import Blocked, DecisionContext, Limits
-from kvtierd.decide.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
-from kvtierd.decide.recorded import snapshot_from_json, snapshot_line
-from kvtierd.decide.rules import readings
+from kvtierd.policy import limits
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.limits import Blocked, DecisionContext, Limits
+from kvtierd.policy.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
+from kvtierd.policy.recorded import snapshot_from_json, snapshot_line
+from kvtierd.policy.rules import readings
 from kvtierd.observe.snapshot import SegmentSnapshot, TierWindow
 
 from .scenes import GIB, NOW, PRESSED, engine, host, policy, pool, snapshot

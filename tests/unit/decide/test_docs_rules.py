@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from kvtierd.decide.rules.registry import RULES
+from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings
 
 PAGE = (Path(__file__).parents[3] / "docs" / "policy.md").read_text()

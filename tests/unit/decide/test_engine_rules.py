@@ -2,8 +2,8 @@ import dataclasses
 
 import pytest
 
-from kvtierd.decide.history import ActionHistory, Detached
-from kvtierd.decide.proposals import Advise, AttachL3, DetachL3, Purge, RestartUnit
+from kvtierd.policy.history import ActionHistory, Detached
+from kvtierd.policy.proposals import Advise, AttachL3, DetachL3, Purge, RestartUnit
 from kvtierd.observe.snapshot import EngineIdentity, TierWindow
 
 from .scenes import GIB, HITS, NOW, engine, findings, policy, pool, snapshot

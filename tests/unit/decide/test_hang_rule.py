@@ -1,5 +1,5 @@
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.proposals import RestartUnit
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.proposals import RestartUnit
 
 from .scenes import engine, policy, snapshot
 

@@ -2,7 +2,7 @@
 
 import json
 
-from kvtierd.decide.history import ActionHistory, Detached, GrowthTrial
+from kvtierd.policy.history import ActionHistory, Detached, GrowthTrial
 
 from .scenes import policy
 

@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from kvtierd import decide
-from kvtierd.decide.rules.registry import RULES
+from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings, RuleName
 
 SOURCES = Path(decide.__file__).parent

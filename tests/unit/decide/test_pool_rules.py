@@ -6,10 +6,10 @@ import math
 import pytest
 from mentions import InOrder
 
-from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.proposals import AddHolder, Advise, Rebalance, RemoveHolder
-from kvtierd.observe.benefit.record import Benefit
-from kvtierd.observe.curve.record import PoolCurve
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import AddHolder, Advise, Rebalance, RemoveHolder
+from kvtierd.observe.benefit import Benefit
+from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.snapshot import SegmentSnapshot
 
 from .scenes import GIB, NOW, PRESSED, QUIET, engine, findings, host, policy, pool, snapshot

@@ -3,8 +3,8 @@ import json
 import pytest
 from mentions import InOrder
 
-from kvtierd.decide.recorded import read_line, snapshot_from_json, snapshot_line, snapshot_to_json
-from kvtierd.decide.simulate import replay, snapshots_of
+from kvtierd.policy.recorded import read_line, snapshot_from_json, snapshot_line, snapshot_to_json
+from kvtierd.policy.simulate import replay, snapshots_of
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
 

@@ -2,8 +2,8 @@ import dataclasses
 
 import pytest
 
-from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.proposals import Advise, RestartUnit, SetThresholds
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import Advise, RestartUnit, SetThresholds
 from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.units import META_ID
 

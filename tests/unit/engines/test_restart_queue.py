@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from kvtierd.engines import restart_queue
-from kvtierd.engines.restart_queue import (
+from kvtierd.node import restart_queue
+from kvtierd.node.restart_queue import (
     DISCONNECTED,
     RESTART_SECONDS,
     Constraints,

@@ -11,7 +11,7 @@ import pytest
 from waiting import until
 
 from kvtierd.errors import MemcacheError
-from kvtierd.http_get import MAX_BODY_BYTES, HttpError, fetch_text, http_get
+from kvtierd.base.http import MAX_BODY_BYTES, HttpError, fetch_text, http_get
 from kvtierd.memcache.rest import MetaClient
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"

@@ -4,10 +4,10 @@ import dataclasses
 from pathlib import Path
 
 from kvtierd.engines.l3_switch import DetachedEngines
-from kvtierd.events import EventLog
+from kvtierd.base.events import EventLog
 from kvtierd.node.state import Node
-from kvtierd.observe.engines import EngineScraper
-from kvtierd.observe.logs.engine_lines import LineObserver
+from kvtierd.engines.scraper import EngineScraper
+from kvtierd.engines.output import LineObserver
 from kvtierd.plan.model import MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings, load_settings

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from mentions import InOrder, raises_code
 
-from kvtierd.act.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.node import apply as apply_module
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import Refusal
-from kvtierd.state_formats import ADJUSTMENTS
+from kvtierd.base.state_formats import ADJUSTMENTS
 
 from .node_lab import (
     event_messages,

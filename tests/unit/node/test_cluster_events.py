@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from kvtierd.errors import ClusterError
-from kvtierd.events import Event, EventLog
-from kvtierd.node.cluster.events import MISSING, ClusterEvents
+from kvtierd.base.events import Event, EventLog
+from kvtierd.cluster.events import MISSING, ClusterEvents
 
 
 class Link:

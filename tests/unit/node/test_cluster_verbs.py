@@ -12,9 +12,9 @@ from mentions import raises_code
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
-from kvtierd.node.verbs.cluster import ClusterVerbs
+from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.plan.units import META_ID
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 
 from .node_lab import (
     event_kinds,

@@ -10,7 +10,7 @@ from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
-from kvtierd.node.cluster.coordination import make_coordination
+from kvtierd.cluster.coordination import make_coordination
 from kvtierd.settings import Settings
 
 PEERS = [{"name": n, "address": f"127.0.0.{i}"} for i, n in enumerate(("a", "b", "c"), start=2)]

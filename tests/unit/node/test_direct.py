@@ -15,21 +15,21 @@ import pytest
 from mentions import InOrder
 from stand_in_docker import StandInDocker
 
-from kvtierd.cluster.client_recovery import MetaServiceState
+from kvtierd.pool.clients.recovery import MetaServiceState
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.cluster.reconcile import ClientsTarget
+from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.errors import HostError
 from kvtierd.host.hosts_file import address_of
 from kvtierd.memcache.answers import parse_cluster_status
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.clients import find_clients
-from kvtierd.node.cluster.direct import DirectClients, pool_ranks
+from kvtierd.pool.clients.find import find_clients
+from kvtierd.pool.failover.direct import DirectClients, pool_ranks
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.toolchain import Toolchain
-from kvtierd.provision.carry_out import last_plan
-from kvtierd.provision.stored_plan import restore_plan
+from kvtierd.node.carry_out import last_plan
+from kvtierd.node.stored_plan import restore_plan
 from kvtierd.settings.section import RunnerSettings
 
 from .node_lab import (

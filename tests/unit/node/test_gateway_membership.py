@@ -6,10 +6,11 @@ import types
 import pytest
 from waiting import until
 
-from kvtierd.engines.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.workers import EngineEntry, WorkerReport
-from kvtierd.node import gateway, local_gateway
+from kvtierd.gateway import membership as gateway
+from kvtierd.gateway import local as local_gateway
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
 
 from .node_lab import change_plan, event_kinds, event_messages, make_node, set_settings

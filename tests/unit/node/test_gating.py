@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from mentions import InOrder
 
-from kvtierd.node.gating import Gates
+from kvtierd.daemon.gates import Gates
 from kvtierd.node.state import Node
 from kvtierd.plan.model import PoolPlan, UnitSpec
-from kvtierd.provision.carry_out import HugepageState
-from kvtierd.tier.machine import TierView
+from kvtierd.node.carry_out import HugepageState
+from kvtierd.pool.machine import TierView
 
 from .node_lab import (
     change_plan,

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, NodeFacts, key_notes
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
-from kvtierd.node import keys
+from kvtierd.engines import keys
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
 
 from .node_lab import make_node, set_settings, unit_spec

@@ -9,8 +9,8 @@ from mentions import InOrder
 from kvtierd.engines.l3_switch import DetachedEngines
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
-from kvtierd.node.verbs import l3 as module
-from kvtierd.node.verbs.l3 import L3Verbs
+from kvtierd.engines import l3 as module
+from kvtierd.engines.l3 import L3Verbs
 from kvtierd.plan.model import EngineTalk, HttpCall, PoolPlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from mentions import InOrder, raises_code
 
-from kvtierd.cluster.client_recovery import MetaServiceState
+from kvtierd.pool.clients.recovery import MetaServiceState
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.cluster.reconcile import ClientsTarget
+from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.errors import ClusterError, EndpointError
-from kvtierd.node.cluster.coordination import LEASE_EPOCH_FILE, Coordination, held_lease, settings_digest
-from kvtierd.node.cluster.mastership import Mastership
-from kvtierd.node.cluster.remote_clients import RemoteClients
+from kvtierd.cluster.coordination import LEASE_EPOCH_FILE, Coordination, held_lease, settings_digest
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.failover.remote_clients import RemoteClients
 from kvtierd.plan.model import PoolPlan
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.settings import Settings

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from mentions import InOrder
 
-from kvtierd.node import metrics_server as server_module
-from kvtierd.node.metrics_server import MetricsServer
+from kvtierd.daemon.export import server as server_module
+from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.observe.snapshot import ClusterState
 
 from .node_lab import (

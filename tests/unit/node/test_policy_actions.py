@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from mentions import raises_code
 
-from kvtierd.act.interface import UnitCondition
+from kvtierd.policy.interface import UnitCondition
 from kvtierd.errors import ActionError, ClusterError, UnitError
-from kvtierd.node.policy import actions as actions_module
-from kvtierd.node.policy.actions import NodeActions
+from kvtierd.policy import actions as actions_module
+from kvtierd.policy.actions import NodeActions
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import PoolPlan
-from kvtierd.provision.carry_out import HugepageState
+from kvtierd.node.carry_out import HugepageState
 
 from ..act.act_lab import use_loop_clock
 from .node_lab import (

@@ -14,21 +14,21 @@ from typing import Any
 import pytest
 from mentions import InOrder, raises_code
 
-from kvtierd.act.interface import UnitCondition
-from kvtierd.act.journal import FILE_NAME, ActionJournal
+from kvtierd.policy.interface import UnitCondition
+from kvtierd.policy.journal import FILE_NAME, ActionJournal
 from kvtierd.cluster.peers.facts import HostMemory, NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
-from kvtierd.decide.limits import PendingAction
-from kvtierd.decide.proposals import DetachL3, Proposal, RestartUnit
-from kvtierd.decide.recorded import read_line
-from kvtierd.engines.restart_queue import Restart
+from kvtierd.policy.limits import PendingAction
+from kvtierd.policy.proposals import DetachL3, Proposal, RestartUnit
+from kvtierd.policy.recorded import read_line
+from kvtierd.node.restart_queue import Restart
 from kvtierd.errors import ActionError
-from kvtierd.node.policy import controller as controller_module
-from kvtierd.node.policy.controller import PolicyController
-from kvtierd.node.policy.curve import CurveWatch
+from kvtierd.policy import controller as controller_module
+from kvtierd.policy.controller import PolicyController
+from kvtierd.pool.curve.watch import CurveWatch
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
-from kvtierd.state_formats import DECIDER
+from kvtierd.base.state_formats import DECIDER
 
 from ..act.act_lab import GIB, FakeActions, fault, proposal, use_loop_clock
 from ..decide.scenes import NOW, at, engine, snapshot

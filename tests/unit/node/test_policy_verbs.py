@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 from mentions import InOrder, raises_code
 
-from kvtierd.act.journal import ActionJournal
+from kvtierd.policy.journal import ActionJournal
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.decide.decider import Decider
-from kvtierd.decide.proposals import DetachL3, RestartUnit
-from kvtierd.decide.recorded import read_line, snapshot_line
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.proposals import DetachL3, RestartUnit
+from kvtierd.policy.recorded import read_line, snapshot_line
 from kvtierd.errors import ActionError, UsageError
 from kvtierd.node.state import Node
-from kvtierd.node.verbs import policy as policy_verbs
-from kvtierd.node.verbs.policy import PolicyVerbs
+from kvtierd.daemon.verbs import policy as policy_verbs
+from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
-from kvtierd.state_formats import ADJUSTMENTS
+from kvtierd.base.state_formats import ADJUSTMENTS
 
 from ..act.act_lab import GIB, proposal
 from ..decide.scenes import NOW, PRESSED, at, engine, policy, pool, snapshot

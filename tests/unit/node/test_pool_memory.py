@@ -6,9 +6,9 @@ import pytest
 from mentions import InOrder
 from waiting import until
 
-from kvtierd.cluster.client_recovery import PoolClient
-from kvtierd.node import pool_memory
-from kvtierd.node.pool_memory import PoolMemory
+from kvtierd.pool.clients.recovery import PoolClient
+from kvtierd.pool import memory as pool_memory
+from kvtierd.pool.memory import PoolMemory
 from kvtierd.plan.model import HugepagePlan, PoolPlan
 
 from ..host.fake_kernel import MIB2, FakeKernel

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.cluster.client_recovery import PoolClient
-from kvtierd.node.pool_wait import PoolWait
+from kvtierd.pool.clients.recovery import PoolClient
+from kvtierd.engines.pool_wait import PoolWait
 from kvtierd.plan.model import SsdPlan
 from kvtierd.plan.units import ENDPOINT_ID
 

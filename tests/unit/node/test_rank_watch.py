@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvtierd.memcache.answers import ACTIVE, PROVIDER, PROXY, UNKNOWN_ROLE, ClusterStatus, Rank
-from kvtierd.node import rank_release
+from kvtierd.pool import rank_release
 
 PLAN = SimpleNamespace(memcache_version="1.3.0", meta=object())
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.client_recovery import MetaServiceState, PoolClient
+from kvtierd.pool.clients.recovery import MetaServiceState, PoolClient
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.node.clients import find_clients
-from kvtierd.node.recovery import ClientWatcher, meta_service_state
+from kvtierd.pool.clients.find import find_clients
+from kvtierd.pool.clients.watch import ClientWatcher, meta_service_state
 
 from .node_lab import (
     event_kinds,
@@ -126,8 +126,8 @@ async def test_clients_that_cannot_be_found_are_unknown_and_that_is_said_once(
     watcher = ClientWatcher(node)
     await watcher.sample(node.plan, META, 0)
     assert node.recovery.connected("engine-e", "1") is False
-    monkeypatch.setattr("kvtierd.node.recovery.find_clients", find)
-    monkeypatch.setattr("kvtierd.node.recovery.FIND_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.pool.clients.watch.find_clients", find)
+    monkeypatch.setattr("kvtierd.pool.clients.watch.FIND_SECONDS", 0)
     for at in (50, 60):
         await watcher.sample(node.plan, META, at)
     assert node.recovery.connected("engine-e", "1") is None

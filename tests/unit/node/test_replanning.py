@@ -10,9 +10,9 @@ from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
 from kvtierd.node import apply as applier
 from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
-from kvtierd.provision import host_plan
-from kvtierd.provision.assembly import read_inventory
-from kvtierd.provision.carry_out import HugepageState, last_plan
+from kvtierd.node import host_plan
+from kvtierd.node.assembly import read_inventory
+from kvtierd.node.carry_out import HugepageState, last_plan
 
 from .node_lab import (
     node_from_file,
@@ -147,6 +147,6 @@ def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     host.inventory = NO_CARDS
     keeper = mock.Mock()
     keeper.reserve.return_value.text.return_value = ""
-    monkeypatch.setattr("kvtierd.provision.carry_out.hugepage_manager", lambda *_: keeper)
+    monkeypatch.setattr("kvtierd.node.carry_out.hugepage_manager", lambda *_: keeper)
     hugepages(HugepagesAction.RESERVE, host.file)
     keeper.reserve.assert_called_once_with(host.node.plan.hugepages)

@@ -7,19 +7,19 @@ from hypothesis import strategies as st
 from mentions import InOrder
 
 from kvtierd.control.messages import message_dict
-from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.rules.hits import zero_hits
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.rules.hits import zero_hits
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.report import tier_messages
+from kvtierd.daemon.report import tier_messages
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
-from kvtierd.observe.export.families import ExporterState
-from kvtierd.observe.export.status import History, status_json
+from kvtierd.daemon.export.families import ExporterState
+from kvtierd.daemon.export.status import History, status_json
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.settings import Settings
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 
 WELL = TierView("joinable", ())
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.decide.proposals import Proposal, RestartUnit
+from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.engines.drain import Drained
-from kvtierd.engines.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart
 from kvtierd.errors import ActionError, UnitError
-from kvtierd.node.policy.actions import NodeActions
-from kvtierd.node.restarts import Restarter
+from kvtierd.policy.actions import NodeActions
+from kvtierd.daemon.restarts import Restarter
 
 from .node_lab import event_kinds, make_node
 

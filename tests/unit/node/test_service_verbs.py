@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from kvtierd.node.verbs.service import _is_outcome
+from kvtierd.daemon.verbs.service import _is_outcome
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 

@@ -9,19 +9,19 @@ from typing import Any
 
 import pytest
 
-from kvtierd.cluster.client_recovery import MetaServiceState, PoolClient
+from kvtierd.pool.clients.recovery import MetaServiceState, PoolClient
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
-from kvtierd.node.policy import sources as node_sources
-from kvtierd.node.policy.sources import NodeSources
+from kvtierd.daemon import sources as node_sources
+from kvtierd.daemon.sources import NodeSources
 from kvtierd.node.state import Node
-from kvtierd.observe.engines import TimedObservation
+from kvtierd.engines.scraper import TimedObservation
 from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EngineTalk, HttpCall, HugepagePlan, PoolPlan
 from kvtierd.plan.units import META_ID
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 
 from ..decide.scenes import snapshot
 from .node_lab import (

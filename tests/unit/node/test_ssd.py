@@ -7,9 +7,9 @@ from mentions import raises_code
 
 from kvtierd.errors import PlanError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.ssd import SsdMonitor
+from kvtierd.pool.ssd.monitor import SsdMonitor
 from kvtierd.plan.inventory import Disk
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 
 from .node_lab import event_kinds, node_from_file
 from .test_apply import meta_conf, on_disk, write_settings

@@ -11,7 +11,7 @@ from mentions import raises_code
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 
 from . import test_cluster_verbs, test_mastership
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.errors import PlanError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.provision.carry_out import last_plan, save_plan
+from kvtierd.node.carry_out import last_plan, save_plan
 
 from .node_lab import node_from_file
 from .test_apply import emulated_node, lower, write_settings

@@ -17,7 +17,7 @@ import pytest
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.registry import all_checks
 from kvtierd.errors import HostError, KvtierError, MemcacheError
-from kvtierd.events import EventLog
+from kvtierd.base.events import EventLog
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
@@ -25,12 +25,12 @@ from kvtierd.node.apply import SettingsApplier
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
-from kvtierd.provision.assembly import inventory_of_this_host
-from kvtierd.provision.carry_out import make_directories, sync_files, writable_program_warnings
-from kvtierd.secret_files import read_secret
+from kvtierd.node.assembly import inventory_of_this_host
+from kvtierd.node.carry_out import make_directories, sync_files, writable_program_warnings
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.settings import Settings
-from kvtierd.tier.keeper import TierKeeper
-from kvtierd.tier.machine import TierMachine
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import TierMachine
 
 from .test_apply import emulated_node, write_settings
 
@@ -344,7 +344,7 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
         seen.append(user)
         return SimpleNamespace(timed_out=False, ok=True)
 
-    monkeypatch.setattr("kvtierd.tier.keeper.SystemRunner", lambda: SimpleNamespace(run=run))
+    monkeypatch.setattr("kvtierd.pool.keeper.SystemRunner", lambda: SimpleNamespace(run=run))
     assert node.keeper is not None
     await node.keeper.purge()
     assert seen == [USER]

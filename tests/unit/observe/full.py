@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.events import Event
-from kvtierd.observe.benefit.record import Benefit
-from kvtierd.observe.curve.record import PoolCurve
-from kvtierd.observe.export.families import ExporterState
+from kvtierd.base.events import Event
+from kvtierd.observe.benefit import Benefit
+from kvtierd.observe.curve import PoolCurve
+from kvtierd.daemon.export.families import ExporterState
 from kvtierd.observe.logs.meta_log import ERROR_KINDS
 from kvtierd.observe.meta_metrics import COUNTERS
 from kvtierd.observe.snapshot import (
@@ -26,7 +26,7 @@ from kvtierd.observe.snapshot import (
     SsdSnapshot,
     TierWindow,
 )
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 

@@ -8,9 +8,9 @@ import pytest
 from kvtierd_sglang.metrics import observe
 from kvtierd_vllm.metrics import read_metrics
 
-from kvtierd.observe.benefit.record import Benefit
-from kvtierd.observe.benefit.report import advise, benefit_reports
-from kvtierd.observe.benefit.tracker import MAX_AGE_SECONDS, BenefitTracker
+from kvtierd.observe.benefit import Benefit
+from kvtierd.engines.benefit.report import advise, benefit_reports
+from kvtierd.engines.benefit.tracker import MAX_AGE_SECONDS, BenefitTracker
 from kvtierd.plan.engine import EngineObservation
 
 from .full import engine, snapshot

@@ -5,8 +5,8 @@ import pytest
 from mentions import Mentions
 from waiting import until
 
-from kvtierd.observe.logs import engine_lines as module
-from kvtierd.observe.logs.engine_lines import LineObserver, merged
+from kvtierd.engines import output as module
+from kvtierd.engines.output import LineObserver, merged
 from kvtierd.plan.engine import EngineObservation
 
 

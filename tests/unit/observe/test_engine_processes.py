@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from kvtierd.observe.hangs import processes as engine_processes
-from kvtierd.observe.hangs.processes import MAX_DUMPS, EngineProcesses
+from kvtierd.engines.hangs import processes as engine_processes
+from kvtierd.engines.hangs.processes import MAX_DUMPS, EngineProcesses
 from kvtierd.plan.model import UnitSpec
 
 SPEC = UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=("engine",))

@@ -2,7 +2,7 @@ import threading
 
 from waiting import until
 
-from kvtierd.observe.engines import EngineScraper, ScrapeTarget
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.plan.engine import EngineObservation, only_samples
 
 
@@ -48,7 +48,7 @@ def _reading(unit):
 
 
 async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypatch):
-    monkeypatch.setattr("kvtierd.observe.engines.DRIVER_SECONDS", 0.05)
+    monkeypatch.setattr("kvtierd.engines.scraper.DRIVER_SECONDS", 0.05)
     release = threading.Event()
 
     class Hangs:

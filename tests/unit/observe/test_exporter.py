@@ -9,11 +9,11 @@ import trustme
 from structlog.testing import capture_logs
 from waiting import until
 
-from kvtierd.http_get import HttpError, TlsFiles, http_get
-from kvtierd.observe.export import http_server
-from kvtierd.observe.export.exporter import Exporter, ExporterError, ListenAddress
-from kvtierd.observe.export.page import load_page
-from kvtierd.observe.export.tls import ServerFiles
+from kvtierd.base.http import HttpError, TlsFiles, http_get
+from kvtierd.daemon.export import http_server
+from kvtierd.daemon.export.exporter import Exporter, ExporterError, ListenAddress
+from kvtierd.daemon.export.page import load_page
+from kvtierd.daemon.export.tls import ServerFiles
 
 from .full import full, snapshot
 

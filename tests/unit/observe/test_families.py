@@ -9,11 +9,11 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.openmetrics import exposition, parser
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvtierd.observe.export.declared import DECLARED
-from kvtierd.observe.export.encode import encode
-from kvtierd.observe.export.families import MAX_ITEMS, MAX_LABEL_CHARS, ExporterState, metric_families
+from kvtierd.daemon.export.declared import DECLARED
+from kvtierd.daemon.export.encode import encode
+from kvtierd.daemon.export.families import MAX_ITEMS, MAX_LABEL_CHARS, ExporterState, metric_families
 from kvtierd.observe.snapshot import ClusterState, Snapshot
-from kvtierd.tier.machine import NO_POOL
+from kvtierd.pool.machine import NO_POOL
 from kvtierd.units.unit_state import UnitState
 
 from ..hostile_text import FEW, HOSTILE

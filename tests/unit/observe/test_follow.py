@@ -250,7 +250,7 @@ def test_positions_are_written_seldom_and_a_full_disk_is_said(log, tmp_path, mon
     def full(*_, **__):
         raise StateError("no space to write positions.json")
 
-    monkeypatch.setattr("kvtierd.state_file.write_atomic", full)
+    monkeypatch.setattr("kvtierd.base.state_file.write_atomic", full)
     log.say("line")
     read_all(follower)
     store.save({log.path: follower}, 100.0)

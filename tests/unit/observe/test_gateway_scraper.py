@@ -1,11 +1,11 @@
 import itertools
 import json
 
-from kvtierd.decide.recorded import snapshot_from_json, snapshot_line
+from kvtierd.policy.recorded import snapshot_from_json, snapshot_line
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.observe import observer as module
-from kvtierd.observe.gateway import GatewayTarget
+from kvtierd.gateway.scraper import GatewayTarget
 from kvtierd.plan.gateway import GatewayPlan
 
 from .full import full

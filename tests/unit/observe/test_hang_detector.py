@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvtierd.observe.hangs.detector import Activity, HangDetector, HangLimits
-from kvtierd.observe.hangs.probe_filter import ProbeFilter
+from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
+from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.plan.engine import EngineObservation as Seen
 from kvtierd.settings.engine import EngineSettings
 

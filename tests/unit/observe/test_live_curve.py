@@ -14,9 +14,10 @@ import pytest
 from kvtierd.endpoint import access_log
 from kvtierd.endpoint.relay.accounting import ACCESS_TIME
 from kvtierd.memcache import framing
-from kvtierd.observe.curve import model, sample
-from kvtierd.observe.curve.model import CurveModel
-from kvtierd.observe.curve.sample import AccessKind, KeyAccess, sample_requests
+from kvtierd.pool.curve import model
+from kvtierd.pool.curve import sample
+from kvtierd.pool.curve.model import CurveModel
+from kvtierd.pool.curve.sample import AccessKind, KeyAccess, sample_requests
 from kvtierd.observe.snapshot import PoolSnapshot
 from kvtierd.workload.sizing.curve import BlockTrace
 

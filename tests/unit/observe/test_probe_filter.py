@@ -1,4 +1,4 @@
-from kvtierd.observe.hangs.probe_filter import ProbeFilter
+from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.plan.engine import EngineObservation
 
 

@@ -6,20 +6,20 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.decide.history import ActionHistory
-from kvtierd.decide.proposals import AddHolder
-from kvtierd.decide.recorded import read_line, snapshot_line
-from kvtierd.decide.rules.placement import place_for_holder
-from kvtierd.node.report import disk_problems, tier_messages
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import AddHolder
+from kvtierd.policy.recorded import read_line, snapshot_line
+from kvtierd.policy.rules.placement import place_for_holder
+from kvtierd.daemon.report import disk_problems, tier_messages
 from kvtierd.observe.derive import NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.meta_metrics import read_meta_metrics
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot
-from kvtierd.observe.ssd.disks import DiskWatch
-from kvtierd.plan.disk_health import DiskHealth
+from kvtierd.pool.ssd.wear import DiskWatch
+from kvtierd.pool.ssd.health import DiskHealth
 from kvtierd.plan.model import SsdDisk
 from kvtierd.quantities import GIB, MIB
 from kvtierd.settings.policy import PolicySettings
-from kvtierd.tier.machine import TierView
+from kvtierd.pool.machine import TierView
 
 from . import full
 
@@ -101,8 +101,8 @@ def test_no_holder_is_added_to_a_pool_with_an_ssd(ssd):
 
 async def test_writes_of_the_last_day_and_the_life_of_a_shared_drive(monkeypatch):
     smartctl, counter = mock.AsyncMock(return_value=DiskHealth(True, 9, 960 * GIB)), mock.Mock()
-    monkeypatch.setattr("kvtierd.observe.ssd.disks.read_health", smartctl)
-    monkeypatch.setattr("kvtierd.observe.ssd.disks.written_bytes", counter)
+    monkeypatch.setattr("kvtierd.pool.ssd.wear.read_health", smartctl)
+    monkeypatch.setattr("kvtierd.pool.ssd.wear.written_bytes", counter)
     disks = [
         SsdDisk(name=n, identity=f"drive@{n}+1", off=off) for n, off in (("1", ""), ("2", ""), ("3", "x"))
     ]

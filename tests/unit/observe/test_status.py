@@ -4,8 +4,8 @@ import json
 from hypothesis import given
 from mentions import Mentions
 
-from kvtierd.events import Event
-from kvtierd.observe.export.status import HISTORY_POINTS, MAX_EVENTS, History, status_json
+from kvtierd.base.events import Event
+from kvtierd.daemon.export.status import HISTORY_POINTS, MAX_EVENTS, History, status_json
 from kvtierd.observe.snapshot import TierWindow
 
 from ..hostile_text import FEW, HOSTILE, assert_fit_for_people

@@ -5,7 +5,7 @@ from plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
 from kvtierd.plan.direct import check_direct, failover_method
 from kvtierd.plan.remarks import Remarks
-from kvtierd.provision.stored_plan import restore_plan
+from kvtierd.node.stored_plan import restore_plan
 
 PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]
 

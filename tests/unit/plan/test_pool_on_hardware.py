@@ -8,7 +8,7 @@ from mentions import Mentions
 from plan_lab import GIB, configured, engine, host, plan
 
 from kvtierd.cli.plan import print_plan
-from kvtierd.node.cluster.coordination import settings_digest
+from kvtierd.cluster.coordination import settings_digest
 from kvtierd.plan.pool_wait import wait_seconds
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings

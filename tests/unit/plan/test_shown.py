@@ -8,7 +8,7 @@ from plan_lab import FakeDriver, configured, engine, host, plan
 
 from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.plugins import load_plugins
-from kvtierd.provision.assembly import plan_for
+from kvtierd.node.assembly import plan_for
 from kvtierd.settings import load_settings
 
 KEYS = ("/Zm9v+YmFyYmF6cXV4/Zg==", "second-key")

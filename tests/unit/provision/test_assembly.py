@@ -11,8 +11,8 @@ import pytest
 
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plugins import load_plugins
-from kvtierd.provision import assembly
-from kvtierd.provision.assembly import inventory_of_this_host
+from kvtierd.node import assembly
+from kvtierd.node.assembly import inventory_of_this_host
 from kvtierd.settings import Settings, load_settings
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "emulation.toml"

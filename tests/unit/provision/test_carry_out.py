@@ -7,7 +7,7 @@ from mentions import InOrder
 
 from kvtierd.errors import HostError, HugepageError
 from kvtierd.plan.model import FileSpec, HugepagePlan, NodePlan, UnitSpec
-from kvtierd.provision import carry_out
+from kvtierd.node import carry_out
 from kvtierd.settings import Settings
 
 

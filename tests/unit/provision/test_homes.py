@@ -8,7 +8,7 @@ import stat
 import pytest
 
 from kvtierd.plan.model import UnitSpec
-from kvtierd.provision.homes import home_logs, prepare_home, trim_logs
+from kvtierd.node.homes import home_logs, prepare_home, trim_logs
 
 UNIT = UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=("x",))
 

@@ -12,8 +12,8 @@ import pytest
 from kvtierd.errors import UnitError
 from kvtierd.host import weight_samples
 from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
-from kvtierd.provision import identities
-from kvtierd.provision.identities import Identities, WeightsIdentity
+from kvtierd.node import identities
+from kvtierd.node.identities import Identities, WeightsIdentity
 
 TENSORS, TENSOR_BYTES = 40, 50_000
 SHARD = "model-00001.safetensors"

@@ -8,12 +8,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.events import EventLog
+from kvtierd.base.events import EventLog
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MetaAddress, NodePlan
-from kvtierd.tier.keeper import TierKeeper
-from kvtierd.tier.machine import TierMachine
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import TierMachine
 
 ADDRESS = MetaAddress(
     client_meta_url="tcp://127.0.0.1:1", client_config_store_url="tcp://127.0.0.1:2",
@@ -72,7 +72,7 @@ async def test_replication_is_waited_for_in_full_unless_nothing_was_removed(
     tmp_path, monkeypatch, answers, shortened
 ):
     monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(side_effect=answers))
-    monkeypatch.setattr("kvtierd.tier.keeper.NO_REMOVAL_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.pool.keeper.NO_REMOVAL_SECONDS", 0)
     endpoint = AsyncMock()
     tier = keeper(tmp_path, endpoint=endpoint)
     assert await tier.quiesce(await tier.wait_for_no_removals())

@@ -9,7 +9,7 @@ from mentions import InOrder
 
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Rank, Segment
 from kvtierd.memcache.health import ExpectedPool, PoolState
-from kvtierd.tier import machine as m
+from kvtierd.pool import machine as m
 
 GIB = 1024**3
 EXPECTED = ExpectedPool(capacity_bytes=GIB, providers=1, alignment_bytes=2 * 1024**2)

@@ -9,7 +9,7 @@ import socket
 import pytest
 from stand_in_docker import StandInDocker
 
-from kvtierd.tier.meta_check import check_meta
+from kvtierd.pool.meta_check import check_meta
 
 
 @pytest.fixture

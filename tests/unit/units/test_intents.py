@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvtierd.state_formats import STOPPED
+from kvtierd.base.state_formats import STOPPED
 from kvtierd.units.intents import StopIntents
 
 

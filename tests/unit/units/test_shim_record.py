@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd import files
+from kvtierd.base import files
 from kvtierd.units.shim import record as shim_record
 
 RECORD = {"unit_id": "u", "instance": "i", "pid": 1, "start_ticks": 2, "boot_id": "b", "exit": None}

@@ -154,7 +154,7 @@ def test_a_full_disk_leaves_the_old_output_and_nothing_else(tmp_path, monkeypatc
     def full(_):
         raise OSError(28, os.strerror(28))
 
-    monkeypatch.setattr("kvtierd.files.os.fsync", full)
+    monkeypatch.setattr("kvtierd.base.files.os.fsync", full)
     with pytest.raises(StateError):
         convert(options(tmp_path, source))
     assert (tmp_path / "out.jsonl").read_text() == "old"

@@ -11,7 +11,7 @@ from hypothesis import given
 from rich.cells import cell_len
 
 from kvtierd.errors import WorkloadError
-from kvtierd.readable import readable
+from kvtierd.base.readable import readable
 from kvtierd.workload.load.counters import TierCounts, tier_hit_rates
 from kvtierd.workload.load.measure import RequestRecord, summarize
 from kvtierd.workload.report.page import page

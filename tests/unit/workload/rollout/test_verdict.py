@@ -10,8 +10,8 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.plugins import load_plugins
-from kvtierd.workload.rollout.readiness import check_routing, check_units, crashed
-from kvtierd.workload.rollout.verdict import (
+from kvtierd.cli.rollout.readiness import check_routing, check_units, crashed
+from kvtierd.cli.rollout.verdict import (
     Thresholds,
     WindowTraffic,
     gateway_traffic,

@@ -1,1 +1,0 @@
-"""Executes the policy's proposals and records each action, its reason and its outcome in a journal."""

@@ -1,0 +1,91 @@
+"""Looks up user accounts, and decides who owns a unit's files and as whom root runs untrusted programs."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import stat
+import sys
+
+from kvtierd.errors import HostError
+from kvtierd.base.openat import stat_components
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+NO_GROUP = 65534
+
+
+class Account:
+    """A user of this host with its groups.
+
+    Attributes:
+        name: For messages.
+        owner: The uid and gid, for chown.
+        process: Keyword arguments for ``subprocess`` to run a child as this user.
+    """
+
+    def __init__(self, name: str, uid: int, gid: int, groups: list[int]) -> None:
+        self.name = name
+        self.owner = uid, gid
+        self.process: dict[str, Any] = {"user": uid, "group": gid, "extra_groups": groups}
+
+
+def find_account(user: str) -> Account:
+    """The account with this name or number.
+
+    Raises:
+        HostError: ``host.no-user``.
+    """
+    try:
+        entry = pwd.getpwuid(int(user)) if user.isdigit() else pwd.getpwnam(user)
+    except KeyError:
+        raise HostError(
+            f"there is no user {user!r} on this host",
+            hint="make it, or change user in the settings",
+            code="host.no-user",
+        ) from None
+    groups = os.getgrouplist(entry.pw_name, entry.pw_gid)
+    return Account(entry.pw_name, entry.pw_uid, entry.pw_gid, groups)
+
+
+def file_owner(user: str | None) -> Account | None:
+    """The owner for the files of a unit of this user; ``None`` (no chown) for root, or if we are not root.
+
+    Raises:
+        HostError: ``host.no-user``.
+    """
+    account = None if user is None or os.geteuid() != 0 else find_account(user)
+    return account if account and account.owner[0] else None
+
+
+def runs_as(program: str, user: str | None = None) -> Account | None:
+    """The account to run a program as: the unit's user, else the first non-root owner along its path.
+
+    ``None`` means the current user.
+
+    Programs without a directory are found on root's own PATH, and the interpreter that we run in is trusted already.
+
+    Raises:
+        HostError: ``host.no-user``.
+    """
+    if os.geteuid() != 0 or user is not None or "/" not in program or program == sys.executable:
+        return file_owner(user)
+    owner_uid = next((component.st_uid for component in stat_components(program) if component.st_uid), 0)
+    try:
+        return find_account(str(owner_uid)) if owner_uid else None
+    except HostError:  # files of another host or from outside of a container
+        return Account(f"user {owner_uid}", owner_uid, NO_GROUP, [])
+
+
+def who_can_change(program: str) -> str:
+    """The first party other than root that can write to a program or a directory on its path; "" if none."""
+    for component in stat_components(program):
+        if component.st_uid:
+            return f"user {component.st_uid}"
+        if component.st_mode & 0o002 and not component.st_mode & stat.S_ISVTX:
+            return "everybody"
+        if component.st_mode & 0o020 and component.st_gid:
+            return f"group {component.st_gid}"
+    return ""

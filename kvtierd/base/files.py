@@ -1,0 +1,193 @@
+"""Atomic file writes (temporary file, fsync, rename, fsync of the directory) and file locks.
+
+Keep the imports light: the shim of each unit loads this module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import stat
+import time
+
+from kvtierd.errors import StateError
+from kvtierd.base.openat import open_directory, strict_opener
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+    from typing import BinaryIO
+
+
+def write_atomic(
+    path: Path | str,
+    data: bytes,
+    *,
+    mode: int = 0o644,
+    owner: tuple[int, int] | None = None,
+    attributes: Mapping[str, bytes] | None = None,
+) -> None:
+    """Replaces ``path`` by a real file with this content, as ``replacing`` does.
+
+    ``owner`` is the file's uid and gid. ``attributes`` are extended attributes, set as far as the
+    file system and our rights allow them.
+
+    Raises:
+        StateError: no space, no permission; the old content is then untouched. Its cause is the ``OSError``.
+    """
+    with replacing(path, mode=mode, owner=owner) as stream:
+        stream.write(data)
+        for name, value in (attributes or {}).items():
+            with contextlib.suppress(OSError):
+                os.setxattr(stream.fileno(), name, value)
+
+
+@contextlib.contextmanager
+def replacing(
+    path: Path | str, *, mode: int = 0o644, owner: tuple[int, int] | None = None
+) -> Iterator[BinaryIO]:
+    """A stream whose content becomes ``path`` at the end of the block; a reader sees the old or the new file, never a part.
+
+    A symbolic link at ``path`` is replaced by the file, not followed: MemCache refuses links. Nobody else can read it
+    before it has its mode. After an exception in the block the old file is untouched and nothing is left behind.
+
+    Raises:
+        StateError: for an ``OSError`` here or in the block, which is its cause.
+    """
+    try:
+        where, name = os.path.split(path)
+        with open_directory(where or ".", make=True) as directory:
+            temporary = f".{name}.{os.urandom(6).hex()}"
+            flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+            descriptor = os.open(temporary, flags, 0o600, dir_fd=directory)
+            try:
+                with open(descriptor, "wb") as stream:
+                    yield stream
+                    stream.flush()
+                    if owner is not None:
+                        os.fchown(stream.fileno(), *owner)
+                    os.fchmod(stream.fileno(), mode)
+                    os.fsync(stream.fileno())
+                os.replace(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
+            except BaseException:
+                with contextlib.suppress(OSError):
+                    os.unlink(temporary, dir_fd=directory)
+                raise
+            os.fsync(directory)
+    except OSError as error:
+        raise _write_error(path, error) from error
+
+
+def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> bool:
+    """Whether ``path`` is a real file with this content, mode and owner (``None``: any), so that it need not be written."""
+    try:
+        with open(path, "rb", opener=strict_opener) as stream:
+            status = os.fstat(stream.fileno())
+            return (
+                stat.S_IMODE(status.st_mode) == mode
+                and owner in {None, (status.st_uid, status.st_gid)}
+                and status.st_size == len(data)
+                and stream.read() == data
+            )
+    except OSError:
+        return False
+
+
+def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
+    """An unused name ``NAME.MARK-DATE[-N]`` next to ``path``, under which to preserve a damaged file."""
+    stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_seconds))
+    first = target = path.with_name(f"{path.name}.{mark}-{stamp}")
+    number = 1
+    while target.exists():
+        number += 1
+        target = first.with_name(f"{first.name}-{number}")
+    return target
+
+
+def _write_error(path: Path | str, error: OSError) -> StateError:
+    if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return StateError(
+            f"no space to write {path}",
+            why=error.strerror or "",
+            hint="free space on that file system; the file is unchanged",
+            code="state.full",
+        )
+    if error.errno in {errno.EROFS, errno.EACCES, errno.EPERM}:
+        return StateError(
+            f"{path} cannot be written",
+            why=error.strerror or "",
+            hint="check owner and mode of the directory, or choose others under [paths]",
+            code="state.not-writable",
+        )
+    return StateError(f"{path} cannot be written", why=str(error), code="state.io")
+
+
+def try_lock(path: Path | str) -> int:
+    """Takes the lock of this file (flock) without waiting: a descriptor, or -1 when somebody else holds it.
+
+    The file can be removed together with its directory while we wait for it; a lock on a file that is no longer there would
+    protect nothing, hence the comparison. Raises ``OSError``.
+    """
+    while True:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.fstat(descriptor).st_ino == os.stat(path).st_ino:
+                return descriptor
+        except FileNotFoundError:
+            pass
+        except BlockingIOError:
+            os.close(descriptor)
+            return -1
+        except OSError:
+            os.close(descriptor)
+            raise
+        os.close(descriptor)
+
+
+class DirectoryLock:
+    """An exclusive lock on a directory: two daemons must not work on one state.
+
+    The lock is the kernel's (flock), so it ends with the process, however it ends.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "kvtierd.lock"
+        self._descriptor: int | None = None
+
+    def acquire(self) -> None:
+        """Takes the lock or says who has it.
+
+        Raises:
+            StateError: ``state.locked`` with the owner's process id, or why the directory cannot be used.
+        """
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise _write_error(self._path, error) from error
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            owner = os.read(descriptor, 64).decode(errors="replace").strip()
+            os.close(descriptor)
+            raise StateError(
+                f"another kvtierd already works on {self._path.parent}"
+                + (f" (pid {owner})" if owner else ""),
+                hint="stop it first, or give this one directories of its own under [paths]",
+                code="state.locked",
+            ) from None
+        self._descriptor = descriptor
+        # The pid is only for the message; a full disk must not keep the lock from being taken.
+        with contextlib.suppress(OSError):
+            os.fchmod(descriptor, 0o600)  # any reader can take the lock, and 0.1.0 made it world-readable
+            os.ftruncate(descriptor, 0)
+            os.write(descriptor, str(os.getpid()).encode())
+
+    def release(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None

@@ -1,0 +1,69 @@
+"""Generates secrets and reads them from private files. The secret is the file's last word.
+
+Imports little on purpose: the shim of a unit reads them too.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+
+from kvtierd.base.openat import strict_opener
+
+MASK = "***"
+MAX_BYTES = 4096
+MIN_SECRET_CHARS = 16
+# The characters allowed in "Authorization: Bearer".
+_LETTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~+/=")
+
+
+def new_secret() -> str:
+    """256 random bits as letters, digits, ``-`` and ``_``.
+
+    It begins with a letter: it must be mistaken neither for an option nor, in YAML, for a number.
+    """
+    import secrets  # not for the shims
+
+    return "k" + secrets.token_urlsafe(32)
+
+
+def read_secret(path: str) -> str:
+    """The secret in this file.
+
+    Raises:
+        OSError: it cannot be read, or is a link or no file at all.
+        ValueError: it is not a private file with a secret in it; the text says what it is, never what it holds.
+    """
+    words = _read(path).split()
+    if not words or not _is_secret(words[-1]):
+        raise ValueError("its last word is not a secret")
+    return words[-1]
+
+
+def existing_secret(path: str, before: str, after: str) -> str | None:
+    """The secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
+    try:
+        text = _read(path)
+    except (OSError, ValueError):
+        return None
+    secret = text[len(before) : len(text) - len(after)]
+    return secret if text == before + secret + after and _is_secret(secret) else None
+
+
+def _is_secret(word: str) -> bool:
+    return len(word) >= MIN_SECRET_CHARS and set(word) <= _LETTERS
+
+
+def _read(path: str) -> str:
+    """The text of a real file that only its owner can use.
+
+    It belongs to the user of a unit, who might put a link to somebody else's file in its place.
+    """
+    with open(path, "rb", buffering=0, opener=strict_opener) as stream:
+        mode = stat.S_IMODE(os.fstat(stream.fileno()).st_mode)
+        if mode & 0o077:
+            raise ValueError(f"its mode {mode:04o} lets others use it")
+        data = stream.read(MAX_BYTES + 1)
+    if len(data) > MAX_BYTES:
+        raise ValueError(f"it is longer than {MAX_BYTES} bytes")
+    return data.decode("ascii", errors="replace")

@@ -1,0 +1,95 @@
+"""Masks secrets in text and JSON values that are displayed or leave the host. Pure.
+
+``kvtierd.base.secrets.rules`` defines what looks like a secret; the host's known secrets are masked too. In doubt it masks
+too much.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeVar, cast
+
+from kvtierd.base.secrets.files import MASK
+from kvtierd.base.secrets.rules import SECRET_FORMS, is_harmless, means_secret
+from kvtierd.base.secrets.text import OPTION, mask_named_values
+
+MIN_KNOWN_CHARS: Final = 6
+T = TypeVar("T")
+
+_OPTION: Final = re.compile(OPTION)
+_FORMS: Final = [re.compile(form, re.VERBOSE) for form in SECRET_FORMS]
+
+
+class Redactor:
+    """A callable that returns its argument, text or JSON values, with the secrets masked.
+
+    Args:
+        known: Secrets that this host holds; masked wherever they occur. Those shorter than six characters are left
+            out: they would match ordinary words.
+    """
+
+    def __init__(self, known: Iterable[str] = ()) -> None:
+        words = sorted({word for word in known if len(word) >= MIN_KNOWN_CHARS}, key=len, reverse=True)
+        self._known = re.compile("|".join(map(re.escape, words))) if words else None
+
+    def __call__(self, value: T) -> T:
+        """``value`` with ``***`` in the place of each secret. In JSON values names and command lines are understood."""
+        return cast("T", _replaced(value, "", lambda _: MASK, self._text))
+
+    def _text(self, text: str) -> str:
+        if "\0" in text:  # as /proc has command lines and environments
+            return "\0".join(self(text.split("\0")))
+        if self._known is not None:
+            text = self._known.sub(MASK, text)
+        for form in _FORMS:
+            text = form.sub(_mask_group, text)
+        return mask_named_values(text)
+
+
+redact: Final = Redactor()
+"""A redactor that goes by patterns only."""
+
+
+def secrets_in(value: Any) -> set[str]:
+    """The secrets in JSON values, recognised by their key or option names."""
+    found = set()
+
+    def note(secret: str) -> str:
+        found.add(secret)
+        return MASK
+
+    _replaced(value, "", note, str)
+    return found
+
+
+def _replaced(value: Any, name: str, secret: Callable[[str], str], text: Callable[[str], str]) -> Any:
+    """Maps the strings in ``value``; ``name`` is the enclosing key or option if it names a secret, else ""."""
+    if isinstance(value, Mapping):
+        return {
+            key: _replaced(inner, name or _if_secret(str(key)), secret, text) for key, inner in value.items()
+        }
+    if isinstance(value, list | tuple):
+        option, items = "", []
+        for item in value:  # of a command line or an environment, perhaps
+            word, equals, rest = item.partition("=") if isinstance(item, str) else ("", "", "")
+            begins = _OPTION.match(word) is not None
+            if equals and not name and re.fullmatch(r"[\w.-]+", word) and means_secret(word):
+                items.append(f"{word}={_replaced(rest, word, secret, text)}")
+            else:
+                items.append(_replaced(item, name or ("" if begins else option), secret, text))
+            if begins:
+                option = "" if equals else _if_secret(word)
+        return items
+    if name and isinstance(value, str | int) and not is_harmless(name, str(value)):
+        return secret(str(value))
+    return text(value) if isinstance(value, str) else value
+
+
+def _if_secret(name: str) -> str:
+    return name if means_secret(name) else ""
+
+
+def _mask_group(match: re.Match[str]) -> str:
+    start, end = match.span("secret")
+    return match.string[match.start() : start] + MASK + match.string[end : match.end()]

@@ -1,0 +1,215 @@
+"""Reads and writes stored files: versioned JSON objects, replaced atomically.
+
+The same rules hold for all of them (``kvtierd.base.state_formats`` lists them):
+
+- A file without a version number is of version 1.
+- An older version is migrated when it is read. A newer one is read as far as it is understood: its readers leave out the
+  fields that they do not know.
+- A damaged file counts as lost, which is reported once. It stays where it is until it is written again, and is then
+  renamed.
+- A *sealed* file guards the cluster's safety. It carries a checksum, and a damaged or newer one is refused, never guessed.
+
+Keep the imports light: the shim of a unit reads and writes its record with this.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+
+from kvtierd.errors import KvtierError, StateError
+from kvtierd.base.files import aside_name, write_atomic
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+    from typing import Any, TypeVar
+
+    T = TypeVar("T")
+    Content = dict[str, Any]
+    Migration = Callable[[Content], Content]
+
+MAX_BYTES = 16 * 1024 * 1024
+_WRONG_CONTENT = (ValueError, KeyError, TypeError, AttributeError, IndexError, RecursionError, KvtierError)
+
+
+class StateFormat:
+    """One kind of stored file.
+
+    Args:
+        name: The file's name; ``*`` stands for a unit's id.
+        holds: What is in it.
+        when_lost: The consequence of a damaged or missing file, as the end of a sentence.
+        numbered: Version 1 has its number in the file. Later versions always have.
+        sealed: It carries a checksum.
+        migrations: The n-th one converts version n to version n + 1.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        holds: str,
+        when_lost: str,
+        numbered: bool = True,
+        sealed: bool = False,
+        migrations: tuple[Migration, ...] = (),
+    ) -> None:
+        self.name = name
+        self.holds = holds
+        self.when_lost = when_lost
+        self.numbered = numbered
+        self.sealed = sealed
+        self.migrations = migrations
+
+    @property
+    def version(self) -> int:
+        """The version that this kvtierd writes."""
+        return 1 + len(self.migrations)
+
+    def encode(self, content: Content) -> bytes:
+        """The bytes of a file with this content."""
+        if self.numbered or self.version > 1:
+            content = {"version": self.version, **content}
+        text = json.dumps(content, sort_keys=self.sealed)
+        return (_sealed(text) if self.sealed else f"{text}\n").encode()
+
+    def decode(self, data: bytes) -> Content:
+        """The content of these bytes, of the present version unless it is newer; without the version number.
+
+        Raises:
+            ValueError: it is no such file; the text says why.
+        """
+        text = data.decode()
+        if self.sealed:
+            whole, text = text, text.partition("\n")[0]
+            if whole != _sealed(text):
+                raise ValueError("it is damaged: its checksum does not fit")
+        content = json.loads(text)
+        if not isinstance(content, dict):
+            raise ValueError("it holds no JSON object")
+        version = content.pop("version", 1)
+        if type(version) is not int or version < 1:
+            raise ValueError(f"{version!r} is no format version")
+        if self.sealed and version > self.version:
+            raise ValueError(f"a newer kvtierd wrote it: format {version}, this one knows {self.version}")
+        found: Content = content
+        for migrate in self.migrations[version - 1 :]:
+            found = migrate(found)
+        return found
+
+
+class StateFile:
+    """A stored file of a known format.
+
+    Args:
+        path: Where it is.
+        kind: Its format.
+        say: Called once with each problem of the file.
+
+    Attributes:
+        problem: What is wrong with it, and what follows; "" when nothing is.
+    """
+
+    def __init__(
+        self, path: Path | str, kind: StateFormat, say: Callable[[str], object] = lambda _: None
+    ) -> None:
+        self.path = path
+        self.kind = kind
+        self.problem = ""
+        self._say = say
+        self._is_damaged = False
+
+    def read(self, parse: Callable[[Content], T]) -> T | None:
+        """The content as converted by ``parse``; ``None`` if there is no file.
+
+        Raises:
+            StateError: ``state.not-readable``; or ``state.damaged``, also when ``parse`` cannot use the content.
+        """
+        self._is_damaged = False
+        try:
+            with open(self.path, "rb") as stream:
+                data = stream.read(MAX_BYTES + 1)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise StateError(
+                f"{self.path} cannot be read",
+                why=error.strerror or str(error),
+                hint="check owner and mode of the file and its directory",
+                code="state.not-readable",
+            ) from error
+        try:
+            if len(data) > MAX_BYTES:
+                raise ValueError(f"it is larger than {MAX_BYTES} bytes")
+            return parse(self.kind.decode(data))
+        except _WRONG_CONTENT as error:
+            self._is_damaged = True
+            why = _first_line(error) if data else "it is empty"
+            raise StateError(f"{self.path} cannot be used", why=why, code="state.damaged") from error
+
+    def load(self, parse: Callable[[Content], T], default: T, *, if_damaged: T | None = None) -> T:
+        """Like ``read``, but reports errors through ``say`` and ``problem`` instead of raising.
+
+        ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
+        """
+        try:
+            found, problem = self.read(parse), ""
+        except StateError as error:
+            found, problem = if_damaged, f"{error.message} ({error.why}): {self.kind.when_lost}"
+        if problem and problem != self.problem:
+            self._say(problem)
+        self.problem = problem
+        return default if found is None else found
+
+    def write(self, content: Content) -> None:
+        """Replaces the file durably. On ``StateError`` the old content remains."""
+        self._set_damaged_aside()
+        write_atomic(self.path, self.kind.encode(content), mode=0o600)
+        self.problem = ""
+
+    def remove(self) -> None:
+        """Deletes the file if it exists. Raises ``StateError``."""
+        self._set_damaged_aside()
+        try:
+            os.unlink(self.path)
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            raise StateError(f"{self.path} cannot be removed: {error.strerror}") from error
+        self.problem = ""
+
+    def _set_damaged_aside(self) -> None:
+        if self._is_damaged:
+            from pathlib import Path  # lazy, to keep the shims small
+
+            with contextlib.suppress(OSError):
+                os.rename(self.path, aside_name(Path(self.path), "damaged", time.time()))
+            self._is_damaged = False
+
+
+def as_stored(content: Content) -> Content:
+    """For ``StateFile.load``: the content itself."""
+    return content
+
+
+def from_stored(kind: type[T], values: Mapping[str, Any]) -> T:
+    """A dataclass from stored values, without the fields that this release does not know."""
+    known = kind.__dataclass_fields__  # type: ignore[attr-defined]
+    return kind(**{name: value for name, value in values.items() if name in known})
+
+
+def _sealed(text: str) -> str:
+    import hashlib  # lazy, to keep the shims small
+
+    return f"{text}\n{hashlib.sha256(text.encode()).hexdigest()}\n"
+
+
+def _first_line(error: Exception) -> str:
+    if isinstance(error, KeyError):
+        return f"it has no {error}"
+    lines = str(error).splitlines() or [type(error).__name__]
+    return " ".join(line.strip() for line in lines[1:3]) or lines[0]

@@ -1,0 +1,141 @@
+"""The format of every stored JSON file, and the consequence of losing it. ``docs/stored-files.md`` lists them.
+
+A format is changed by a migration (``StateFormat``) and a sample of the new version in ``tests/compat/stored``. A field that
+readers can do without needs neither.
+"""
+
+from __future__ import annotations
+
+from kvtierd.base.state_file import StateFormat
+
+# In [paths] state
+PLAN = StateFormat(
+    "plan.json",
+    holds="the plan in force",
+    when_lost="units that run go on as they are until there is a new plan",
+    numbered=False,
+)
+HUGEPAGES = StateFormat(
+    "hugepages.json",
+    holds="how many hugepages kvtierd has added on this host",
+    when_lost="all present hugepages count as those of others, and none are given back",
+)
+DISKS = StateFormat(
+    "disks.json",
+    holds="the disks that were prepared for the SSD tier, by WWID or serial number",
+    when_lost="every disk is refused until it is prepared again",
+)
+ADJUSTMENTS = StateFormat(
+    "adjustments.json",
+    holds="thresholds and pool holders that actions have changed, and disks that are turned off",
+    when_lost="thresholds, pool holders and disks are as the settings say",
+    numbered=False,
+)
+DECIDER = StateFormat(
+    "decider.json",
+    holds="what the policy has done and may still do",
+    when_lost="the policy does nothing for one cool-down",
+)
+TIER = StateFormat(
+    "tier.json",
+    holds="whether the MetaService shut down cleanly",
+    when_lost="its last shutdown counts as unclean, and the pool is emptied",
+    numbered=False,
+)
+L3_DETACHED = StateFormat(
+    "l3-detached.json",
+    holds="engines whose L3 was detached",
+    when_lost="all engines count as having their L3",
+    numbered=False,
+)
+LOG_POSITIONS = StateFormat(
+    "log-positions.json",
+    holds="how far MemCache's logs were read",
+    when_lost="logs are followed from their ends",
+    numbered=False,
+)
+RETURNED = StateFormat(
+    "returned.json",
+    holds="up to which master all clients have reconnected",
+    when_lost="the clients are checked again",
+    numbered=False,
+)
+DIRECT = StateFormat(
+    "direct.json",
+    holds="the master that clients without an endpoint were directed to",
+    when_lost="they are directed to it again",
+    numbered=False,
+)
+VOTER_EPOCH = StateFormat(
+    "cluster/epoch.json",
+    holds="the last epoch that this voter has granted",
+    when_lost="damaged: refused; gone: it votes again when the other voters have reported the epoch",
+    sealed=True,
+)
+SEEN_EPOCH = StateFormat(
+    "cluster/seen-epoch.json",
+    holds="the last master that this node has followed",
+    when_lost="damaged: refused; gone: the voters are trusted",
+    sealed=True,
+)
+MASTER = StateFormat(
+    "cluster/master.json",
+    holds="the master, in mode static",
+    when_lost="damaged: refused; gone: the other nodes are asked",
+    sealed=True,
+)
+ENDPOINT = StateFormat(
+    "endpoint-state.json",
+    holds="the endpoint's clients and the epoch of its master; outside a cluster in [paths] runtime",
+    when_lost="new clients do not wait for earlier ones, and in a cluster the daemon sets the master again",
+)
+GATEWAY_WORKERS = StateFormat(
+    "gateway-workers.json",
+    holds="the engines that each node last reported for the gateway",
+    when_lost="engines are listed again when their nodes have proven and reported them",
+)
+IDENTITIES = StateFormat(
+    "identities.json",
+    holds="fingerprints of weight files, and the identity in each engine's keys",
+    when_lost="the files are read again, and an engine needs a restart before its L3 can be attached",
+)
+
+# In [paths] runtime, gone after a reboot
+STOPPED = StateFormat(
+    "stopped-by-operator.json",
+    holds="units that an operator has stopped",
+    when_lost="nothing counts as stopped by hand",
+    numbered=False,
+)
+STARTED_SPEC = StateFormat(
+    "started-*.json",
+    holds="the specification that a unit was started with",
+    when_lost="the unit is probed and stopped as the plan in force says",
+)
+CONTAINER_PROCESS = StateFormat(
+    "container-*.json",
+    holds="the first process of a unit's container, for a daemon that starts while docker's is away",
+    when_lost="docker is asked",
+)
+SHIM_RECORD = StateFormat(
+    "units/*/record.json",
+    holds="a unit without systemd: its process, and how it ended",
+    when_lost="its shim is asked",
+)
+SYSTEMD_RECORD = StateFormat(
+    "systemd/*.json",
+    holds="how a unit under systemd ended",
+    when_lost="how it ended is not known",
+)
+
+# In the cache directory
+ENGINE_PROFILES = StateFormat(
+    "engine-profiles.json",
+    holds="the options that installed engines reported",
+    when_lost="they are asked again",
+)
+ENVIRONMENTS = StateFormat(
+    "environments.json",
+    holds="what images and CANN's scripts last answered",
+    when_lost="they are asked again",
+)

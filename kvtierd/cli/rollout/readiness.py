@@ -1,0 +1,66 @@
+"""PURE: decides from a node's status whether a change has taken effect. "unknown" means: not yet."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.cli.rollout.verdict import RolloutCheck
+
+MAX_STARTS: Final = 3
+
+
+def changed_units(change: pb.ReloadReply) -> set[str]:
+    return {*change.new_units, *change.stale_units, *change.changed_down_units}
+
+
+def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> list[pb.Unit]:
+    """The units that must be ready: not stopped ones, nor those that were unhealthy before a change of others."""
+    changed = changed_units(change)
+    unhealthy = {u.id for u in before.units if u.state != "ready"} - changed if changed else set()
+    return [u for u in now.units if u.state != "stopped" and u.id not in unhealthy]
+
+
+def check_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck:
+    """Passes when the watched units are ready with the new settings. ``now`` may still show the old plan."""
+    changed, earlier = changed_units(change), {u.id: u for u in before.units}
+    waiting = [f"{name} has not started" for name in sorted(changed - {u.id for u in now.units})]
+    units = watched_units(before, change, now)
+    for unit in units:
+        old = earlier.get(unit.id, pb.Unit())
+        gave_up = unit.state == "failed" and (unit.id not in changed or unit.since != old.since)
+        if gave_up or (unit.state == "backoff" and unit.restarts - old.restarts >= MAX_STARTS):
+            return RolloutCheck("units", "fail", f"{unit.id} does not start: {unit.reason}")
+        # A gateway is replaced in place and keeps its pid.
+        old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
+        if unit.state != "ready":
+            waiting.append(f"{unit.id} is {unit.state}: {unit.reason}".removesuffix(": "))
+        elif unit.id in change.removed_units:
+            waiting.append(f"{unit.id} has not stopped")
+        elif unit.stale or old_process or unit.id in now.pending_restarts:
+            waiting.append(f"{unit.id} has a restart pending")
+    if waiting:
+        return RolloutCheck("units", "unknown", "; ".join(waiting))
+    return RolloutCheck("units", "pass", f"{len(units)} ready")
+
+
+def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
+    """Passes when the gateway routes to these engines of this node."""
+    workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}
+    missing = [
+        f"{name} is not in the gateway: {workers[name].reason if name in workers else ''}".removesuffix(": ")
+        for name in sorted(engines)
+        if name not in workers or workers[name].state != "in"
+    ]
+    if missing:
+        return RolloutCheck("gateway", "unknown", "; ".join(missing))
+    return RolloutCheck("gateway", "pass", f"routes to {', '.join(sorted(engines))}")
+
+
+def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
+    """A failed check if one of the units that were ready has ended since. A MetaService may move to another node."""
+    pids = {unit.id: unit.pid for unit in ready}
+    for unit in now.units:
+        if pids.get(unit.id, unit.pid) != unit.pid and (unit.kind, unit.state) != ("meta", "stopped"):
+            return RolloutCheck("units", "fail", f"{unit.id} ended after it was ready: {unit.last_exit}")
+    return None

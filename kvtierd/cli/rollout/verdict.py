@@ -1,0 +1,201 @@
+"""PURE: compares a node's traffic after a change with its traffic before. ``None`` is unknown, and never passes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal
+
+from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
+from kvtierd.observe.quantiles import quantile
+from kvtierd.observe.snapshot import sum_known
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+
+Verdict = Literal["good", "bad", "unproven", "ready", "unchanged"]
+MIN_FAILURES: Final = 3  # above the number expected from the rate before
+MIN_P95_REQUESTS: Final = 200  # ten above the quantile
+TTFT_NOISE_SECONDS: Final = 0.02
+HIT_RATE_NOISE: Final = 0.02
+PROBE_SECONDS: Final = 10.0  # short prompts that are this rare count as idle probes
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Thresholds:
+    """The options of ``apply --wait``. Rates are 0 to 1, and their changes are differences."""
+
+    timeout_seconds: float
+    window_seconds: float
+    warmup_seconds: float
+    min_requests: int
+    max_failure_increase: float
+    max_ttft_ratio: float
+    max_hit_rate_drop: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class WindowTraffic:
+    """The requests of one window. ``served`` got a first token; ``hit_tokens`` is over all tiers."""
+
+    served: int = 0
+    failed: int | None = None
+    ttft_buckets: Mapping[float, int] = dataclasses.field(default_factory=dict)
+    query_tokens: int | None = None
+    hit_tokens: int | None = None
+
+    @property
+    def requests(self) -> int:
+        return self.served + (self.failed or 0)
+
+    @property
+    def failure_rate(self) -> float | None:
+        return self.failed / self.requests if self.failed is not None and self.requests else None
+
+    @property
+    def hit_rate(self) -> float | None:
+        if self.query_tokens is None:
+            return None
+        # An engine whose prefix cache is off counts no lookups.
+        return min(1.0, (self.hit_tokens or 0) / self.query_tokens) if self.query_tokens else 0.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RolloutCheck:
+    """One criterion and its result. ``name`` is stable, ``detail`` is for people."""
+
+    name: str
+    result: Literal["pass", "fail", "unknown"]
+    detail: str
+    before: float | None = None
+    after: float | None = None
+    limit: float | None = None
+
+
+def traffic_between(first: EngineObservation, last: EngineObservation, seconds: float) -> WindowTraffic:
+    """An engine's traffic between two scrapes; none if it restarted, or kvtierd's idle probes may be all of it."""
+
+    def increase(name: str) -> int | None:
+        value: int | None = getattr(last, name)
+        return None if value is None else max(0, value - (getattr(first, name) or 0))
+
+    buckets = {b: n - (first.ttft_buckets or {}).get(b, 0) for b, n in (last.ttft_buckets or {}).items()}
+    served = max(buckets.values(), default=0)
+    queries = [n for tier in ("l1", "l2", "l3") if (n := increase(f"{tier}_query_tokens")) is not None]
+    probes = served <= seconds / PROBE_SECONDS + 1 and max(queries, default=0) <= served * MAX_PROBE_TOKENS
+    if probes or any(count < 0 for count in buckets.values()):
+        return WindowTraffic(failed=increase("failed_requests"))
+    hits = sum_known(increase(f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
+    # The first tier in use is asked for every token.
+    return WindowTraffic(served, increase("failed_requests"), buckets, max(queries, default=None), hits)
+
+
+def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> WindowTraffic:
+    """A gateway's traffic between two scrapes; rejected requests count as failed."""
+    requests = max(0, (last.requests or 0) - (first.requests or 0))
+    old, new = (sum_known((each.failed, each.rejected)) for each in (first, last))
+    failed = None if new is None else min(requests, max(0, new - (old or 0)))
+    return WindowTraffic(requests - (failed or 0), failed)
+
+
+def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
+    """The sum over engines or windows. The histogram keeps the bounds that all of them have."""
+    histograms = [part.ttft_buckets for part in parts if part.ttft_buckets]
+    bounds = set.intersection(*map(set, histograms)) if histograms else set()
+    return WindowTraffic(
+        served=sum(part.served for part in parts),
+        failed=sum_known(part.failed for part in parts),
+        ttft_buckets={bound: sum(each[bound] for each in histograms) for bound in bounds},
+        query_tokens=sum_known(part.query_tokens for part in parts),
+        hit_tokens=sum_known(part.hit_tokens for part in parts),
+    )
+
+
+def check_failures(
+    name: str, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
+) -> RolloutCheck:
+    """Compares failure rates. It can fail on few requests, and without any before."""
+    if after.failure_rate is None:
+        return RolloutCheck(name, "unknown", "not in the metrics" if after.requests else "no requests")
+    base = before.failure_rate or 0.0
+    limit = base + limits.max_failure_increase
+    worse = after.failure_rate > limit and (after.failed or 0) >= base * after.requests + MIN_FAILURES
+    detail = (
+        f"{before.failed or 0} of {before.requests} -> {after.failed} of {after.requests} (limit {limit:.1%})"
+    )
+    return RolloutCheck(
+        name, "fail" if worse else "pass", detail, before.failure_rate, after.failure_rate, limit
+    )
+
+
+def judge_traffic(
+    before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
+) -> tuple[list[RolloutCheck], bool]:
+    """The checks after these consecutive windows, and whether they are final.
+
+    Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so they
+    may pass at any time, but fail only in a window that began after the warm-up.
+    """
+    after = windows[-1]
+    failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
+    final = failures.result == "fail" or (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
+    served = min(before.served, after.served)
+    detail = f"{before.served} -> {after.served} served in {limits.window_seconds:g} s (at least {limits.min_requests})"
+    traffic = RolloutCheck("requests", "pass", detail, before.served, after.served, limits.min_requests)
+    if served < limits.min_requests:
+        checks = [_unknown(traffic, "too few to compare TTFT and hit rate"), failures]
+        return checks, final or before.served < limits.min_requests
+    cache = [
+        _check_ttft(p, before, after, limits) for p in ((50, 95) if served >= MIN_P95_REQUESTS else (50,))
+    ]
+    cache.append(_check_hit_rate(before, after, limits))
+    final = final or all(check.result != "fail" for check in cache)
+    if cold := _why_cold(before, windows, limits, blocks_lost=blocks_lost):
+        cache = [_unknown(check, cold) if check.result == "fail" else check for check in cache]
+    return [traffic, failures, *cache], final
+
+
+def verdict_of(checks: Sequence[RolloutCheck], passed: Verdict = "good") -> Verdict:
+    results = {check.result for check in checks}
+    return "bad" if "fail" in results else "unproven" if "unknown" in results else passed
+
+
+def _why_cold(
+    before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
+) -> str:
+    """Why cold caches may explain the last window, or ""."""
+    if (len(windows) - 1) * limits.window_seconds < limits.warmup_seconds:
+        return "caches are warming up"
+    rate = windows[-1].hit_rate
+    if rate is None or before.hit_rate is None or rate >= before.hit_rate - HIT_RATE_NOISE:
+        return ""
+    if blocks_lost:
+        return "the change dropped cached blocks, and the pool may need a longer --warmup"
+    previous = windows[-2].hit_rate if len(windows) > 1 else None
+    if previous is not None and rate > previous + HIT_RATE_NOISE:
+        return "the hit rate is still rising, so the caches need a longer --warmup"
+    return ""
+
+
+def _check_ttft(
+    percentile: int, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
+) -> RolloutCheck:
+    name = f"ttft_p{percentile}_seconds"
+    old, new = (quantile(each.ttft_buckets, percentile / 100) for each in (before, after))
+    if old is None or new is None:
+        return RolloutCheck(name, "unknown", "not in the metrics")
+    limit = max(old * limits.max_ttft_ratio, old + TTFT_NOISE_SECONDS)
+    detail = f"{old:.3f} -> {new:.3f} (limit {limit:.3f})"
+    return RolloutCheck(name, "fail" if new > limit else "pass", detail, old, new, limit)
+
+
+def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresholds) -> RolloutCheck:
+    old, new = before.hit_rate, after.hit_rate
+    if old is None or new is None:
+        return RolloutCheck("hit_rate", "unknown", "not in the metrics")
+    limit = max(0.0, old - limits.max_hit_rate_drop)
+    detail = f"{old:.1%} -> {new:.1%} (at least {limit:.1%})"
+    return RolloutCheck("hit_rate", "fail" if new < limit else "pass", detail, old, new, limit)
+
+
+def _unknown(check: RolloutCheck, why: str) -> RolloutCheck:
+    return dataclasses.replace(check, result="unknown", detail=f"{check.detail}: {why}")

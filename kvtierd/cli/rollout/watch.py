@@ -1,0 +1,205 @@
+"""Applies the settings and collects the status and metrics that the verdict needs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import time
+from collections.abc import Callable
+
+from kvtierd.control.client import ControlClient
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import DaemonUnreachableError, KvtierError
+from kvtierd.gateway.client import GatewayError, observe
+from kvtierd.base.http import fetch_text
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.plan.model import NodePlan
+from kvtierd.plugins import load_plugins
+from kvtierd.cli.rollout.readiness import (
+    changed_units,
+    check_routing,
+    check_units,
+    crashed,
+    watched_units,
+)
+from kvtierd.cli.rollout.verdict import (
+    RolloutCheck,
+    Thresholds,
+    Verdict,
+    WindowTraffic,
+    check_failures,
+    gateway_traffic,
+    judge_traffic,
+    sum_traffic,
+    traffic_between,
+    verdict_of,
+)
+
+POLL_SECONDS = 0.5
+SCRAPE_SECONDS = 10.0
+DAEMON_RESTART_SECONDS = 30.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Scrape:
+    engines: dict[str, EngineObservation]
+    gateway: GatewayObservation
+
+
+class RolloutWatch:
+    """One change of one node: call ``apply``, then ``wait``. ``say`` receives progress messages."""
+
+    def __init__(self, client: ControlClient, limits: Thresholds, say: Callable[[str], None]) -> None:
+        self._client, self._limits, self._say = client, limits, say
+        self._plugins = load_plugins()
+        self._scraper = EngineScraper(lambda url: fetch_text(url, timeout_seconds=SCRAPE_SECONDS))
+        self._before = client.status()
+        self._change = pb.ReloadReply()
+        self._baseline: dict[str, WindowTraffic] = {}
+        self._gateway_baseline = WindowTraffic()
+
+    def apply(self) -> pb.ReloadReply:
+        """Measures the traffic, if there is something to compare later, and applies the settings."""
+        serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._before.units)
+        if self._limits.window_seconds and serving and (plan := self._plan_if_changing()):
+            self._say(f"measuring the traffic before the change for {self._limits.window_seconds:g} s")
+            first = self._scrape(plan)
+            time.sleep(self._limits.window_seconds)
+            last = self._scrape(plan)
+            self._baseline = self._traffic(first, last)
+            self._gateway_baseline = gateway_traffic(first.gateway, last.gateway)
+            self._before = self._status()
+        self._change = self._client.reload(restart_changed=True)
+        return self._change
+
+    def wait(self) -> tuple[Verdict, list[RolloutCheck]]:
+        """The verdict and its checks."""
+        plan = self._plan()
+        status, checks = self._wait_ready(plan)
+        if verdict_of(checks) == "bad" or not _changes(self._change):
+            return verdict_of(checks, "unchanged"), checks
+        if not self._limits.window_seconds:
+            return "ready", checks
+        changed = changed_units(self._change)
+        if stopped := [
+            u.id for u in status.units if u.id in changed and (u.kind, u.state) == ("engine", "stopped")
+        ]:
+            detail = f"{', '.join(stopped)} is stopped, so its change was not tried"
+            return "unproven", [RolloutCheck("units", "unknown", detail)]
+        ready = watched_units(self._before, self._change, status)
+        traffic = self._compare(plan, ready)
+        if ended := crashed(ready, self._status()):
+            return "bad", [ended]
+        if verdict_of(traffic) != "bad":
+            _, checks = self._wait_ready(plan)  # a unit may have become degraded meanwhile
+        return verdict_of(checks + traffic, "good" if traffic else "ready"), checks + traffic
+
+    def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
+        deadline = time.monotonic() + self._limits.timeout_seconds
+        workers = set(plan.gateway.workers if plan.gateway else ())
+        while True:
+            status = self._status()
+            checks = [check_units(self._before, self._change, status)]
+            engines = workers & {u.id for u in watched_units(self._before, self._change, status)}
+            if engines and checks[0].result == "pass":
+                checks.append(check_routing(engines, status))
+            last = checks[-1]
+            if last.result != "unknown":
+                return status, checks
+            if time.monotonic() >= deadline:
+                detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
+                return status, [*checks[:-1], RolloutCheck(last.name, "fail", detail)]
+            self._say(last.detail)
+            time.sleep(POLL_SECONDS)
+
+    def _compare(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
+        """Measures windows until the checks are final, or a unit has ended."""
+        limits, changed = self._limits, changed_units(self._change)
+        headless = {u.id for u in plan.units if u.talk and u.talk.base_url is None}
+        engines = {u.id for u in ready if u.kind == "engine"} - headless
+        engines = engines & changed or engines  # unchanged engines would hide a slow one
+        gateway = any(u.kind == "gateway" and u.id in changed for u in ready)
+        # New engines are compared with those that ran before.
+        before = sum_traffic([self._baseline[u] for u in engines & self._baseline.keys() or self._baseline])
+        windows: list[WindowTraffic] = []
+        checks: list[RolloutCheck] = []
+        start = last = self._scrape(plan)
+        final = not engines and not gateway
+        while not final:
+            pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != "pass")
+            self._say(f"measuring window {len(windows) + 1} after the change{pending}")
+            if ended := self._watch_window(ready):
+                return [ended]
+            first, last = last, self._scrape(plan)
+            checks, final = [], True
+            if engines:
+                windows.append(
+                    sum_traffic([t for u, t in self._traffic(first, last).items() if u in engines])
+                )
+                lost = self._change.cached_blocks in {"lost", "partly_lost"}
+                checks, final = judge_traffic(before, windows, limits, blocks_lost=lost)
+            for unit in sorted(engines - last.engines.keys()):
+                why = self._scraper.problems.get(unit, "it has no metrics, or kvtierctl lacks its plugin")
+                checks.append(RolloutCheck("metrics", "unknown", f"{unit}: {why}"))
+            if gateway:
+                after = gateway_traffic(start.gateway, last.gateway)
+                checks.append(check_failures("gateway_failures", self._gateway_baseline, after, limits))
+            final = final or verdict_of(checks) == "bad"
+        return checks
+
+    def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:
+        deadline = time.monotonic() + self._limits.window_seconds
+        while (left_seconds := deadline - time.monotonic()) > 0:
+            time.sleep(min(POLL_SECONDS, left_seconds))
+            if ended := crashed(ready, self._status()):
+                return ended
+        return None
+
+    def _plan_if_changing(self) -> NodePlan | None:
+        """The plan in force, unless apply will change nothing or be refused; apply itself reports a refusal."""
+        try:
+            return self._plan() if _changes(self._client.preview_apply()) else None
+        except KvtierError as error:
+            return self._plan() if error.stable_code == "control.unsupported" else None
+
+    def _plan(self) -> NodePlan:
+        return NodePlan.from_stored(json.loads(self._client.get_plan().plan_json))
+
+    def _status(self) -> pb.StatusReply:
+        """Outlasts a restart of the daemon, which does not affect the units."""
+        deadline = time.monotonic() + DAEMON_RESTART_SECONDS
+        while time.monotonic() < deadline:
+            with contextlib.suppress(DaemonUnreachableError):
+                return self._client.status()
+            time.sleep(POLL_SECONDS)
+        return self._client.status()
+
+    def _scrape(self, plan: NodePlan) -> _Scrape:
+        scraper, plugins = self._scraper, self._plugins
+        targets = {
+            unit.id: ScrapeTarget(unit.id, unit.metrics_url, plugins.drivers[unit.plugin])
+            for unit in plan.units
+            if unit.kind == "engine" and unit.metrics_url and unit.plugin in plugins.drivers
+        }
+        asyncio.run(scraper.scrape(targets))
+        gateway = GatewayObservation()
+        if plan.gateway and (driver := plugins.gateways.get(plan.gateway.driver)):
+            with contextlib.suppress(GatewayError):
+                gateway = asyncio.run(observe(plan.gateway, driver, timeout_seconds=SCRAPE_SECONDS))
+        return _Scrape(
+            {u: s.observation for u, s in scraper.samples.items() if u not in scraper.problems}, gateway
+        )
+
+    def _traffic(self, first: _Scrape, last: _Scrape) -> dict[str, WindowTraffic]:
+        return {
+            unit: traffic_between(first.engines[unit], last.engines[unit], self._limits.window_seconds)
+            for unit in first.engines.keys() & last.engines.keys()
+        }
+
+
+def _changes(change: pb.ReloadReply) -> bool:
+    return bool(changed_units(change) or change.removed_units or change.changed_files)

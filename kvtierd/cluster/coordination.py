@@ -1,0 +1,210 @@
+"""Builds and runs the coordinator and the peer network that ``[cluster] mode`` asks for.
+
+``STATE/cluster/`` holds what must survive a reboot: a voter's epoch, the master of mode static, the highest epoch
+seen. ``RUNTIME/lease-epoch`` holds the epoch in which the guard was last armed, for the next daemon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import hashlib
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import structlog
+
+from kvtierd import __version__
+from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
+from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.messages import HeldLease
+from kvtierd.cluster.leadership import Coordinator
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.errors import KvtierError
+from kvtierd.base.events import EventLog
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.units import LEASE_FILE
+from kvtierd.settings import ClusterSettings, Settings
+from kvtierd.units.guard_file import now_seconds, read_deadline
+
+log = structlog.get_logger(__name__)
+
+RETRY_SECONDS = 2.0
+HASH_SEED = "PYTHONHASHSEED"
+LEASE_EPOCH_FILE = "lease-epoch"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Coordination:
+    """A coordinator with its peer network and their background tasks."""
+
+    network: PeerNetwork
+    coordinator: Coordinator
+    security: PeerTls
+    fence: Following | None  # saves the highest epoch seen, where the coordinator does not
+    _tasks: list[asyncio.Task[None]] = dataclasses.field(default_factory=list, init=False)
+
+    def start(self, wake: Callable[[], None], events: EventLog) -> None:
+        """Opens the peer port and starts the coordinator. ``wake`` is called when leadership or the view changes."""
+
+        def spawn(name: str, run: Callable[[], Awaitable[None]]) -> None:
+            self._tasks.append(asyncio.create_task(_keep_running(name, run, events)))
+
+        self.network.leader_cache.listeners.append(wake)
+        spawn("network", self.network.run)
+        if (fence := self.fence) is not None:
+            spawn("fence", lambda: fence.run(wake))
+        spawn("coordinator", lambda: self.coordinator.run(lambda _: wake()))
+
+    async def close(self) -> None:
+        """Cancels the tasks and closes all connections; mastership is not given up."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.sleep(0)  # they see the cancellation before their connections close
+        await self.coordinator.close()
+        await self.network.close()
+
+
+async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
+    """Runs it again after a failure, which becomes an event and must not end the daemon."""
+    while True:
+        try:
+            await run()
+        except KvtierError as error:
+            events.add("error", f"cluster.{what}", str(error))
+        except Exception as error:
+            log.exception("cluster.failed", what=what)
+            events.add("error", f"cluster.{what}", f"internal error: {type(error).__name__}: {error}")
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def cluster_of_one(settings: Callable[[], ClusterSettings]) -> Coordination:
+    """A network without peers. It is never started, so no port is opened."""
+    alone = ClusterSettings()
+    security = PeerTls(alone)
+    network = PeerNetwork(alone, "", security, host="127.0.0.1")
+    return Coordination(network, StandaloneCoordinator(settings), security, None)
+
+
+def make_coordination(
+    settings: Settings,
+    node: str,
+    facts: Callable[[], NodeFacts],
+    *,
+    witness: bool = False,
+    meta_runs: bool = False,
+) -> Coordination:
+    """Builds the coordination of a cluster member; nothing connects before ``start``.
+
+    Args:
+        settings: With a ``[cluster]`` that is not standalone.
+        node: This node's name among the peers.
+        facts: Gives the node's facts for the heartbeat.
+        witness: It only votes.
+        meta_runs: A MetaService was adopted, and runs under the lease in its guard file.
+
+    Raises:
+        ClusterError: the settings are not safe.
+    """
+    # Imported late, to save memory on a single host.
+    from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
+    from kvtierd.cluster.coordinators.master_store import MasterStore
+    from kvtierd.cluster.coordinators.observer import ObserverCoordinator
+    from kvtierd.cluster.coordinators.static import StaticCoordinator
+
+    cluster = settings.cluster
+    directory = Path(settings.paths.state) / "cluster"
+    security = PeerTls(cluster)
+    network = PeerNetwork(cluster, node, security, facts=facts)
+    if cluster.mode == "static":
+        static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
+        return Coordination(network, static, security, None)
+    seen = SeenEpochStore(directory / "seen-epoch.json", cluster.name)
+    following = Following(network.leader_cache, seen, network.refusals)
+    held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
+    coordinator: Coordinator
+    if cluster.mode == "etcd":
+        # Imported late, to save memory in the other modes.
+        from kvtierd.cluster.etcd.announcer import Announcer
+        from kvtierd.cluster.etcd.coordinator import etcd_coordinator
+
+        highest, master = seen.load(), seen.master
+        named = MasterStore(directory / "master.json", cluster.name).load()
+        if named is not None and named.epoch > highest:  # the mode was static before
+            highest, master = named.epoch, named.master
+        coordinator = etcd_coordinator(
+            settings,
+            node,
+            highest_epoch=highest,
+            highest_master=master,
+            held_epoch=held.epoch if held is not None else 0,
+            fence=lambda: (seen.epoch, seen.master),
+            on_leadership=Announcer(network).on_leadership,
+        )
+        return Coordination(network, coordinator, security, following)
+    if node in cluster.voters:
+        config = elector_config(cluster, node)
+        coordinator = LeaseCoordinator(
+            config,
+            network,
+            EpochStore(directory / "epoch.json", config),
+            following,
+            witness=witness,
+            held=held,
+        )
+    else:
+        coordinator = ObserverCoordinator(network, following)
+    return Coordination(network, coordinator, security, None)
+
+
+def held_lease(runtime: Path) -> HeldLease | None:
+    """The lease that the guard still enforces; ``None``: none, or one of another boot."""
+    until = read_deadline(str(runtime / LEASE_FILE))
+    if until is None or until <= now_seconds():
+        return None
+    with contextlib.suppress(OSError, ValueError):
+        return HeldLease(int((runtime / LEASE_EPOCH_FILE).read_text(encoding="ascii")), until)
+    return None
+
+
+def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
+    """The values of settings and plan that peers compare with their own."""
+    if plan is None:
+        return NodeFacts("", version=__version__, settings_digest=settings_digest(settings))
+    seeds = {u.env[HASH_SEED] for u in plan.units if u.kind == "engine" and HASH_SEED in u.env}
+    return NodeFacts(
+        plan.node,
+        version=__version__,
+        memcache_version=plan.memcache_version,
+        hash_seed=",".join(sorted(seeds)),
+        world_size=plan.pool.world_size,
+        protocol=plan.pool.protocol,
+        settings_digest=settings_digest(settings),
+    )
+
+
+def settings_digest(settings: Settings) -> str:
+    """A digest of the settings that must match on all nodes; per-node sizes, ports and engines are left out."""
+    cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd", "relay_processes"})
+    if settings.cluster.mode == "etcd":
+        # Two nodes that ask two etcds, or use different prefixes, elect two masters.
+        etcd = settings.cluster.etcd
+        cluster["etcd"] = {"endpoints": sorted(etcd.endpoints), "prefix": etcd.prefix}
+    # Without endpoints every node dials every other one's MetaService.
+    direct = ("port", "config_store_port", "tls") if settings.meta.endpoint == "direct" else ()
+    agreed = {
+        "cluster": cluster,
+        "pool": settings.pool.model_dump(
+            mode="json",
+            include={"placement", "protocol", "evict_high", "evict_low", "purge_on_unclean", "world_size"},
+        ),
+        "meta": settings.meta.model_dump(
+            mode="json", include={"endpoint", "lease_ttl", "hcom_port", *direct}
+        ),
+    }
+    return hashlib.sha256(json.dumps(agreed, sort_keys=True).encode()).hexdigest()[:16]

@@ -1,0 +1,180 @@
+"""The exporter: /metrics for Prometheus, / and /status.json for people. Read-only, on loopback or with mutual TLS."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import time
+from collections.abc import Callable
+from typing import Final, NamedTuple, Self
+
+from kvtierd.errors import KvtierError
+from kvtierd.daemon.export.encode import encode
+from kvtierd.daemon.export.families import ExporterState, metric_families
+from kvtierd.daemon.export.http_server import HttpRequest, HttpResponse, HttpServer
+from kvtierd.daemon.export.page import load_page
+from kvtierd.daemon.export.status import History, status_json
+from kvtierd.daemon.export.tls import ServerFiles, ServerTls
+from kvtierd.observe.snapshot import Snapshot
+
+OFF: Final = "off"
+CACHE_SECONDS: Final = 0.5
+"""Responses are cached for this long, so many clients cost little more than one."""
+TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
+OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+
+
+class ExporterError(KvtierError):
+    """The exporter cannot start with these settings."""
+
+    code = "exporter"
+
+
+class ListenAddress(NamedTuple):
+    """The IP address and port from ``[observe] exporter``."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str, *, tls: bool) -> Self | None:
+        """``HOST:PORT`` with an IP address, ``[...]`` around one of IPv6; ``None`` for "off".
+
+        Raises:
+            ExporterError: ``exporter.address``: malformed; ``exporter.plain``: not loopback and ``tls`` is false.
+        """
+        if text == OFF:
+            return None
+        host, colon, port = text.rpartition(":")
+        bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+        try:
+            address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else bare)
+        except ValueError:
+            address = None
+        bracketed = host.startswith("[")
+        if (
+            not colon
+            or address is None
+            or (address.version == 6) != bracketed
+            or not (port.isascii() and port.isdigit() and 0 <= int(port) <= 65535)
+        ):
+            raise ExporterError(
+                f"[observe] exporter is {text!r}, not an address to listen on",
+                hint='write it as "127.0.0.1:9476" or "[::1]:9476"; "off" for none',
+                code="exporter.address",
+            )
+        if not address.is_loopback and not tls:
+            raise ExporterError(
+                f"[observe] exporter = {text!r} would show this node to anybody in the network",
+                why="it is not a loopback address, and there are no certificates",
+                hint="write [observe] tls = { ca, cert, key }: clients then need a certificate too; or listen on 127.0.0.1",
+                code="exporter.plain",
+            )
+        return cls(str(address), int(port))
+
+
+class Exporter:
+    """Serves the node's metrics and status page.
+
+    Args:
+        get_state: Returns the current state without blocking. Called at most twice a second per page.
+        tls: Required beyond loopback; clients must present a certificate signed by ``ca``.
+        clock: A monotonic clock.
+    """
+
+    def __init__(
+        self,
+        get_state: Callable[[], ExporterState],
+        *,
+        tls: ServerFiles | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.history = History()
+        self._get_state = get_state
+        self._files = tls
+        self._tls: ServerTls | None = None
+        self._clock = clock
+        self._document = load_page()
+        self._cache: dict[str, tuple[float, bytes]] = {}
+        self._server = HttpServer(
+            {"/": self._page, "/metrics": self._metrics, "/status.json": self._status}, local_only=tls is None
+        )
+
+    @property
+    def refused(self) -> int:
+        """The number of rejected requests and connections."""
+        return self._server.refused
+
+    @property
+    def tls_problem(self) -> str:
+        """Why renewed certificates could not be read; "" when they could."""
+        return self._tls.problem if self._tls is not None else ""
+
+    async def start(self, address: ListenAddress) -> int:
+        """Starts listening and returns the bound port.
+
+        Raises:
+            ExporterError: ``exporter.listen``: the port cannot be bound; ``exporter.tls``: a certificate cannot be used.
+        """
+        if self._files is not None:
+            try:
+                self._tls = ServerTls(self._files)
+            except OSError as error:
+                raise ExporterError(
+                    "the exporter's certificates cannot be used",
+                    why=f"{getattr(error, 'filename', None) or self._files.cert}: {error.strerror or error}",
+                    hint="check the files in [observe] tls",
+                    code="exporter.tls",
+                ) from error
+        context = self._tls.context if self._tls is not None else None
+        try:
+            return await self._server.start(address.host, address.port, context)
+        except OSError as error:
+            raise ExporterError(
+                f"the exporter cannot listen on {address.host}:{address.port}",
+                why=error.strerror or str(error),
+                hint="set [observe] exporter to another address",
+                code="exporter.listen",
+            ) from error
+
+    async def close(self) -> None:
+        await self._server.close()
+
+    def note(self, snapshot: Snapshot | None = None) -> None:
+        """Adds a history point if one is due and reloads changed certificates. Call it periodically.
+
+        Passing the newest snapshot saves collecting the whole state.
+        """
+        if self._tls is not None:
+            self._tls.renew()
+        with contextlib.suppress(Exception):  # the history is only displayed
+            if (snapshot := snapshot or self._get_state().snapshot) is not None:
+                self.history.add(snapshot)
+
+    def _metrics(self, request: HttpRequest) -> HttpResponse:
+        openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
+        kind = OPENMETRICS if openmetrics else TEXT
+        return HttpResponse(
+            self._cached(kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics)),
+            kind,
+        )
+
+    def _status(self, _: HttpRequest) -> HttpResponse:
+        body = self._cached("status", lambda: status_json(self._get_state(), self.history))
+        return HttpResponse(body, "application/json")
+
+    def _page(self, _: HttpRequest) -> HttpResponse:
+        headers = {
+            "Content-Security-Policy": self._document.policy,
+            "Referrer-Policy": "no-referrer",
+            "X-Frame-Options": "DENY",
+            "Cross-Origin-Resource-Policy": "same-origin",
+        }
+        return HttpResponse(self._document.body, "text/html; charset=utf-8", headers=headers)
+
+    def _cached(self, what: str, make: Callable[[], bytes]) -> bytes:
+        now = self._clock()
+        cached = self._cache.get(what)
+        if cached is None or not 0 <= now - cached[0] < CACHE_SECONDS:
+            cached = self._cache[what] = (now, make())
+        return cached[1]

@@ -1,0 +1,106 @@
+"""Serves the node's metrics and status page. A failure here affects nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+import structlog
+
+from kvtierd import __version__
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.errors import KvtierError
+from kvtierd.policy.controller import PolicyController
+from kvtierd.node.state import Node
+from kvtierd.daemon.export.exporter import Exporter, ListenAddress
+from kvtierd.daemon.export.families import ExporterState
+from kvtierd.daemon.export.tls import ServerFiles
+from kvtierd.base.tasks import next_tick
+
+log = structlog.get_logger(__name__)
+
+SHOWN_EVENTS = 50
+RETRY_SECONDS = 30.0
+HISTORY_SECONDS = 5.0  # the history has a point every 15 s
+
+
+class MetricsServer:
+    """Listens at the address in ``[observe]``, and rebinds when that changes."""
+
+    def __init__(self, node: Node, controller: PolicyController) -> None:
+        self._node = node
+        self._controller = controller
+        self._exporter: Exporter | None = None
+        self._wanted: Any = None
+        self._changing: asyncio.Task[None] | None = None
+        self._next_try_seconds = 0.0
+        self._next_history_seconds = 0.0
+
+    def round(self) -> None:
+        """Applies changed settings in the background and records a history point when one is due."""
+        if self._exporter is not None and time.monotonic() >= self._next_history_seconds:
+            self._next_history_seconds = next_tick(time.monotonic(), HISTORY_SECONDS)
+            self._exporter.note(self._controller.observer.snapshot)
+            self._node.exporter_problem = self._exporter.tls_problem
+        observe = self._node.settings.observe
+        wanted = (observe.exporter, observe.tls)
+        retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds
+        if (wanted != self._wanted or retry_due) and (self._changing is None or self._changing.done()):
+            again, self._wanted = wanted == self._wanted, wanted
+            self._next_try_seconds = time.monotonic() + RETRY_SECONDS
+            self._changing = asyncio.create_task(self._rebind(again=again))
+
+    async def _rebind(self, *, again: bool) -> None:
+        node, observe = self._node, self._node.settings.observe
+        before, self._exporter = self._exporter, None
+        if before is not None:
+            await before.close()
+        tls = observe.tls
+        files = ServerFiles(tls.ca, tls.cert, tls.key) if tls is not None else None
+        try:
+            address = ListenAddress.parse(observe.exporter, tls=tls is not None)
+            if address is None:
+                node.exporter_problem = ""
+                self._next_try_seconds = float("inf")
+                return
+            exporter = Exporter(self.collect, tls=files)
+            await exporter.start(address)
+        except Exception as error:
+            expected = isinstance(error, KvtierError)
+            if not expected:
+                log.exception("exporter.failed")
+            text = str(error) if expected else f"internal error: {type(error).__name__}: {error}"
+            node.exporter_problem = text.splitlines()[0]
+            if not again:
+                node.events.add("error", "exporter.failed", text)
+            return
+        self._exporter, node.exporter_problem = exporter, ""
+        scheme = "https" if files is not None else "http"
+        node.events.add(
+            "info", "exporter.listens", f"metrics and status page at {scheme}://{observe.exporter}/"
+        )
+
+    def collect(self) -> ExporterState:
+        """Collects the values for the metrics and the status page."""
+        node = self._node
+        state = node.snapshot()
+        return ExporterState(
+            now_seconds=boottime_seconds(),
+            now_unix_seconds=time.time(),
+            version=__version__,
+            snapshot=self._controller.observer.snapshot,
+            units=state.views,
+            tier=state.tier,
+            cluster=state.cluster,
+            problems=state.problems,
+            events=node.events.last(SHOWN_EVENTS),
+            actions=dict(self._controller.counts),
+        )
+
+    async def close(self) -> None:
+        if self._changing is not None:
+            self._changing.cancel()
+            await asyncio.gather(self._changing, return_exceptions=True)
+        if self._exporter is not None:
+            await self._exporter.close()

@@ -1,0 +1,121 @@
+"""Start conditions: gives the supervisor the reason why a unit may not start yet. Running units are not affected."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
+from kvtierd.doctor.registry import blocking_checks
+from kvtierd.doctor.starting import StartChecks
+from kvtierd.host.view import HostView
+from kvtierd.node.cards import Cards
+from kvtierd.pool.memory import PoolMemory
+from kvtierd.engines.pool_wait import PoolWait
+from kvtierd.pool.rank_release import RankRelease
+from kvtierd.node.state import Node
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.node.assembly import inventory_of_this_host
+from kvtierd.pool.meta_check import check_meta as check_meta_service
+from kvtierd.units.backend import UnitProcess
+from kvtierd.units.views import UnitView
+
+
+class Gates:
+    """Evaluates the start conditions against the node's current state.
+
+    Attributes:
+        start_checks: The checks of doctor that block a start.
+        cards: The condition of the cards.
+    """
+
+    def __init__(self, node: Node, start_checks: StartChecks | None = None) -> None:
+        self._node = node
+        self.start_checks = start_checks
+        self.cards = Cards(node)
+        self.pool_memory = PoolMemory(node)
+        self.pool_wait = PoolWait(node, self._why_no_pool)
+        self._rank_release = RankRelease(node)
+        self._meta_verified: str | None = None
+
+    def why_not(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Why a unit may not start yet. Only starts are gated: what runs is never stopped by this."""
+        why = self._why_wait(spec, views)
+        # Last, so that a unit that waits anyway triggers no run of the checks.
+        if why is None and self.start_checks is not None:
+            why = self.start_checks.why_not(spec.kind, spec.id)
+        if self._node.planned:
+            why = self.cards.why_wait(spec, views.get(spec.id), due=why is None) or why
+        return why or self.pool_memory.why_wait(spec, views) or self._rank_release.why_wait(spec, views)
+
+    def _why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        node = self._node
+        if not node.planned:
+            return "waits until the settings are planned"
+        if spec.kind == "gateway":
+            return node.gateway.local.why_not_start()
+        if spec.kind == "meta" and not node.mastership.may_run_meta:
+            return "waits until this node is the master"  # a newly planned unit is not suspended yet
+        joins_pool = spec.kind == "pool" or spec.uses_pool
+        if joins_pool and node.plan is not None and (members := node.incompatible_members(node.plan)):
+            return f"waits for {', '.join(members)} to leave the pool of the old size (kvtierctl apply restarts them)"
+        return (self.pool_wait.why_not_start if spec.kind == "engine" else self._why_no_pool)(spec, views)
+
+    def _why_no_pool(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        node = self._node
+        if spec.kind in {"pool", "engine"} and node.hugepages.problem:
+            return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
+        for other in spec.after:
+            view = views.get(other)
+            if view is None or view.state not in {"ready", "degraded"}:
+                return f"waits for {other} ({view.state if view else 'not there'})"
+        tier = node.tier
+        if spec.kind in {"pool", "engine"} and (why := node.mastership.client_gate()):
+            return why
+        recovering = node.keeper is not None and tier.phase == "recovering"
+        if recovering and node.endpoint is None and spec.kind != "meta":
+            return "waits until the existing clients of the MetaService are back"  # no endpoint holds new clients back
+        standalone = node.plan is not None and node.plan.pool.placement == "standalone"
+        if spec.kind == "engine" and standalone and node.keeper is not None and tier.state != "joinable":
+            return f"waits for the pool: {'; '.join(tier.reasons)}"
+        return None
+
+    async def check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
+        """Readiness check of the MetaService: its health answer and its listening addresses."""
+        plan = self._node.plan
+        if plan is None or plan.meta is None or process.instance == self._meta_verified:
+            return None  # its sockets do not change, and the probe checks that it answers
+        if (planned := plan.unit(spec.id)) is not None and planned.ports != spec.ports:
+            return None  # it runs with older settings; its probe asks the port that it has
+        expected = {(p.address, p.port) for p in plan.ports if p.unit == spec.id}
+        problem = await check_meta_service(
+            plan.meta.metrics_url, expected, process.pid, container=container_of(spec.argv), tls=plan.tls
+        )
+        if problem is None:
+            self._meta_verified = process.instance
+        return problem
+
+
+def make_start_checks(node: Node) -> StartChecks:
+    """Doctor's checks before a start, over this host with the settings and the plan in force."""
+
+    async def plan(_: Inventory) -> NodePlan:
+        if node.plan is None:
+            raise CannotTellError("there is no plan yet")
+        return node.plan
+
+    def context() -> CheckContext:
+        return CheckContext(
+            HostView(),
+            inventory=lambda: inventory_of_this_host(
+                node.settings, node.plugins, command_seconds=COMMAND_SECONDS
+            ),
+            settings=node.settings,
+            settings_file=node.settings_file,
+            plan=plan,
+            now_unix=time.time(),
+        )
+
+    return StartChecks(blocking_checks(node.plugins), context, node.events.add)

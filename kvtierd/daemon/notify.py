@@ -1,0 +1,96 @@
+"""Sets up the daemon's logging and sends its notifications to systemd."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import sys
+import time
+from collections.abc import Callable
+from typing import Literal
+
+import sdnotify
+import structlog
+
+from kvtierd.base.readable import readable, readable_lines
+
+LogFormat = Literal["auto", "json", "console"]
+
+
+def configure_logging(level: str, form: LogFormat) -> None:
+    """One line an event on stderr: JSON, or for people on a terminal. Journald adds its own time stamps."""
+    console = form == "console" or (form == "auto" and sys.stderr.isatty())
+    processors: list[structlog.typing.Processor] = [
+        structlog.contextvars.merge_contextvars,
+        structlog.processors.add_log_level,
+        structlog.processors.format_exc_info,
+    ]
+    if not os.environ.get("JOURNAL_STREAM"):
+        processors.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
+    if console:
+        processors.append(_readable)
+    processors.append(
+        structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty())
+        if console
+        else structlog.processors.JSONRenderer(sort_keys=True)
+    )
+    structlog.configure(
+        processors=processors,
+        wrapper_class=structlog.make_filtering_bound_logger(getattr(logging, level.upper())),
+        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+        cache_logger_on_first_use=True,
+    )
+
+
+def _readable(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """Escapes log fields for a terminal: they can contain text from units and peers."""
+    escapers = {"exception": readable_lines, "stack": readable_lines}
+    return {
+        key: escapers.get(key, readable)(value) if isinstance(value, str) else value
+        for key, value in event.items()
+    }
+
+
+class ServiceManager:
+    """sd_notify: ready, status, watchdog, stopping. Without systemd every call does nothing.
+
+    The variables are taken out of the environment, so that no child process can notify on our behalf.
+    """
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._pinged_at = -math.inf
+        self._status = ""
+        self._notifier = sdnotify.SystemdNotifier()
+        usec = os.environ.get("WATCHDOG_USEC", "")
+        for_us = os.environ.get("WATCHDOG_PID", "") in {"", str(os.getpid())}
+        self.watchdog_seconds = int(usec) / 1_000_000 if usec.isdecimal() and for_us else None
+        # A ping can be one pause of the loop late, and is then still within the half that systemd advises.
+        self.ping_seconds = self.watchdog_seconds / 4 if self.watchdog_seconds else math.inf
+        for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
+            os.environ.pop(name, None)
+
+    def ready(self) -> None:
+        """The daemon answers its control socket."""
+        self._notifier.notify("READY=1")
+
+    def status(self, text: str) -> None:
+        """One line for ``systemctl status``."""
+        if text != self._status:
+            self._status = text
+            self._notifier.notify(f"STATUS={text}")
+
+    def alive(self) -> None:
+        """Pings the watchdog, if there is one and a ping is due. Call it only after a round that succeeded."""
+        if self.watchdog_seconds and self._now() - self._pinged_at >= self.ping_seconds:
+            self._pinged_at = self._now()
+            self._notifier.notify("WATCHDOG=1")
+
+    def reloading(self, monotonic_seconds: float) -> None:
+        """A reload began; ``ready`` ends it."""
+        self._notifier.notify(f"RELOADING=1\nMONOTONIC_USEC={int(monotonic_seconds * 1_000_000)}")
+
+    def stopping(self) -> None:
+        """The daemon is about to end."""
+        self._notifier.notify("STOPPING=1")

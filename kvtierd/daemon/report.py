@@ -1,0 +1,197 @@
+"""PURE: builds the control service's status reply from the node's state."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from kvtierd import __version__
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.gateway.workers import Confirmation, EngineEntry, worker_state
+from kvtierd.observe.snapshot import ClusterState, Snapshot, sum_known
+from kvtierd.plan.model import NodePlan
+from kvtierd.node.carry_out import HugepageState
+from kvtierd.pool.machine import TierView
+from kvtierd.units.views import UnitView
+
+MAX_LAST_LINES = 5
+_LOCATIONS = {"L1": "engine (HBM)", "L2": "engine (host DRAM)", "L3": "pool (DRAM)"}
+_POOL_STATES = {"joinable": "ready", "down": "down"}
+_KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3, "gateway": 4}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeState:
+    """Everything the status is made of."""
+
+    plan: NodePlan | None
+    views: Sequence[UnitView]
+    remarks: Mapping[str, str]  # unit -> what an operator did to it
+    tier: TierView
+    tiers: Sequence[pb.Tier]
+    endpoint: Mapping[str, Any] | None
+    hugepages: HugepageState
+    problems: Sequence[str]
+    backend: str
+    cluster: ClusterState
+    started_unix_seconds: float
+    now_unix_seconds: float
+    notes: Sequence[str] = ()
+
+
+def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
+    """One unit as the control service shows it."""
+    return pb.Unit(
+        id=view.id,
+        kind=view.kind,
+        name=view.name,
+        state=view.state,
+        reason=view.reason or "",
+        pid=view.pid,
+        since=view.since_unix_seconds,
+        restarts=view.restarts,
+        next_try_in_seconds=view.next_try_in_seconds,
+        last_lines=list(view.last_lines)[-MAX_LAST_LINES:],
+        stale=view.stale,
+        last_exit=view.last_exit.describe() if view.last_exit else "",
+        remark=remark,
+    )
+
+
+def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
+    """One engine as the gateways see it; ``answers`` are theirs, by node."""
+    state, reason = worker_state(entry, answers)
+    message = pb.GatewayWorker(node=node, unit=entry.unit, state=state, reason=reason)
+    if (worker := entry.worker) is not None:
+        requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
+        message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))
+    return message
+
+
+def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:
+    """The tiers over all engines; unknown fields stay unset. Metrics older than ``fresh_seconds`` degrade L1 and L2."""
+    now, engines, pool = snapshot.now_seconds, snapshot.engines, snapshot.pool
+    age = max((now - e.at_seconds for e in engines if e.at_seconds is not None), default=None)
+    state, reason = _engine_state(age, fresh_seconds)
+    capacity_tokens = {
+        "L1": sum_known(e.l1_capacity_tokens for e in engines),
+        "L2": sum_known(e.l2_capacity_tokens for e in engines),
+    }
+    tiers = {}
+    for tier in snapshot.present_tiers:
+        counts = snapshot.since_start(tier)
+        tiers[tier] = pb.Tier(
+            name=tier,
+            where=_LOCATIONS[tier],
+            state=_POOL_STATES.get(pool_view.state, "degraded") if tier == "L3" else state,
+            reason="; ".join(pool_view.reasons) if tier == "L3" else reason,
+            capacity_tokens=capacity_tokens.get(tier),
+            query_tokens=counts.query_tokens,
+            hit_tokens=counts.hit_tokens,
+            hit_rate=counts.hit_rate,
+            hit_rate_5m=snapshot.hit_rate(tier, 300),
+            age_seconds=age,
+        )
+    if pool is not None:
+        tiers["L3"].age_seconds = max(age or 0.0, now - pool.at_seconds)
+        if not pool.hung_seconds:
+            tiers["L3"].MergeFrom(pb.Tier(capacity_bytes=pool.capacity_bytes, used_bytes=pool.used_bytes))
+    if not snapshot.has_ssd:
+        return list(tiers.values())
+    from kvtierd.pool.ssd.report import tier_report
+
+    ssd = pb.Tier(**tier_report(snapshot))
+    if pool_view.state == "down":
+        ssd.state, ssd.reason = "down", "the pool is down"
+    return [*tiers.values(), ssd]
+
+
+def disk_problems(snapshot: Snapshot) -> list[str]:
+    """Describes SSDs that have failed or are about to."""
+    if not snapshot.has_ssd:
+        return []
+    from kvtierd.pool.ssd.report import ssd_problems
+
+    return ssd_problems(snapshot)
+
+
+def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
+    if age_seconds is None:
+        return "unknown", "no engine has answered yet"
+    if age_seconds > fresh_seconds:
+        return "degraded", f"the newest figures of an engine are {age_seconds:.0f} s old"
+    return "ready", ""
+
+
+def status_message(state: NodeState) -> pb.StatusReply:
+    plan = state.plan
+    views = sorted(state.views, key=lambda v: (_KIND_ORDER.get(v.kind, 9), v.name))
+    return pb.StatusReply(
+        node=plan.node if plan else "",
+        series=plan.series if plan else "",
+        emulated=plan.emulated if plan else False,
+        epoch=state.cluster.epoch,
+        master=state.cluster.master or (plan.master if plan else ""),
+        role=state.cluster.role,
+        master_why=state.cluster.why,
+        view_age_seconds=state.cluster.view_age_seconds,
+        paused=state.cluster.paused,
+        relay_processes=state.cluster.relay_processes,
+        relay_failures=state.cluster.relay_failures,
+        backend=state.backend,
+        version=__version__,
+        memcache_version=plan.memcache_version if plan else "",
+        tier_state=state.tier.state,
+        tier_reasons=state.tier.reasons,
+        tiers=state.tiers,
+        units=[unit_message(view, state.remarks.get(view.id, "")) for view in views],
+        clients=_clients(state.endpoint, views),
+        hugepages=_hugepages(plan, state.hugepages),
+        problems=state.problems,
+        notes=state.notes,
+        endpoint_mode=str(state.endpoint["mode"]) if state.endpoint else "",
+        started=state.started_unix_seconds,
+        at=state.now_unix_seconds,
+    )
+
+
+def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | None:
+    if plan is None or not plan.hugepages.pages:
+        return None
+    return pb.Hugepages(
+        page_size_bytes=plan.hugepages.page_size_bytes,
+        asked_pages=plan.hugepages.pages,
+        got_pages=state.got_pages,
+        problem=state.problem,
+    )
+
+
+def _clients(endpoint: Mapping[str, Any] | None, views: Sequence[UnitView]) -> list[pb.EndpointClient]:
+    """The endpoint's clients that joined the pool, by the unit they belong to where that is known."""
+    if endpoint is None:
+        return []
+    units = {view.pid: view.id for view in views if view.pid}
+    return [
+        pb.EndpointClient(
+            pid=client["pid"] or None,
+            process=units.get(client["pid"], client["name"] or ""),
+            kind=client["kind"] or "",
+            lookups=client["lookups"],
+            lookup_hits=client["lookup_hits"],
+            loads=client["read_hits"],
+            writes=client["writes"],
+            connected=client["connected"],
+        )
+        for client in endpoint["clients"]
+        if client["joined"] or client["connected"]
+    ]
+
+
+def unit_problems(views: Sequence[UnitView]) -> list[str]:
+    """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones."""
+    failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state == "failed"]
+    held = [f"{v.id} cannot start: {v.reason}" for v in views if v.port_held]
+    words = {"backoff": "has ended and will be tried again", "degraded": "is degraded"}
+    unhealthy = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
+    return failed + held + unhealthy

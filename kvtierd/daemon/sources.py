@@ -1,0 +1,204 @@
+"""Connects the running node to its observer, and adds its memory, ranks and engines to the facts sent to peers."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.coordination import HASH_SEED
+from kvtierd.engines.hangs.watch import HangWatch
+from kvtierd.engines.benefit.watch import BenefitWatch
+from kvtierd.pool.curve.watch import CurveWatch
+from kvtierd.node.state import Node
+from kvtierd.observe.derive import EngineSample, PoolSample
+from kvtierd.gateway.scraper import GatewayTarget
+from kvtierd.engines.output import merged
+from kvtierd.observe.observer import Observer, Sources
+from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, HostSnapshot, Snapshot
+from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, eviction_thresholds, max_new_holder_bytes
+from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
+from kvtierd.plan.units import META_ID, pool_id
+from kvtierd.pool.meta_check import tls_files
+
+
+class NodeSources:
+    """Reads the node's state for ``observer``, which the policy and the status share.
+
+    Attributes:
+        hangs: Which engines hang; the daemon calls its ``round``.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.hangs = HangWatch(node, lambda: node.tier.state == "down" or not node.recovery.meta.open)
+        self._benefits = BenefitWatch(node)
+        self.curve = CurveWatch(node)
+        self.observer = Observer(self.sources(), state_dir=node.state)
+
+    def sources(self) -> Sources:
+        return Sources(
+            node=lambda: self._node.plan.node if self._node.plan is not None else "",
+            cluster=self._cluster,
+            engines=self._engines,
+            pool=self._pool,
+            meta_tls=lambda: tls_files(self._node.plan.tls) if self._node.plan is not None else None,
+            headroom_bytes=lambda: self._node.settings.pool.host_free,
+            holders=self._holders,
+            room_bytes=self._holder_capacity,
+            peers=self._peers,
+            engines_elsewhere=self._engines_elsewhere,
+            gateway=self._gateway,
+            disks=lambda: self._node.plan.ssd.disks if self._node.plan and self._node.plan.ssd else (),
+            curve=self.curve.current,
+        )
+
+    def add_facts(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
+        """Returns ``facts`` with this node's memory, ranks and engines added."""
+        host = snapshot.host if snapshot is not None else None
+        memory = None
+        if host is not None and host.available_bytes is not None:
+            memory = HostMemory(
+                host.available_bytes, host.total_bytes or 0, host.headroom_bytes, host.room_bytes, host.holders
+            )  # fmt: skip
+        engines = tuple(
+            EngineFacts(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
+            for e in (sample.engine for sample in self._engines())
+            if e.uses_pool
+        )
+        ranks = tuple(OwnRank(rank, unit) for rank, (_, unit) in sorted(self._own_ranks().items()))
+        return dataclasses.replace(facts, memory=memory, ranks=ranks, engines=engines)
+
+    # -- parts
+
+    def _cluster(self) -> tuple[str, bool]:
+        return self._node.mastership.master, self._node.mastership.is_master
+
+    def _engines(self) -> list[EngineSample]:
+        node = self._node
+        samples = []
+        for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
+            view = node.view(unit.id)
+            if unit.kind != "engine" or view is None:
+                continue
+            observation, at_seconds = node.observer.samples.get(unit.id, (None, None))
+            if (
+                observation is not None and unit.id in node.lines.readings
+            ):  # the log fills gaps in the metrics
+                observation = merged(node.lines.readings[unit.id], observation)
+            engine = EngineSnapshot(
+                unit.id,
+                instance=view.instance if view.pid is not None else None,
+                ready=view.ready,
+                at_seconds=at_seconds,
+                problem=node.observer.problems.get(unit.id, ""),
+                group=unit.group or "",
+                uses_pool=unit.uses_pool,
+                registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
+                can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
+                l3_detached=node.detached.is_off(view.id, view.instance),
+                hash_seed=unit.env.get(HASH_SEED),
+                l2_capacity_bytes=unit.l2_bytes,
+                hung=self.hangs.reason(unit.id),
+                benefit=self._benefits.of(unit),
+            )
+            samples.append(EngineSample(engine, observation))
+        return samples
+
+    def _pool(self) -> PoolSample | None:
+        node, plan = self._node, self._node.plan
+        _, is_master = self._cluster()
+        if plan is None or plan.meta is None or node.keeper is None or not is_master:
+            return None
+        meta = node.view(META_ID)
+        high, low = self._thresholds()
+        return PoolSample(
+            instance=meta.instance if meta is not None and meta.pid is not None else None,
+            state=node.keeper.pool,
+            metrics_base_url=plan.meta.metrics_url,
+            log_file=f"{node.settings.paths.logs}/memcache/logs/mmc-meta.log",
+            evict_high_percent=high,
+            evict_low_percent=low,
+            owners=self._owners(plan.node),
+        )
+
+    def _gateway(self) -> GatewayTarget | None:
+        node = self._node
+        plan = node.plan.gateway if node.plan is not None else None
+        if plan is None or plan.unit is None or plan.driver not in node.plugins.gateways:
+            return None
+        view = node.view(plan.unit)
+        instance = view.instance if view is not None and view.pid is not None else None
+        return GatewayTarget(plan, node.plugins.gateways[plan.driver], instance)
+
+    def _thresholds(self) -> tuple[int, int]:
+        node = self._node
+        return eviction_thresholds(node.settings.pool, node.plan.ssd if node.plan else None, node.adjusted)
+
+    def _own_ranks(self) -> dict[int, tuple[str, str]]:
+        name = self._node.plan.node if self._node.plan is not None else ""
+        return {rank: (name, c.unit) for c in self._node.recovery.clients.values() for rank in c.ranks}
+
+    def _owners(self, name: str) -> Mapping[int, tuple[str, str]]:
+        owners: dict[int, tuple[str, str]] = {}
+        for peer, facts in self._fresh_facts():
+            owners |= {r.rank: (peer, r.unit) for r in facts.ranks}
+        return owners | self._own_ranks()
+
+    def _holders(self) -> tuple[str, ...]:
+        plan = self._node.plan
+        prefix = pool_id(ADDED_HOLDER_PREFIX)
+        return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
+
+    def _holder_capacity(self, host: HostSnapshot) -> int | None:
+        plan, pool = self._node.plan, self._node.settings.pool
+        if plan is None or host.available_bytes is None:
+            return None
+        in_shm = plan.pool.protocol == SHARED_MEMORY_PROTOCOL and not plan.hugepages.pages
+        if in_shm and host.shm_free_bytes is None:
+            return None
+        return max_new_holder_bytes(
+            plan.pool,
+            devices=None if plan.emulated else plan.dies,
+            added=len(host.holders),
+            available_bytes=host.available_bytes,
+            keep_free_bytes=2 * pool.host_free,  # or the low-memory rule would remove the holder again
+            shm_free_bytes=host.shm_free_bytes if in_shm else None,
+        )
+
+    def _peers(self) -> list[HostSnapshot]:
+        if not self._node.mastership.is_master:
+            return []
+        network = self._node.mastership.network
+        found = []
+        for name, link in network.links.items():
+            if link.facts is None or link.facts.memory is None or link.facts_at_seconds is None:
+                continue
+            memory = link.facts.memory
+            found.append(
+                HostSnapshot(
+                    node=name,
+                    at_seconds=link.facts_at_seconds,
+                    available_bytes=memory.available_bytes,
+                    total_bytes=memory.total_bytes or None,
+                    headroom_bytes=memory.headroom_bytes,
+                    holders=memory.holders,
+                    room_bytes=memory.room_bytes,
+                )
+            )
+        return found
+
+    def _engines_elsewhere(self) -> list[EngineIdentity]:
+        return [
+            EngineIdentity(name, e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
+            for name, facts in self._fresh_facts()
+            for e in facts.engines
+        ]
+
+    def _fresh_facts(self) -> Iterator[tuple[str, NodeFacts]]:
+        """The facts that peers reported, except those older than ``[policy] stale``."""
+        oldest = boottime_seconds() - self._node.settings.policy.stale
+        for name, link in self._node.mastership.network.links.items():
+            if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest:
+                yield name, link.facts

@@ -1,0 +1,209 @@
+"""The policy verbs: why, show, reset, and the export of recent snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import zlib
+from collections.abc import AsyncIterator, Iterable
+from typing import Protocol
+
+from kvtierd.node.adjusted import adjustments_file, read_adjustments
+from kvtierd.policy.journal import ActionJournal, JournaledAction
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.control.handlers import shielded, verb
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.policy.decider import Decider, Explanation
+from kvtierd.policy.proposals import POOL
+from kvtierd.errors import ActionError, UnitError
+from kvtierd.node.state import Node
+from kvtierd.daemon.verbs.logs import event_message
+from kvtierd.plan.units import META_ID, pool_id
+
+MAX_ENTRIES = 500
+MAX_EVENTS = 20
+_WORDS = re.compile(r"[\w.-]+")
+_POOL_RULES = frozenset(
+    {
+        "host-short",
+        "idle-memory",
+        "thresholds",
+        "pool-small",
+        "pool-idle",
+        "pool-unbalanced",
+        "meta-hung",
+        "alloc-failing",
+    }
+)  # their keys name hosts and directions, not units
+_ORDER = {"holds": 0, "between": 1, "unknown": 2, "clear": 3, "off": 4}
+
+
+class RunningController(Protocol):
+    """What the verbs need from the policy controller."""
+
+    decider: Decider
+    journal: ActionJournal
+
+    @property
+    def snapshots(self) -> Iterable[bytes]:
+        """The snapshots of the last hour."""
+        ...
+
+    @property
+    def acting(self) -> bool:
+        """Whether an action is in progress."""
+        ...
+
+    async def undo_all(self) -> list[str]:
+        """Reverts all adjustments and returns a description of each."""
+        ...
+
+
+class PolicyVerbs:
+    """The policy's verbs. ``attach`` is called when the policy controller has started."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._controller: RunningController | None = None
+
+    def attach(self, controller: RunningController) -> None:
+        self._controller = controller
+
+    @verb("Why")
+    async def why(self, unit: str, last: int) -> pb.WhyReply:
+        """Rule evaluations and recent actions, for one unit or for all. Raises ``UnitError``, ``ActionError``."""
+        controller, node = self._attached(), self._node
+        reply = pb.WhyReply()
+        if unit:
+            reply.unit = unit_id = node.resolve(unit)
+            view = node.view(unit_id)
+            if view is None:
+                raise UnitError(f"{unit_id} is gone", code="unit.unknown")
+            reply.state, reply.reason = view.state, view.reason or ""
+            events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
+            reply.events.extend(map(event_message, events))
+        reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
+        reply.workers.extend(node.gateway.explain(reply.unit))
+        now = boottime_seconds()
+        about = _targets(reply.unit)
+        explained = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]
+        explained.sort(key=lambda e: _ORDER.get(e.state, 9))
+        reply.rules.extend(_explanation(e, now) for e in explained)
+        count = min(last or 10, MAX_ENTRIES)
+        found = [await asyncio.to_thread(controller.journal.last, count, target=t) for t in about or ("",)]
+        entries = sorted((e for some in found for e in some), key=lambda e: e.id)
+        reply.actions.extend(_entry(e) for e in entries[-count:])
+        return reply
+
+    @verb("Policy")
+    async def show(self) -> pb.PolicyReply:
+        """The policy in force and what it has changed."""
+        file = adjustments_file(self._node.state)
+        read_adjustments(file)
+        return pb.PolicyReply(
+            policy_json=json.dumps(self._node.settings.policy.model_dump(mode="json")),
+            adjustments_json=self._node.adjusted.model_dump_json(),
+            problems=[
+                text
+                for text in (file.problem, self._controller.journal.problem if self._controller else "")
+                if text
+            ],
+        )
+
+    @verb("ResetPolicy")
+    @shielded
+    async def reset(self) -> pb.PolicyReply:
+        """Reverts all adjustments. Raises ``ActionError`` while an action is in progress."""
+        controller = self._attached()
+        if controller.acting:
+            raise ActionError(
+                "an action is being carried out", hint="kvtierctl why shows it; try again when it has ended",
+                code="act.busy",
+            )  # fmt: skip
+        undone = await controller.undo_all()
+        reply = await self.show()
+        reply.undone.extend(undone)
+        return reply
+
+    @verb("Pictures")
+    async def snapshots(self) -> AsyncIterator[pb.Picture]:
+        """Lines of JSON, oldest first. Raises ``ActionError``."""
+        for snapshot in list(self._attached().snapshots):
+            yield pb.Picture(line=zlib.decompress(snapshot).decode())
+
+    def decisions(self, reply: pb.StatusReply) -> None:
+        """Adds the last decision and the next possible one to a status reply."""
+        reply.dry_run = self._node.settings.policy.dry_run
+        if self._controller is None:
+            return
+        now, decider = boottime_seconds(), self._controller.decider
+        if (last := decider.last) is not None:
+            reply.last_decision.CopyFrom(
+                pb.Decision(
+                    rule=last.proposal.rule, what=last.proposal.action.text, why=last.proposal.reason,
+                    age_seconds=max(0.0, now - last.at_seconds),
+                    outcome=f"{last.outcome}{f': {last.text}' if last.text else ''}",
+                )
+            )  # fmt: skip
+        if (coming := decider.next_possible()) is not None and coming.proposal is not None:
+            reply.next_decision.CopyFrom(
+                pb.Decision(
+                    rule=coming.rule,
+                    what=coming.proposal.action.text,
+                    why=coming.text,
+                    outcome=coming.verdict,
+                    in_seconds=max(0.0, (coming.next_seconds or now) - now),
+                )
+            )
+
+    def _attached(self) -> RunningController:
+        if self._controller is None:
+            raise ActionError(
+                "this kvtierd has not started its policy controller yet",
+                hint="kvtierctl status says why",
+                code="act.not-yet",
+            )
+        return self._controller
+
+
+def _targets(unit: str) -> tuple[str, ...]:
+    """The action targets of a unit: itself, plus the pool for the MetaService and pool holders; () for all."""
+    if not unit:
+        return ()
+    return (unit, POOL) if unit == META_ID or unit.startswith(pool_id("")) else (unit,)
+
+
+def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
+    proposal = explanation.proposal
+    if proposal is not None and proposal.target in targets:
+        return True
+    # A key names its target, alone or with more: "kvtier-engine-a first", a host for the pool's rules.
+    words = set(_WORDS.findall(explanation.key))
+    return any(t in words for t in targets) or (POOL in targets and explanation.rule in _POOL_RULES)
+
+
+def _explanation(explained: Explanation, now: float) -> pb.Explanation:
+    shown = pb.Explanation(
+        rule=explained.rule,
+        about=explained.key,
+        state=str(explained.state),
+        sees=explained.text,
+        verdict=explained.verdict,
+        would=explained.proposal.action.text if explained.proposal is not None else "",
+    )
+    if explained.next_seconds is not None:
+        shown.next_in_seconds = max(0.0, explained.next_seconds - now)
+    return shown
+
+
+def _entry(entry: JournaledAction) -> pb.ActionEntry:
+    return pb.ActionEntry(
+        id=entry.id,
+        at=entry.at_unix_seconds,
+        ended=entry.ended_unix_seconds,
+        **{
+            k: str(getattr(entry, k))
+            for k in ("rule", "target", "what", "why", "precondition", "state", "outcome", "undo", "node", "step")
+        },
+    )  # fmt: skip

@@ -1,0 +1,131 @@
+"""PURE: estimates what the pool saves a busy engine, from totals over intervals of many requests. Queueing is included."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import operator
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvtierd.engines.benefit.matching import MIN_HARMLESS_PAIRS, Saving
+
+MIN_SECONDS: Final = 10.0
+MIN_REQUESTS: Final = 8
+MIN_INDEPENDENT_VARIANCE: Final = 0.15
+"""The share of the loaded tokens' variance that length and request rate must leave unexplained."""
+MAX_DISPERSION_RATIO: Final = 2.0
+TRIAL_BATCHES: Final = 10
+MIN_TRIAL_SECONDS: Final = 600.0
+"""A shorter period may see just one phase of the traffic."""
+
+
+class Interval(NamedTuple):
+    """Totals over ``seconds`` up to ``at_seconds``. Tokens are those that the engine's own tiers missed."""
+
+    at_seconds: float = 0.0
+    seconds: float = 0.0
+    saturated_seconds: float = 0.0
+    requests: float = 0.0
+    ttft_seconds: float = 0.0
+    tokens: float = 0.0
+    loaded_tokens: float = 0.0
+    lookups: float = 0.0
+    lookup_seconds: float = 0.0
+
+    @property
+    def saturated(self) -> bool:
+        """There was always a queue. TTFT then follows the backlog, so the time per request is compared instead."""
+        return self.saturated_seconds > 0.9 * self.seconds
+
+    def mean_seconds(self, *, saturated: bool = False) -> float:
+        return (self.seconds if saturated else self.ttft_seconds) / self.requests
+
+
+def total(intervals: Sequence[Interval]) -> Interval:
+    at_seconds, *amounts = zip(*intervals, strict=True)
+    return Interval(at_seconds[-1], *map(sum, amounts))
+
+
+def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Saving | None:
+    """The saving of the mean request; ``None`` if hits do not fall by chance.
+
+    Regresses the mean time on the loaded tokens, with length and request rate held equal. It uses differences between
+    neighbouring intervals, so that slow changes of traffic and host cancel out.
+    """
+    if len(intervals) < 2 * MIN_HARMLESS_PAIRS:
+        return None
+    means = [
+        (
+            each.loaded_tokens / each.requests,
+            each.mean_seconds(saturated=saturated),
+            each.tokens / each.requests,
+            0.0 if saturated else each.requests / each.seconds,
+            each.loaded_tokens / each.seconds,
+            (each.tokens - each.loaded_tokens) / each.seconds,
+        )
+        for each in intervals
+    ]
+    steps = [tuple(map(operator.sub, *pair)) for pair in itertools.pairwise(means)]
+    # A step of more than about 2.7 standard deviations is a change of the traffic rather than chance.
+    limit = 4 * sorted(abs(step[0]) for step in steps)[len(steps) // 2]
+    loaded, seconds, length, rate, loading, computing = zip(
+        *(step for step in steps if abs(step[0]) <= limit), strict=True
+    )
+    other_rate = _residual(rate, length)
+    x, y = (_residual(_residual(column, length), other_rate) for column in (loaded, seconds))
+    variance = _dot(x, x)
+    if variance <= MIN_INDEPENDENT_VARIANCE * _dot(loaded, loaded):
+        return None
+    whole = total(intervals)
+    scale = whole.loaded_tokens / whole.requests / variance
+    saved = -scale * _dot(x, y)
+    # Requests that come in bursts wait for each other: the kind that looks slower must not be the burstier one.
+    hits = _dot(loading, loading) / whole.loaded_tokens
+    misses = _dot(computing, computing) / max(1.0, whole.tokens - whole.loaded_tokens)
+    slower, faster = (misses, hits) if saved > 0 else (hits, misses)
+    if slower > MAX_DISPERSION_RATIO * faster:
+        return None
+    # Three robust standard errors. Each interval is in two steps, which adds half to the variance.
+    error = 3 * scale * math.sqrt(1.5) * math.hypot(*map(operator.mul, x, _residual(y, x)))
+    return Saving(saved, error, whole.mean_seconds(saturated=saturated) + max(0.0, saved), len(x))
+
+
+def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) -> Saving | None:
+    """The saving of the mean request against L3 off, by the method of batch means."""
+    count = min(len(with_l3), len(without_l3))
+    if count < MIN_HARMLESS_PAIRS:
+        return None
+    on, off = total(with_l3), total(without_l3)
+    if min(on.seconds, off.seconds) < MIN_TRIAL_SECONDS:
+        return None
+    saturated = on.saturated and off.saturated
+    mean_on, mean_off = on.mean_seconds(saturated=saturated), off.mean_seconds(saturated=saturated)
+    variance = 0.0
+    for intervals, mean in ((with_l3, mean_on), (without_l3, mean_off)):
+        edges = [len(intervals) * index // TRIAL_BATCHES for index in range(TRIAL_BATCHES + 1)]
+        for start, end in itertools.pairwise(edges):
+            variance += (total(intervals[start:end]).mean_seconds(saturated=saturated) / mean - 1) ** 2
+    # As a factor, since waiting times are skewed.
+    uncertainty = math.exp(3.5 * math.sqrt(variance / TRIAL_BATCHES / (TRIAL_BATCHES - 1)))
+    # The slower period may just have had longer prompts or more of them. Allow for that as in an M/M/1 queue.
+    slower, faster = (off, on) if mean_off > mean_on else (on, off)
+    uncertainty *= max(1.0, slower.tokens / slower.requests / (faster.tokens / faster.requests))
+    if not saturated:
+        extra_load = max(0.0, slower.tokens / slower.seconds / (faster.tokens / faster.seconds) - 1)
+        fixed_seconds = min(each.mean_seconds() for each in (*with_l3, *without_l3))
+        queue_length = (faster.ttft_seconds - faster.requests * fixed_seconds) / faster.seconds
+        headroom = 1 - extra_load * min(1 + queue_length, faster.ttft_seconds / faster.seconds)
+        if headroom <= 0:
+            return None
+        uncertainty /= headroom
+    return Saving(mean_off - mean_on, max(mean_on, mean_off) * (1 - 1 / uncertainty), mean_off, count)
+
+
+def _dot(left: Sequence[float], right: Sequence[float]) -> float:
+    return float(sum(map(operator.mul, left, right)))
+
+
+def _residual(values: Sequence[float], regressor: Sequence[float]) -> list[float]:
+    slope = _dot(values, regressor) / (_dot(regressor, regressor) or 1.0)
+    return [value - slope * each for value, each in zip(values, regressor, strict=True)]

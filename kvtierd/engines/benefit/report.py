@@ -1,0 +1,142 @@
+"""PURE: the verdicts in words, with advice, for ``kvtierctl status``, the status page and the policy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvtierd.observe.benefit import Benefit
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.quantities import format_size
+
+GROW_GAIN: Final = 0.05
+SHRINK_LOSS: Final = 0.01
+_TRIAL: Final = "compare with L3 off during usual traffic, for ten minutes to an hour: {off}"
+METHODS: Final = {
+    "pairs": "a request on average",
+    "regression": "a request on average, estimated from how TTFT varies with the hits",
+    "saturated-regression": "of engine time a request, estimated from how throughput varies with the hits",
+    "trial": "a request, against L3 off",
+    "paired-trial": "a request, against L3 off",
+    "saturated-trial": "of engine time a request, against L3 off",
+}
+REASONS: Final = {
+    "no-metrics": (
+        "its metrics lack TTFT or prompt tokens by source",
+        "measure with kvtierctl bench compare",
+    ),
+    "few-requests": ("too few requests so far", "wait for more traffic"),
+    "few-hits": ("too few requests hit in the pool", "if prompts repeat, run kvtierctl verify {name}"),
+    "few-misses": ("too few requests were computed in full", _TRIAL),
+    "unlike": ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
+    "noisy": ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
+    "busy": (
+        "requests overlap, and the hits' effect does not stand out",
+        f"if that lasts for an hour, {_TRIAL}",
+    ),
+    "inconclusive": (
+        "against L3 off, the difference is smaller than the traffic's own variation",
+        "replay one dataset both ways with kvtierctl bench run, then bench compare",
+    ),
+    "slow-but-busy": (
+        "hits are no faster, but may shorten the queue; only L3 off can show which weighs more",
+        _TRIAL,
+    ),
+}
+_HEADS: Final = {
+    "pays": "the pool pays",
+    "neutral": "the pool makes no difference",
+    "harms": "the pool harms",
+}
+
+
+def benefit_reports(snapshot: Snapshot) -> list[dict[str, Any]]:
+    """The fields of ``PoolBenefit`` in control.proto, for each engine that has a verdict."""
+    reports = []
+    price_bytes = _bytes_per_saved_hour(snapshot)
+    curve = snapshot.curve
+    hit_rates = curve.by_factor if curve and curve.settled_factor >= 1 and not curve.ssd else {}
+    for engine in snapshot.engines:
+        if (benefit := engine.benefit) is not None:
+            report = {
+                name: getattr(benefit, name) for name in Benefit.__dataclass_fields__ if name != "method"
+            }
+            advice = advise(engine, benefit, hit_rates)
+            reports.append(
+                report | {"unit": engine.unit, "summary": summarize(benefit, price_bytes), "advice": advice}
+            )
+    return reports
+
+
+def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
+    parts = []
+    if benefit.verdict not in _HEADS:
+        parts.append(REASONS.get(benefit.reason, REASONS["noisy"])[0])
+    if benefit.net_saving_seconds is not None:
+        error = _seconds(benefit.error_seconds or 0.0)
+        parts.append(
+            f"{_saves(benefit.net_saving_seconds)} (+/- {error}) {METHODS.get(benefit.method, 'a request')}"
+        )
+    if benefit.hit_saving_seconds is not None:
+        parts.append(
+            f"a hit {_saves(benefit.hit_saving_seconds)} against a miss, on {benefit.hit_share or 0:.0%} of the requests"
+        )
+    if benefit.miss_cost_seconds is not None and benefit.miss_cost_seconds >= 0.001:
+        parts.append(f"a miss takes {_seconds(benefit.miss_cost_seconds)} longer than without the pool")
+    if benefit.verdict == "pays" and price_bytes:
+        parts.append(f"{format_size(price_bytes)} of DRAM for an hour saves an engine-hour")
+    if benefit.verdict == "pays" and "trial" not in benefit.method and benefit.miss_cost_seconds is None:
+        parts.append("its cost to misses is not measured")
+    return f"{_HEADS.get(benefit.verdict, 'cannot tell yet whether the pool pays')}: {'; '.join(parts)}"
+
+
+def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, float]) -> str:
+    """What to do, or "". ``hit_rates`` are those predicted for multiples of the pool's size."""
+    name = engine.unit.removeprefix("kvtier-engine-")
+    for_good = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
+    off = f"kvtierctl l3 detach {name}" if engine.can_switch_l3 else for_good
+    if engine.l3_detached or not engine.uses_pool:
+        if benefit.verdict in {"harms", "neutral"}:
+            return f"to keep L3 off after a restart, remove l3_switch, {for_good}" if engine.uses_pool else ""
+        on = f"kvtierctl l3 attach {name}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
+        if benefit.verdict == "unknown" and benefit.reason != "inconclusive":
+            return f"L3 is off; wait for the verdict, or if requests pile up: {on}"
+        return f"L3 is off; to end the comparison: {on}"
+    if benefit.min_load_tokens and benefit.min_load_setting:
+        setting = f"{benefit.min_load_setting} = {benefit.min_load_tokens}"
+        return f"only long loads save time: set {setting} for engine {name} and run kvtierctl apply"
+    if benefit.verdict == "harms":
+        return f"serve without the pool: {off}"
+    if benefit.verdict == "neutral":
+        return f"it may still raise throughput (kvtierctl bench compare); if not: {off}"
+    if benefit.verdict != "pays":
+        return REASONS.get(benefit.reason, REASONS["noisy"])[1].format(name=name, off=off)
+    return _size_advice(hit_rates)
+
+
+def _size_advice(hit_rates: Mapping[float, float]) -> str:
+    if (now := hit_rates.get(1)) is None:
+        return ""
+    for factor in (2, 4):
+        if hit_rates.get(factor, 0) - now >= GROW_GAIN:
+            return f"grow: {factor} times [pool] dram would hit {hit_rates[factor]:.0%} instead of {now:.0%}"
+    if 0.5 in hit_rates and now - hit_rates[0.5] <= SHRINK_LOSS:
+        return f"shrink: half of [pool] dram would still hit {hit_rates[0.5]:.0%}"
+    return ""
+
+
+def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
+    """Known only if all the engines that share the pool are here and judged."""
+    ratios = [engine.benefit.saved_ratio for engine in snapshot.engines if engine.benefit]
+    saved = sum(ratio or 0.0 for ratio in ratios)
+    if snapshot.pool is None or snapshot.engines_elsewhere or None in ratios or saved <= 0:
+        return None
+    return round((snapshot.pool.capacity_bytes or 0) / saved)
+
+
+def _saves(seconds: float) -> str:
+    return f"{'saves' if seconds >= 0 else 'costs'} {_seconds(abs(seconds))}"
+
+
+def _seconds(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"

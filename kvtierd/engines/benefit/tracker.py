@@ -1,0 +1,196 @@
+"""PURE: judges from an engine's successive scrapes whether the pool shortens its TTFT.
+
+No engine splits its TTFT by hit and miss. But if just one request got its first token between two scrapes, the counters'
+increase is that request's TTFT and tokens; such hits are compared with such misses. Groups are not used for this: hits
+may come in tighter bursts than misses. With L3 off the traffic stays the same, so that comparison uses groups too.
+
+The engines' queue time cannot be subtracted, since it includes asynchronous loads. Queued requests are left out instead.
+A busy engine has few others, so all requests are also summed up in intervals.
+"""
+
+from __future__ import annotations
+
+import collections
+import math
+from typing import Final, NamedTuple
+
+from kvtierd.engines.benefit.intervals import MIN_REQUESTS, MIN_SECONDS, Interval, total
+from kvtierd.engines.benefit.matching import Prefills
+from kvtierd.observe.benefit import Benefit
+from kvtierd.engines.benefit.verdict import judge
+from kvtierd.observe.counters import MAX_COUNT
+from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
+from kvtierd.plan.engine import EngineObservation
+
+MAX_SAMPLES: Final = 1024
+MAX_SCRAPES: Final = 128
+MAX_AGE_SECONDS: Final = 6 * 3600.0
+REFRESH_SECONDS: Final = 60.0
+
+
+class _Totals(NamedTuple):
+    requests: float
+    seconds: float
+    computed: float
+    loaded: float
+    local: float
+
+
+class _Scrape(NamedTuple):
+    at_seconds: float
+    running: int
+    has_queue: bool
+
+
+class BenefitTracker:
+    """The recent requests of one engine. ``benefit`` is ``None`` while there are none."""
+
+    def __init__(self) -> None:
+        self.benefit: Benefit | None = None
+        self._with_l3: collections.deque[Prefills] = collections.deque(maxlen=MAX_SAMPLES)
+        self._without_l3: collections.deque[Prefills] = collections.deque(maxlen=MAX_SAMPLES)
+        self._singles: collections.deque[Prefills] = collections.deque(maxlen=MAX_SAMPLES)
+        self._intervals_on: collections.deque[Interval] = collections.deque(maxlen=MAX_SAMPLES)
+        self._intervals_off: collections.deque[Interval] = collections.deque(maxlen=MAX_SAMPLES)
+        self._histories = (
+            self._singles,
+            self._with_l3,
+            self._without_l3,
+            self._intervals_on,
+            self._intervals_off,
+        )
+        self._interval = Interval()  # not complete yet
+        self._lookups: tuple[int, float] | None = None
+        self._min_queued = math.inf  # since the last first token
+        self._scrapes: collections.deque[_Scrape] = collections.deque(maxlen=MAX_SCRAPES)
+        self._mode: tuple[str | None, bool, bool] = (None, True, False)
+        self._previous: _Totals | None = None
+        self._counted: _Totals | None = None  # at the last first token: SGLang counts tokens chunk by chunk
+        self._changes = 0
+        self._judged_seconds = -math.inf
+
+    def take(
+        self,
+        at_seconds: float,
+        seen: EngineObservation,
+        *,
+        instance: str | None,
+        uses_pool: bool = True,
+        detached: bool = False,
+        lookups: tuple[int, float] | None = None,
+    ) -> None:
+        """Records one scrape. ``lookups`` are running totals: the node's calls, and their seconds."""
+        if (instance, uses_pool, detached) != self._mode:
+            self._change_mode(instance, uses_pool=uses_pool, detached=detached)
+        totals, previous = _totals(seen), self._previous
+        self._previous = totals
+        if totals is None:
+            self.benefit = self.benefit or Benefit(reason="no-metrics")
+            return
+        if previous is None or any(now < before for now, before in zip(totals, previous, strict=True)):
+            self._counted = previous = totals
+            self._scrapes.clear()
+            self._interval, self._lookups = Interval(at_seconds), lookups
+        # Without a gauge for the queue: one request that waits while nothing is computed waits for its load.
+        own_load = int(totals.computed == previous.computed)
+        has_queue = seen.queued > 0 if seen.queued is not None else (seen.waiting or 0) > own_load
+        self._scrapes.append(_Scrape(at_seconds, seen.running or 0, has_queue))
+        self._min_queued = min(self._min_queued, (seen.waiting or 0) if seen.queued is None else seen.queued)
+        if self._counted is not None and totals.requests > previous.requests:
+            increase = _Totals(*(now - before for now, before in zip(totals, self._counted, strict=True)))
+            self._counted = totals
+            if increase.computed + increase.loaded + increase.local > MAX_PROBE_TOKENS * increase.requests:
+                self._add(increase, has_l3=uses_pool and not detached)
+                self._add_to_interval(at_seconds, increase, lookups, has_l3=uses_pool and not detached)
+        self._refresh(at_seconds)
+
+    def _change_mode(self, instance: str | None, *, uses_pool: bool, detached: bool) -> None:
+        """A restart may change model and settings, so it discards all, unless it switched L3 for a comparison."""
+        if instance != self._mode[0] and uses_pool == self._mode[1]:
+            for samples in self._histories:
+                samples.clear()
+            self.benefit = None
+        self._mode, self._previous = (instance, uses_pool, detached), None
+
+    def _add(self, increase: _Totals, *, has_l3: bool) -> None:
+        seconds, computed, loaded, local = (total / increase.requests for total in increase[1:])
+        tokens = max(1.0, computed + loaded)
+        samples = self._with_l3 if has_l3 else self._without_l3
+        scrapes = list(self._scrapes)
+        now, before = scrapes[-1].at_seconds, scrapes[-2].at_seconds
+        # Only the load at arrival counts. Leaving out whatever overlaps later requests would hide the slow loads.
+        first = sum(scrape.at_seconds <= before - seconds for scrape in scrapes) - 1
+        arrival = (before + now) / 2 - seconds
+        tokens_ahead = 0.0
+        for other in reversed(samples):
+            if other.at_seconds < arrival:
+                break
+            if other.at_seconds - other.seconds <= now - seconds + (now - before) / 2:
+                tokens_ahead += other.requests * (other.tokens - other.loaded_tokens)
+        queued = (
+            first < 0 or tokens_ahead > tokens / 4 or any(s.has_queue for s in scrapes[first : first + 3])
+        )
+        requests = int(increase.requests)
+        sample = Prefills(
+            now, requests, seconds, tokens, loaded, tokens + local, scrapes[first].running, queued
+        )
+        samples.append(sample)
+        if has_l3 and requests == 1:
+            self._singles.append(sample)
+        self._changes += 1
+
+    def _add_to_interval(
+        self, at_seconds: float, increase: _Totals, lookups: tuple[int, float] | None, *, has_l3: bool
+    ) -> None:
+        seconds = at_seconds - self._interval.at_seconds
+        calls, call_seconds = 0, 0.0
+        if lookups and self._lookups:
+            calls, call_seconds = lookups[0] - self._lookups[0], lookups[1] - self._lookups[1]
+        self._lookups = lookups
+        step = Interval(
+            at_seconds,
+            seconds,
+            seconds if self._min_queued >= increase.requests else 0.0,
+            increase.requests,
+            increase.seconds,
+            max(1.0, increase.computed + increase.loaded),
+            increase.loaded,
+            *((calls, call_seconds) if calls > 0 and call_seconds >= 0 else ()),
+        )
+        self._min_queued = math.inf
+        interval = self._interval = total((self._interval, step))
+        if interval.seconds >= MIN_SECONDS and interval.requests >= MIN_REQUESTS:
+            if interval.ttft_seconds > 0:
+                (self._intervals_on if has_l3 else self._intervals_off).append(interval)
+            self._interval = Interval(at_seconds)
+
+    def _refresh(self, now_seconds: float) -> None:
+        """Judges again when a sixteenth of the samples is new, or any is after ``REFRESH_SECONDS``."""
+        for samples in self._histories:
+            while samples and now_seconds - samples[0].at_seconds > MAX_AGE_SECONDS:
+                samples.popleft()
+                self._changes += 1
+        due = now_seconds - self._judged_seconds >= REFRESH_SECONDS
+        if not self._with_l3:
+            self.benefit = None
+        elif self._changes > (0 if due else len(self._with_l3) // 16):
+            self._changes, self._judged_seconds = 0, now_seconds
+            self.benefit = judge(
+                self._singles,
+                self._with_l3,
+                self._without_l3,
+                list(self._intervals_on),
+                list(self._intervals_off),
+            )
+
+
+def _totals(seen: EngineObservation) -> _Totals | None:
+    values = (
+        seen.ttft_count,
+        seen.ttft_sum_seconds,
+        seen.prefill_computed_tokens,
+        seen.prefill_l3_tokens,
+        seen.prefill_local_tokens,
+    )
+    valid = [value for value in values if value is not None and 0 <= value <= MAX_COUNT]
+    return _Totals(*valid) if len(valid) == len(values) else None

@@ -1,0 +1,130 @@
+"""Inspects the processes of a stalled engine: CPU activity and stack dumps. Blocking: call it in a thread."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sysconfig
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from kvtierd.base.accounts import runs_as
+from kvtierd.errors import KvtierError
+from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
+from kvtierd.base.files import write_atomic
+from kvtierd.engines.hangs.detector import Activity
+from kvtierd.plan.model import UnitSpec
+from kvtierd.base.readable import readable, readable_lines
+from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.units import procfs
+from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.progress import BUSY_SHARE
+
+DUMP_SECONDS: Final = 20.0  # for all processes together: the restart waits for it
+PY_SPY_SECONDS: Final = 5.0
+MAX_STACK_CHARS: Final = 256 * 1024
+MAX_DUMPS: Final = 5  # of one engine
+_FLOCK_HOLDER: Final = re.compile(r": FLOCK +ADVISORY +WRITE +(\d+) ")
+
+
+class EngineProcesses:
+    """The processes of one run of an engine, whose main process is ``pid``."""
+
+    def __init__(self, spec: UnitSpec, pid: int) -> None:
+        self._spec = spec
+        self._main_pid = pid
+        self._root: int | None = None
+        self._usage = (0.0, 0.0)  # when, processor seconds
+
+    def activity(self, engines: Iterable[tuple[str, int]] = ()) -> Activity:
+        """Samples their activity. Runnable threads, disk waits and processes that cannot be found all count as busy.
+
+        So does the work of another engine (unit id, main process) under a file lock. Engines share the caches of their
+        compilers, and one sleeps while another compiles what both need. It polls, so its waiting does not show.
+        """
+        table = procfs.process_table()
+        processes, locking = self._processes(table), _lock_holders()
+        holders = [pid for engine in engines for pid in unit_processes(*engine, table) if pid in locking]
+        awaited = [process for pid in holders for process in procfs.process_tree(pid, table)]
+        now, used = time.monotonic(), sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
+        (then, used_then), self._usage = self._usage, (now, used)
+        return Activity(
+            stopped=next((_name(p) for p in processes if p.state == "T"), ""),
+            busy=not processes
+            or used - used_then >= BUSY_SHARE * (now - then)
+            or any(thread.state in "RD" for p in processes + awaited for thread, _ in _threads(p.pid)),
+        )
+
+    def dump_stacks(self, logs: Path, reason: str) -> Path:
+        """Writes each thread's state and, with py-spy, the Python stacks into a new file below ``logs``.
+
+        Raises:
+            StateError, OSError: The file cannot be written.
+        """
+        deadline = time.monotonic() + DUMP_SECONDS
+        lines = [f"{self._spec.id}: {reason}"]
+        for process in self._processes(procfs.process_table()):
+            lines += ["", f"== {_name(process)}, state {process.state}"]
+            lines.append(self._python_stacks(process.pid, deadline - time.monotonic()))
+            lines += [f"thread {t.pid} {t.comm}: {t.state} {wchan}" for t, wchan in _threads(process.pid)]
+        redact = Redactor(secrets_in((self._spec.argv, self._spec.env)))
+        directory = logs / "stacks" / self._spec.id
+        directory.mkdir(parents=True, exist_ok=True)
+        path = directory / time.strftime("%Y%m%dT%H%M%SZ.txt", time.gmtime())
+        write_atomic(path, f"{readable_lines(redact(os.linesep.join(lines)))}\n".encode(), mode=0o640)
+        for old in sorted(set(directory.glob("*Z.txt")) - {path}, reverse=True)[MAX_DUMPS - 1 :]:
+            old.unlink(missing_ok=True)
+        return path
+
+    def _processes(self, table: procfs.ProcessTable) -> list[procfs.Stat]:
+        self._root = self._root or root_pid(self._spec.argv, self._main_pid)
+        return list(unit_processes(self._spec.id, self._root, table).values())
+
+    def _python_stacks(self, pid: int, left_seconds: float) -> str:
+        beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
+        program = shutil.which("py-spy", path=beside) or shutil.which("py-spy")
+        if program is None:
+            return f"no Python stacks: py-spy is not installed; to add it: {install_hint('stacks')}"
+        if left_seconds <= 0:
+            return "no Python stacks: the time for the dump is up"
+        try:
+            account = runs_as(program, self._spec.user)
+            # --nonblocking only reads memory: it does not attach, so it works on a stopped process and stops none.
+            done = subprocess.run(
+                [program, "dump", "--nonblocking", "--pid", str(pid)],
+                stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", env={}, cwd="/",
+                timeout=min(left_seconds, PY_SPY_SECONDS), check=False, **(account.process if account else {}),
+            )  # fmt: skip
+        except (OSError, KvtierError, subprocess.TimeoutExpired) as error:
+            return f"no Python stacks: {error}"
+        if done.returncode:
+            return f"no Python stacks: py-spy says: {done.stderr.strip()[:500]}"
+        # It begins with the command line, which may hold a secret of settings that have changed since.
+        return str(done.stdout[max(done.stdout.find("\nPython v"), 0) :][:MAX_STACK_CHARS].strip())
+
+
+def _name(process: procfs.Stat) -> str:
+    return f"{readable(process.comm)} (pid {process.pid})"
+
+
+def _lock_holders() -> set[int]:
+    try:
+        return set(map(int, _FLOCK_HOLDER.findall(Path("/proc/locks").read_text(encoding="ascii"))))
+    except OSError:
+        return set()
+
+
+def _threads(pid: int) -> Iterator[tuple[procfs.Stat, str]]:
+    """Each thread, with the kernel function that it waits in where that can be read."""
+    with contextlib.suppress(OSError):
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            wchan = ""
+            with contextlib.suppress(OSError):
+                wchan = (task / "wchan").read_text()
+            with contextlib.suppress(OSError, ValueError):
+                yield procfs.parse_stat((task / "stat").read_bytes()), wchan

@@ -1,0 +1,168 @@
+"""Watches the running engines for hangs: probes them, degrades one that hangs and dumps its stacks.
+
+It restarts nothing: the rule ``engine-hung`` does, by ``HangWatch.reason``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.engines.talk import ask
+from kvtierd.errors import KvtierError, UnitError
+from kvtierd.base.foreign import describe_exception
+from kvtierd.node.state import Node
+from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
+from kvtierd.engines.hangs.probe_filter import ProbeFilter
+from kvtierd.engines.hangs.processes import EngineProcesses
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.model import HttpCall, NodePlan, UnitSpec
+from kvtierd.base.tasks import sleep_to_tick
+
+log = structlog.get_logger(__name__)
+
+CHECK_SECONDS: Final = 1.0
+FRESH_SECONDS: Final = 5.0
+PROBE_TIMEOUT_SECONDS: Final = 86400.0  # it stays open through a hang: its answer shows that the hang is over
+PROBLEM_SOURCE: Final = "hang"
+
+
+class HangWatch:
+    """Watches all engines of a node. ``pool_away`` returns whether calls into the pool may block now."""
+
+    def __init__(self, node: Node, pool_away: Callable[[], bool]) -> None:
+        self._node = node
+        self._pool_away = pool_away
+        self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
+
+    def round(self, plan: NodePlan) -> None:
+        """Starts watching engines that became ready, and stops watching instances that ended."""
+        before, self._watches = self._watches, {}
+        for spec in map(self._node.supervisor.running_spec, plan.units):
+            view = self._node.view(spec.id) if spec.kind == "engine" else None
+            if view is not None and view.pid is not None and view.state in {"ready", "degraded"}:
+                key = (spec.id, view.instance)
+                known = before.pop(key, None)
+                self._watches[key] = known or _InstanceWatch(self._node, spec, view.pid, self._pool_away)
+        for watch in before.values():
+            watch.cancel()
+
+    def reason(self, unit_id: str) -> str:
+        """Why the engine's current instance counts as hung, once its stacks are dumped; else ""."""
+        watch = self._current(unit_id)
+        return watch.reason if watch is not None else ""
+
+    def without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
+        """A new observation of an engine, without what the probes have added to its counters."""
+        watch = self._current(unit_id)
+        return watch.filter.apply(seen) if watch is not None else seen
+
+    def cancel(self) -> None:
+        while self._watches:
+            self._watches.popitem()[1].cancel()
+
+    def _current(self, unit_id: str) -> _InstanceWatch | None:
+        return self._watches.get((unit_id, self._node.supervisor.instance(unit_id)))
+
+
+class _InstanceWatch:
+    """The task that watches one engine instance. It keeps its ``spec``, since a reload does not move a running port."""
+
+    def __init__(self, node: Node, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]) -> None:
+        self.reason = ""
+        self.filter = ProbeFilter()
+        self._node = node
+        self._spec = spec
+        self._pool_away = pool_away
+        self._processes = EngineProcesses(spec, pid)
+        self._detector = HangDetector(boottime_seconds())
+        self._dumped = False  # in this stall
+        self._probing: asyncio.Task[None] | None = None
+        self._watching = asyncio.create_task(self._watch(), name=f"hang watch {spec.id}")
+
+    def cancel(self) -> None:
+        self._watching.cancel()
+        self._cancel_probe()
+        self._node.supervisor.set_problem(self._spec.id, PROBLEM_SOURCE, None)
+
+    async def _watch(self) -> None:
+        failed = False
+        while True:
+            await sleep_to_tick(CHECK_SECONDS)
+            try:
+                reason = "" if "engine-hung" in self._node.settings.policy.off else await self._check()
+                await self._report(reason)
+            except Exception:  # a bug here must neither end the watch nor restart an engine
+                if not failed:
+                    log.exception("hang-watch.failed", unit=self._spec.id)
+                failed = True
+                await self._report("")
+
+    async def _check(self) -> str:
+        node, spec, detector = self._node, self._spec, self._detector
+        limits = HangLimits(
+            node.settings.policy.engine_hung,
+            node.settings.policy.engine_hung_busy,
+            next((e.idle_probe for e in node.settings.engine if e.name == spec.name), 0.0),
+        )
+        activity = Activity()
+        if detector.stalled:
+            engines = [(v.id, v.pid) for v in node.supervisor.views() if v.kind == "engine" and v.pid]
+            activity = await asyncio.to_thread(self._processes.activity, engines)
+        if node.plan is None or not node.plan.emulated:  # an NPU may compute while the host sleeps
+            activity = dataclasses.replace(activity, busy=True)
+        seen = await self._observation(
+            fresh=detector.stalled or detector.probe_due(boottime_seconds(), limits)
+        )
+        now = boottime_seconds()
+        reason = detector.check(now, seen, activity, limits, pool_away=spec.uses_pool and self._pool_away())
+        if spec.talk is not None and spec.talk.generation is not None and detector.probe_due(now, limits):
+            self._cancel_probe()  # one that other requests have overtaken
+            detector.probe_sent()
+            self.filter.expect_probe()
+            self._probing = asyncio.create_task(self._probe(spec.talk.generation), name=f"probe {spec.id}")
+        return reason
+
+    async def _observation(self, *, fresh: bool) -> EngineObservation | None:
+        observer, unit_id = self._node.observer, self._spec.id
+        sample = observer.samples.get(unit_id)
+        if sample is None or unit_id in observer.problems:
+            return None
+        if fresh and boottime_seconds() - sample.at_seconds > FRESH_SECONDS:
+            return await observer.observe_now(unit_id)
+        return sample.observation
+
+    async def _probe(self, call: HttpCall) -> None:
+        answered = False
+        try:
+            await ask(self._spec, call, timeout_seconds=PROBE_TIMEOUT_SECONDS)
+            answered = True
+        except UnitError as error:
+            log.debug("hang-watch.probe-failed", unit=self._spec.id, error=error.message)
+        self._detector.probe_ended(boottime_seconds(), answered=answered)
+
+    def _cancel_probe(self) -> None:
+        if self._probing is not None:
+            self._probing.cancel()
+
+    async def _report(self, reason: str) -> None:
+        node, unit_id = self._node, self._spec.id
+        node.supervisor.set_problem(
+            unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True
+        )
+        self._dumped &= self._detector.stalled
+        if reason and not self._dumped:
+            self._dumped = True
+            logs = Path(node.settings.paths.logs)
+            try:
+                stacks = f"are in {await asyncio.to_thread(self._processes.dump_stacks, logs, reason)}"
+            except (KvtierError, OSError) as error:
+                stacks = f"could not be saved: {describe_exception(error)}"
+            node.events.add("error", "engine.hung", f"hung: {reason}. Its stacks {stacks}", unit=unit_id)
+        self.reason = reason

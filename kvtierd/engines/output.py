@@ -1,0 +1,186 @@
+"""Parses engine output with the engines' drivers: cache capacity, rates and fatal errors.
+
+A driver gets every line, in batches and in its own thread. One that hangs, or repeatedly raises or is slow, is disabled
+for that output and reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import Protocol
+
+from kvtierd.errors import KvtierError, PluginError
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.plan.engine import EngineDriver, EngineObservation
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units.supervisor import Supervisor
+
+LINES_BEFORE = 400  # an adopted engine logged its capacity long ago
+SLOW_SECONDS = 0.02
+MAX_SLOW = 20
+MAX_ERRORS = 5
+MAX_BATCH_LINES = 200
+MAX_WAITING = 1000  # lines; the rest waits in the log
+DRIVER_SECONDS = 5.0  # for a batch
+MAX_LINE_CHARS = 64 * 1024
+
+
+class Follow(Protocol):
+    """A backend's ``follow``, for one run of a unit."""
+
+    def __call__(self, unit_id: str, lines: int, *, instance: str) -> AsyncIterator[str]:
+        """Yields the instance's existing lines, then new ones."""
+        ...
+
+
+def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
+    """``older`` updated with every value that ``newer`` has."""
+    return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
+
+
+def _accumulated(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
+    """Like ``merged``, but adds up failed loads, which are logged one at a time."""
+    joined = merged(older, newer)
+    counts = [o.failed_loads for o in (older, newer) if o.failed_loads is not None]
+    return joined.model_copy(update={"failed_loads": sum(counts)}) if len(counts) > 1 else joined
+
+
+class LineObserver:
+    """Follows the output of running engines; ``readings`` holds the values parsed from each current instance."""
+
+    def __init__(self, follow: Follow) -> None:
+        self._follow = follow
+        self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        self._calls = DeadlineCalls()
+        self.readings: dict[str, EngineObservation] = {}
+        self.problems: dict[str, str] = {}
+
+    def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
+        """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
+        for unit_id, (instance, task) in list(self._tasks.items()):
+            if engines.get(unit_id, ("", None))[0] != instance:
+                task.cancel()
+                del self._tasks[unit_id]
+                self.readings.pop(unit_id, None)
+                self.problems.pop(unit_id, None)
+        for unit_id, (instance, driver) in engines.items():
+            if unit_id not in self._tasks:
+                reading = self._read(unit_id, instance, driver)
+                task = asyncio.create_task(reading, name=f"lines of {unit_id}")
+                self._tasks[unit_id] = (instance, task)
+
+    async def close(self) -> None:
+        tasks = [task for _, task in self._tasks.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._tasks.clear()
+
+    async def _read(self, unit_id: str, instance: str, driver: EngineDriver) -> None:
+        lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
+        follower = asyncio.create_task(
+            self._follow_into(lines, unit_id, instance), name=f"output of {unit_id}"
+        )
+        stats = _DriverStats()
+        try:
+            while stats.fault is None:
+                batch = await _next_batch(lines, follower)
+                if not batch:
+                    return
+                try:
+                    parsed = await self._calls.ask(
+                        f"read_line() for {unit_id}",
+                        functools.partial(_read_batch, driver, batch, stats),
+                        seconds=DRIVER_SECONDS,
+                    )
+                except PluginError as error:
+                    stats.fault = f"its driver is not asked any more to read its output: {error.message}"
+                else:
+                    if parsed is not None:
+                        self.readings[unit_id] = _accumulated(
+                            self.readings.get(unit_id, EngineObservation()), parsed
+                        )
+                problem = stats.fault or stats.error
+                if problem is not None:
+                    self.problems[unit_id] = problem
+        finally:
+            follower.cancel()
+
+    async def _follow_into(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
+        with contextlib.suppress(KvtierError):
+            async with contextlib.aclosing(self._follow(unit_id, LINES_BEFORE, instance=instance)) as output:  # type: ignore[type-var]
+                async for line in output:
+                    await lines.put(line)
+
+
+def watch_output(
+    lines: LineObserver,
+    supervisor: Supervisor,
+    units: Iterable[UnitSpec],
+    find_driver: Callable[[str], EngineDriver | None],
+) -> None:
+    """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically."""
+    followed = {}
+    for unit in units:
+        view = supervisor.view(unit.id)
+        driver = find_driver(unit.plugin) if unit.plugin else None
+        if view is not None and view.pid and view.instance and driver is not None:
+            followed[unit.id] = (view.instance, driver)
+    lines.watch(followed)
+    for unit_id, (instance, _) in followed.items():
+        reading = lines.readings.get(unit_id)
+        supervisor.report_output(unit_id, instance, reading.fatal if reading is not None else None)
+
+
+@dataclasses.dataclass(slots=True)
+class _DriverStats:
+    """A driver's errors and slow calls on one instance's output. ``fault`` is why it was disabled."""
+
+    slow: int = 0
+    errors: int = 0
+    error: str | None = None
+    fault: str | None = None
+
+
+async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
+    """Waits for at least one line; returns an empty list at the end of the output."""
+    if lines.empty() and not follower.done():
+        first = asyncio.create_task(lines.get())
+        try:
+            await asyncio.wait({first, follower}, return_when=asyncio.FIRST_COMPLETED)
+            batch = [first.result()] if first.done() else []
+        finally:
+            first.cancel()
+    else:
+        batch = []
+    while len(batch) < MAX_BATCH_LINES and not lines.empty():
+        batch.append(lines.get_nowait())
+    return batch
+
+
+def _read_batch(driver: EngineDriver, batch: list[str], stats: _DriverStats) -> EngineObservation | None:
+    """Parses the lines into one observation. Runs in its own thread."""
+    combined: EngineObservation | None = None
+    for line in batch:
+        started = time.thread_time()  # CPU time: a busy machine is not the driver's fault
+        try:
+            parsed = driver.read_line(line[:MAX_LINE_CHARS])
+            if parsed is not None and not isinstance(parsed, EngineObservation):
+                raise TypeError(f"read_line() returned {type(parsed).__name__}")
+        except Exception as error:  # noqa: BLE001 - plugin code may raise anything
+            stats.errors += 1
+            stats.error = f"its driver cannot read a line of its output: {describe_exception(error)}"
+        else:
+            if parsed is not None:
+                combined = parsed if combined is None else _accumulated(combined, parsed)
+        stats.slow += time.thread_time() - started > SLOW_SECONDS
+        if stats.errors >= MAX_ERRORS or stats.slow >= MAX_SLOW:
+            fault = "fails" if stats.errors >= MAX_ERRORS else "is too slow"
+            stats.fault = f"its driver {fault} at reading its output and is not asked any more"
+            break
+    return combined

@@ -1,0 +1,108 @@
+"""Scrapes the engines' metrics and parses them with their drivers. A failing driver affects only its own engine."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from typing import NamedTuple
+
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.errors import KvtierError
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.plan.engine import EngineDriver, EngineObservation
+
+DRIVER_SECONDS = 1.0
+Fetch = Callable[[str], Awaitable[str]]
+
+
+class ScrapeTarget(NamedTuple):
+    """An engine's metrics URL and the driver that parses its response."""
+
+    unit_id: str
+    url: str
+    driver: EngineDriver
+
+
+class TimedObservation(NamedTuple):
+    """An engine's observation and when it was made (CLOCK_BOOTTIME)."""
+
+    observation: EngineObservation
+    at_seconds: float
+
+
+class EngineScraper:
+    """Holds each engine's latest observation (``samples``) and scrape error (``problems``)."""
+
+    def __init__(self, fetch: Fetch) -> None:
+        self._fetch = fetch
+        self.adjust: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen
+        self.on_sample: Callable[[str, TimedObservation], None] = lambda _unit_id, _sample: None
+        self.samples: dict[str, TimedObservation] = {}
+        self.problems: dict[str, str] = {}
+        self._targets: dict[str, ScrapeTarget] = {}
+        self._parsed: dict[str, tuple[ScrapeTarget, str, EngineObservation]] = {}
+        self._calls = DeadlineCalls()
+
+    async def scrape(self, targets: Mapping[str, ScrapeTarget]) -> None:
+        """Scrapes all targets at once; forgets engines that are not among them."""
+        self._targets = dict(targets)
+        for gone in set(self.samples) | set(self.problems):
+            if gone not in targets:
+                self.samples.pop(gone, None)
+                self.problems.pop(gone, None)
+                self._parsed.pop(gone, None)
+        await asyncio.gather(*(self._scrape_one(t) for t in targets.values()))
+
+    async def observe_now(self, unit_id: str) -> EngineObservation | None:
+        """Scrapes one engine now; ``None`` if it is not a target or the scrape fails."""
+        target = self._targets.get(unit_id)
+        if target is None:
+            return None
+        await self._scrape_one(target)
+        sample = self.samples.get(unit_id)
+        return None if unit_id in self.problems or sample is None else sample.observation
+
+    async def _scrape_one(self, target: ScrapeTarget) -> None:
+        try:
+            text = await self._fetch(target.url)
+        except (KvtierError, OSError) as error:  # TimeoutError is an OSError
+            reason = error.message if isinstance(error, KvtierError) else str(error)
+            self.problems[target.unit_id] = f"its metrics cannot be read: {reason or 'no answer in time'}"
+            return
+        try:
+            observation = await self._parse(target, text)
+        except Exception as error:  # noqa: BLE001 - plugin code may raise anything
+            self.problems[target.unit_id] = f"its driver cannot read its metrics: {describe_exception(error)}"
+        else:
+            observation = self.adjust(target.unit_id, observation)
+            self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds())
+            self.problems.pop(target.unit_id, None)
+            self.on_sample(target.unit_id, self.samples[target.unit_id])
+
+    async def _parse(self, target: ScrapeTarget, text: str) -> EngineObservation:
+        """Runs the driver in its own thread, so that a hung driver blocks only this engine's metrics."""
+        last = self._parsed.get(target.unit_id)
+        ignored = getattr(target.driver, "ignored_metrics", ())
+        relevant = (
+            _samples_starting_with(ignored).sub("", text) if ignored and isinstance(ignored, tuple) else text
+        )
+        if last is not None and last[:2] == (target, relevant):
+            return last[2]
+        answer: object = await self._calls.ask(
+            f"observe() for {target.unit_id}",
+            lambda: target.driver.observe(text),
+            seconds=DRIVER_SECONDS,
+        )
+        if not isinstance(answer, EngineObservation):
+            raise TypeError(f"observe() returned {type(answer).__name__}")
+        if last is not None and last[2] == answer:
+            answer = last[2]  # the same object lets later steps reuse their results
+        self._parsed[target.unit_id] = target, relevant, answer
+        return answer
+
+
+@functools.lru_cache(maxsize=32)
+def _samples_starting_with(prefixes: tuple[str, ...]) -> re.Pattern[str]:
+    return re.compile(rf"\n(?:{'|'.join(map(re.escape, prefixes))}).*")

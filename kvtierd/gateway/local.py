@@ -1,0 +1,216 @@
+"""The gateway's side on this node: saves the nodes' reports, writes the worker file and asks what the gateway routes to."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import itertools
+import math
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from pydantic import TypeAdapter
+
+from kvtierd.errors import KvtierError, StateError
+from kvtierd.base.files import holds, write_atomic
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
+from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
+from kvtierd.plan.addresses import engine_hosts
+from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, WorkerState
+from kvtierd.base.readable import readable
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import GATEWAY_WORKERS
+
+if TYPE_CHECKING:
+    from kvtierd.node.state import Node
+
+CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
+ASK_SECONDS = 1.5
+UNLISTED_SECONDS = 15.0  # by then a gateway has dropped a worker that has left its list
+MAX_REMOVALS = 8  # for each look at the gateway
+
+
+@functools.cache
+def _stored() -> TypeAdapter[dict[str, WorkerReport]]:
+    return TypeAdapter(dict[str, WorkerReport])
+
+
+class LocalGateway:
+    """Holds the last report of every node, however old; on a node without a gateway, only its own.
+
+    Attributes:
+        save_problem: Why the reports could not be saved for the next daemon.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._file = StateFile(node.state / GATEWAY_WORKERS.name, GATEWAY_WORKERS, node.events.damaged)
+        self._saved: dict[str, WorkerReport] | None = None
+        self.save_problem = ""
+        self._started_seconds = time.monotonic()
+        self._heard_seconds: dict[str, float] = {}
+        self._turn = ""
+        self._excluded: dict[str, str] = {}
+        # When each id and each address left the list; infinite while it is in.
+        self._left_seconds: dict[str, float] = {}
+        self._unlisted: set[str] = set()  # reported already, and still there
+        self._write_problem = "its list of workers has not been written yet"
+        self._writing = asyncio.Lock()
+        self._calls = DeadlineCalls()
+        self._asking: asyncio.Task[None] | None = None
+        self._seen = Confirmation(running=False)
+
+    @property
+    def name(self) -> str:
+        """This node's name."""
+        return self._node.plan.node if self._node.plan is not None else ""
+
+    @property
+    def _plan(self) -> GatewayPlan | None:
+        """The plan of the gateway, if this node has one."""
+        plan = self._node.plan.gateway if self._node.plan is not None else None
+        return plan if plan is not None and plan.unit is not None else None
+
+    @functools.cached_property
+    def reports(self) -> dict[str, WorkerReport]:
+        """By node; restored on first use."""
+        return self._file.load(lambda content: _stored().validate_python(content["nodes"]), {})
+
+    def why_not_start(self) -> str | None:
+        """The gateway's only start condition."""
+        return self._write_problem or None
+
+    async def accept(self, sender: str, report: WorkerReport) -> Confirmation:
+        """Replaces a node's report, and answers with what the gateway routes to now."""
+        plan = self._plan
+        if plan is None and sender != self.name:
+            return Confirmation(running=False)
+        if any(peer.witness and peer.name == sender for peer in self._node.settings.cluster.peers):
+            report = WorkerReport()  # it has no engine to list or to restart
+        self.reports[sender], self._heard_seconds[sender] = report, time.monotonic()
+        peers = {peer.name for peer in self._node.settings.cluster.peers} if plan is not None else set()
+        for gone in self.reports.keys() - peers - {self.name, sender}:
+            del self.reports[gone]
+        claims = {
+            name: known.restart
+            for name, known in self.reports.items()
+            if time.monotonic() - self._heard_seconds.get(name, self._started_seconds) < CLAIM_SECONDS
+        }
+        self._turn = restart_turn(claims, self._turn)
+        if sender != self.name and self._is_confirmed(sender, report):
+            # This node's own reports keep the answer recent, so the cost at rest is linear in the nodes.
+            return self.confirmation(report)
+        await asyncio.shield(self._write())  # a cancelled write could overtake the next one
+        if plan is None:
+            return Confirmation(running=False)
+        if self._asking is None or self._asking.done():  # reports that arrive together share one call
+            self._asking = asyncio.create_task(self._ask(plan), name="gateway workers")
+        await asyncio.shield(self._asking)
+        return self.confirmation(report)
+
+    def _is_confirmed(self, sender: str, report: WorkerReport) -> bool:
+        """Whether this report has been written already, and the gateway has followed it."""
+        if self._writing.locked() or self._saved is None or self._saved.get(sender) != report:
+            return False
+        answer = self.confirmation(report)
+        return answer.running and all(map(answer.confirms, report.engines))
+
+    def confirmation(self, report: WorkerReport) -> Confirmation:
+        """What the gateway last said of the workers in a report."""
+        ids = [entry.worker.id for entry in report.engines if entry.worker is not None]
+        return dataclasses.replace(
+            self._seen,
+            routed={i: self._seen.routed[i] for i in ids if i in self._seen.routed},
+            excluded={i: self._excluded[i] for i in ids if i in self._excluded},
+            problem=self._write_problem or self._seen.problem,
+            turn=self._turn,
+        )
+
+    async def _write(self) -> None:
+        async with self._writing:
+            reports = dict(self.reports)
+            if (plan := self._plan) is not None:
+                await self._write_workers(plan, reports)
+            if reports != self._saved:
+                try:
+                    await asyncio.to_thread(
+                        self._file.write, {"nodes": _stored().dump_python(reports, mode="json")}
+                    )
+                    self._saved, self.save_problem = reports, ""
+                except StateError as error:
+                    self.save_problem = (
+                        f"{error.message}: a restarted kvtierd will not know the gateway's workers"
+                    )
+
+    async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:
+        """Also repairs a file that somebody else has changed or removed."""
+        choose = functools.partial(
+            worker_list, reports, self.name, plan.model, engine_hosts(self._node.settings)
+        )
+        workers, self._excluded = choose(disaggregated=plan.disaggregated)
+        view = self._node.view(plan.unit or "")
+        if not workers and view is not None and view.stale:
+            # The roles have changed, and nothing was restarted yet.
+            workers, self._excluded = choose(disaggregated=not plan.disaggregated)
+        self._note_listed(name for worker in workers for name in (worker.id, worker.url))
+        try:
+            data = await self._calls.ask(
+                "render_workers()",
+                lambda: self._driver(plan).render_workers(workers).encode(),
+                seconds=ASK_SECONDS,
+            )
+            if not await asyncio.to_thread(holds, plan.workers_file, data, mode=0o644):
+                await asyncio.to_thread(write_atomic, plan.workers_file, data, mode=0o644)
+            self._write_problem = ""
+        except KvtierError as error:
+            self._write_problem = error.message_with_reason()
+        except Exception as error:  # noqa: BLE001 - the driver is plugin code
+            self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
+
+    def _note_listed(self, names: Iterable[str]) -> None:
+        now = time.monotonic()
+        left = {name: min(at, now) for name, at in self._left_seconds.items() if now - at < UNLISTED_SECONDS}
+        self._left_seconds = left | dict.fromkeys(names, math.inf)
+
+    def _driver(self, plan: GatewayPlan) -> GatewayDriver:
+        if (driver := self._node.plugins.gateways.get(plan.driver)) is None:
+            raise GatewayError(f"no plugin has the driver {plan.driver!r}", code="gateway.plugin-missing")
+        return driver
+
+    async def _ask(self, plan: GatewayPlan) -> None:
+        view = self._node.view(plan.unit or "")
+        if view is None or view.pid is None:
+            self._seen = Confirmation(running=False)
+            return
+        try:
+            states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
+            self._seen = Confirmation({i: max(0, s.in_flight or 0) for i, s in states.items() if s.routable})
+        except KvtierError as error:
+            self._seen = Confirmation(problem=error.message_with_reason())
+        else:
+            await self._remove_unlisted(plan, states)
+
+    async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:
+        """Whoever has the admin key can add a worker, which then gets prompts and the clients' key."""
+        if self._write_problem or time.monotonic() - self._started_seconds < UNLISTED_SECONDS:
+            return  # the gateway may still have an earlier list
+        by_name = {state.url or name: state for name, state in states.items()}
+        unlisted = {name: state for name, state in by_name.items() if name not in self._left_seconds}
+        for name, state in itertools.islice(unlisted.items(), MAX_REMOVALS):
+            outcome = "its driver cannot remove it"
+            if state.removal is not None:
+                try:
+                    await remove_worker(plan, state.removal, timeout_seconds=ASK_SECONDS)
+                    outcome = "it is removed"
+                except KvtierError as error:
+                    outcome = f"it cannot be removed: {error.message}"
+            if name not in self._unlisted:
+                message = (
+                    f"the gateway has a worker that kvtierd did not list, {readable(name[:200])}; {outcome}. It may"
+                    ' have received prompts and the clients\' key: see docs/security.md, "The gateway"'
+                )
+                self._node.events.add("error", "gateway.unlisted-worker", message, unit=plan.unit or "")
+        self._unlisted = set(unlisted)

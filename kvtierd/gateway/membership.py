@@ -1,0 +1,332 @@
+"""Keeps this node's engines in the lists of all gateways, and takes one out and drains it before it stops."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+import structlog
+
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.drain import DRAIN_SECONDS, Drained, drain
+from kvtierd.errors import ClusterError
+from kvtierd.base.foreign import describe_exception
+from kvtierd.gateway.workers import Confirmation, EngineEntry, RestartClaim, WorkerReport, engine_entry
+from kvtierd.base.http import fetch_text
+from kvtierd.gateway.local import LocalGateway
+from kvtierd.daemon.report import worker_message
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
+from kvtierd.plan.gateway import GatewayPlan, Worker
+from kvtierd.units.views import UnitView, placeholder_spec
+
+if TYPE_CHECKING:
+    from kvtierd.node.state import Node
+
+log = structlog.get_logger(__name__)
+
+CONFIRM_SECONDS = 5.0  # the longest that a step waits for the gateways
+CALL_SECONDS = 3.0
+POLL_SECONDS = 0.2
+RETRY_SECONDS = 1.0
+REPORT_SECONDS = 5.0  # at rest; longer with more than ten gateways
+
+
+@dataclasses.dataclass(slots=True)
+class _Recipient:
+    """A node that gets this node's reports, with its last answer and when that was asked for."""
+
+    answer: Confirmation = dataclasses.field(default_factory=lambda: Confirmation(problem="no answer yet"))
+    asked_seconds: float = float("-inf")
+    answered_seconds: float = dataclasses.field(default_factory=time.monotonic)
+    wake: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    task: asyncio.Task[None] | None = None
+
+
+class GatewayMembership:
+    """The engines' side of the gateways. Does nothing without ``[gateway]``.
+
+    Attributes:
+        local: The gateway's side on this node.
+        hung: Why an engine counts as hung, else "".
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.local = LocalGateway(node)
+        self.hung: Callable[[str], str] = lambda _: ""
+        self._entries: dict[str, EngineEntry] = {}
+        self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
+        self._claim: RestartClaim = ""
+        self._claimed_seconds = 0.0
+        self._recipients: dict[str, _Recipient] = {}
+        self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that holds them out
+        self._drained: set[tuple[str, str]] = set()  # of those
+        self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
+        self._closed = False
+
+    @property
+    def _plan(self) -> GatewayPlan | None:
+        return self._node.plan.gateway if self._node.plan is not None else None
+
+    # -- reporting
+
+    def round(self) -> None:
+        """Updates this node's report; a change is sent at once, in the background."""
+        plan, now = self._plan, time.monotonic()
+        if self._closed or (plan is None and not self._recipients):
+            return
+        before, claim = self._entries, self._claim
+        self._entries = self._next_entries(plan) if plan is not None else {}
+        self._claim = self._next_claim()
+        for unit, entry in self._entries.items():
+            old = before.get(unit)
+            if old is None or (old.worker, old.listing) != (entry.worker, entry.listing):
+                self._changed_seconds[unit] = now
+        if not claim:
+            self._claimed_seconds = now
+        running = {entry.key for entry in self._entries.values() if entry.worker is not None}
+        self._stops = {i: task for i, task in self._stops.items() if i in running or not task.done()}
+        for name in self._recipient_names() - self._recipients.keys():
+            recipient = self._recipients[name] = _Recipient()
+            recipient.task = asyncio.create_task(self._keep_reporting(name), name=f"workers to {name}")
+        if (before, claim) != (self._entries, self._claim):
+            for recipient in self._recipients.values():
+                recipient.wake.set()
+
+    def _recipient_names(self) -> set[str]:
+        """The gateways' nodes and this one, which saves the report for the next daemon."""
+        return {*self._plan.nodes, self.local.name} if self._plan is not None else set()
+
+    def _next_entries(self, plan: GatewayPlan) -> dict[str, EngineEntry]:
+        before = self._entries or {
+            e.unit: e for e in self.local.reports.get(self.local.name, WorkerReport()).engines
+        }
+        return {
+            view.id: engine_entry(
+                view,
+                self._planned_worker(plan, view),
+                before.get(view.id),
+                now_unix_seconds=time.time(),
+                draining=(view.id, view.instance) in self._withdrawn,
+                hung=bool(self.hung(view.id)),
+            )
+            for view in self._node.supervisor.views()
+            if view.kind == "engine"
+        }
+
+    def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
+        node = self._node
+        template, spec = plan.workers.get(view.id), node.plan.unit(view.id) if node.plan else None
+        if template is None or spec is None:
+            return plan.excluded.get(view.id, "it is not in the settings")
+        if node.supervisor.running_spec(spec).ports != spec.ports:
+            return "it runs at the address of older settings; kvtierctl apply restarts it"
+        return template.model_copy(update={"id": f"{template.id}/{view.instance}"})
+
+    def _next_claim(self) -> RestartClaim:
+        restarts = [r for r in self._node.restarts.requests if r.pending and self.is_worker(r.unit)]
+        if any(r.state == "running" for r in restarts):
+            return "running"
+        return "waiting" if any(r.needs_turn for r in restarts) else ""
+
+    async def _keep_reporting(self, name: str) -> None:
+        recipient = self._recipients[name]
+        while name in self._recipient_names():
+            recipient.wake.clear()
+            asked_seconds = time.monotonic()
+            answer = await self._send(name, WorkerReport(tuple(self._entries.values()), self._claim))
+            if (answer.turn, answer.routed.keys()) != (recipient.answer.turn, recipient.answer.routed.keys()):
+                self._node.supervisor.wake()
+            recipient.answer, recipient.asked_seconds = answer, asked_seconds
+            if not answer.problem:
+                recipient.answered_seconds = time.monotonic()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._pause_seconds(answer)):
+                    await recipient.wake.wait()
+        await self._send(name, WorkerReport())  # nobody would keep its list up to date
+        del self._recipients[name]
+
+    def _pause_seconds(self, answer: Confirmation) -> float:
+        unconfirmed = [unit for unit, entry in self._entries.items() if not answer.confirms(entry)]
+        if any(map(self._is_recent, unconfirmed)):
+            return POLL_SECONDS
+        if unconfirmed or self._claim or answer.problem:
+            return RETRY_SECONDS
+        return REPORT_SECONDS * max(1.0, len(self._recipients) / 10)
+
+    async def _send(self, name: str, report: WorkerReport) -> Confirmation:
+        try:
+            if name == self.local.name:
+                return await self.local.accept(name, report)
+            if (link := self._node.mastership.network.links.get(name)) is None:
+                return Confirmation(
+                    problem="it is no peer of this kvtierd; restart kvtierd after changing [cluster]"
+                )
+            return await link.report_workers(report, CALL_SECONDS)
+        except ClusterError as error:
+            return Confirmation(problem=error.why or error.message)
+        except Exception as error:  # a bug must not end the reports
+            log.exception("gateway.report-failed", to=name)
+            return Confirmation(problem=describe_exception(error))
+
+    async def close(self) -> None:
+        """Sends a last report, in which engines whose drain ends with this daemon are back in."""
+        self._withdrawn = []
+        self.round()
+        self._closed = True
+        tasks = [*self._stops.values(), *(r.task for r in self._recipients.values() if r.task is not None)]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        report = WorkerReport(tuple(self._entries.values()))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RETRY_SECONDS):
+                await asyncio.gather(*(self._send(name, report) for name in self._recipients))
+
+    # -- confirmations
+
+    def _gateways(self) -> dict[str, _Recipient]:
+        names = sorted(self._plan.nodes) if self._plan is not None else ()
+        return {name: self._recipients[name] for name in names if name in self._recipients}
+
+    def _is_recent(self, unit: str) -> bool:
+        return time.monotonic() - self._changed_seconds[unit] < CONFIRM_SECONDS
+
+    def _unconfirmed(self, unit: str) -> list[str]:
+        """The gateways' nodes that have not confirmed the engine's last change."""
+        entry = self._entries.get(unit)
+        return [
+            name
+            for name, gateway in self._gateways().items()
+            if entry is not None
+            and (gateway.asked_seconds < self._changed_seconds[unit] or not gateway.answer.confirms(entry))
+        ]
+
+    # -- for the restart queue (``Routing``)
+
+    def is_worker(self, unit: str) -> bool:
+        return self._plan is not None and unit in self._plan.workers
+
+    def is_listed(self, unit: str) -> bool:
+        entry = self._entries.get(unit)
+        return entry is not None and (entry.listing != "out" or entry.key in self._withdrawn)
+
+    def is_joining(self, unit: str) -> bool:
+        entry = self._entries.get(unit)
+        return bool(entry and entry.listing == "in" and self._is_recent(unit) and self._unconfirmed(unit))
+
+    def why_not_our_turn(self) -> str:
+        """The first gateway's node that answers decides; when none does, the restart goes ahead."""
+        if not self._node.mastership.clustered:
+            return ""
+        for name, gateway in self._gateways().items():
+            if not self._claim or gateway.asked_seconds < self._claimed_seconds:
+                return f"{name} is being asked whether another node restarts an engine"
+            if turn := gateway.answer.turn:
+                return "" if turn == self.local.name else f"{turn} restarts an engine behind the same gateway"
+        return ""
+
+    # -- orderly stops
+
+    @contextlib.contextmanager
+    def withdrawn(self, unit: str) -> Iterator[None]:
+        """Keeps the engine's current instance out of the lists; it goes back in if it still serves afterwards."""
+        if not self.is_listed(unit):
+            yield
+            return
+        key, withdrawn = self._entries[unit].key, self._withdrawn
+        withdrawn.append(key)
+        try:
+            self.round()
+            yield
+        finally:
+            withdrawn.remove(key)
+            self._drained.intersection_update(withdrawn)
+            self._node.supervisor.wake()
+
+    async def drain(self, unit: str, deadline_seconds: float) -> Drained:
+        """Waits until the gateways have dropped an engine that is out of the list, then for its requests."""
+        node, entry = self._node, self._entries.get(unit)
+        while (missing := self._unconfirmed(unit)) and self._is_recent(unit):  # noqa: ASYNC110 - also a deadline
+            await asyncio.sleep(POLL_SECONDS / 4)
+        if missing:
+            node.events.add(
+                "warning",
+                "gateway.unconfirmed",
+                f"the gateway on {', '.join(missing)} has not confirmed within {CONFIRM_SECONDS:g} s that this engine"
+                " is out; it is drained all the same",
+                unit=unit,
+            )
+        # Not node.observer, which follows only the ready engines of the plan.
+        scraper, spec = EngineScraper(fetch_text), node.supervisor.running_spec(placeholder_spec(unit))
+        if spec.metrics_url and (driver := node.plugins.drivers.get(spec.plugin or "")):
+            await scraper.scrape({unit: ScrapeTarget(unit, spec.metrics_url, driver)})
+
+        def ended() -> bool:
+            view = node.view(unit)
+            return view is None or entry is None or view.pid is None or view.instance != entry.instance
+
+        outcome = await drain(
+            lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=ended
+        )
+        if entry is not None and entry.key in self._withdrawn:
+            self._drained.add(entry.key)
+        return outcome
+
+    def why_not_stop(self, unit: str) -> str | None:
+        """The supervisor's stop gate: an engine that is stopped or removed from the plan is drained first."""
+        if not self._recipients:
+            self.round()  # the daemon's first pass may already stop an adopted engine
+        entry = self._entries.get(unit)
+        if entry is None or entry.key in self._drained:
+            return None
+        if entry.key not in self._stops and self.is_listed(unit):
+            self._stops[entry.key] = asyncio.create_task(self._drain_to_stop(unit), name=f"drain {unit}")
+        task = self._stops.get(entry.key)
+        return None if task is None or task.done() else "it is being drained"
+
+    async def _drain_to_stop(self, unit: str) -> None:
+        outcome = await self.drain(unit, DRAIN_SECONDS)
+        self._node.events.add(
+            "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit
+        )
+        self._node.supervisor.wake()
+
+    # -- for operators
+
+    def status(self) -> pb.Gateway | None:
+        """This node's engines as all gateways see them, and those of other nodes as the gateway here does."""
+        plan, local = self._plan, self.local
+        if plan is None:
+            return None
+        answers = {name: gateway.answer for name, gateway in self._gateways().items()}
+        workers = [worker_message(local.name, entry, answers) for entry in self._entries.values()]
+        for name, report in sorted(local.reports.items()):
+            if name != local.name:
+                answers = {local.name: local.confirmation(report)}
+                workers += [worker_message(name, entry, answers) for entry in report.engines]
+        settings = self._node.settings.gateway
+        return pb.Gateway(
+            name=settings.name if settings else "", url=plan.url, nodes=plan.nodes, workers=workers
+        )
+
+    def explain(self, unit: str) -> list[pb.GatewayWorker]:
+        """For ``why``: one engine of this node; for the gateway or no unit, all engines that are not in."""
+        status = self.status()
+        if status is None or self._plan is None:
+            return []
+        if unit in {"", self._plan.unit}:
+            return [worker for worker in status.workers if worker.state != "in"]
+        return [worker for worker in status.workers if (worker.node, worker.unit) == (self.local.name, unit)]
+
+    def problems(self) -> list[str]:
+        found = [
+            f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"
+            for name, gateway in self._gateways().items()
+            if gateway.answer.problem and time.monotonic() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
+        ]
+        return [*found, self.local.save_problem] if self.local.save_problem else found

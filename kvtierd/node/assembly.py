@@ -1,0 +1,296 @@
+"""Collects the planner's inputs (toolchain, inventory, engine profiles) and calls it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import sys
+from collections.abc import Set as AbstractSet
+from importlib import resources
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import platformdirs
+
+from kvtierd.base.accounts import find_account
+from kvtierd.emulator.build import ensure_driver, locate_driver
+from kvtierd.emulator.launch import prepare, shm_dir_for
+from kvtierd.errors import HostError, KvtierError
+from kvtierd.base.extras import is_packaged
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
+from kvtierd.plan.environment import (
+    SEARCH_PATHS,
+    ascend_env,
+    expand_references,
+    start_environment,
+    with_npu_env,
+)
+from kvtierd.plan.gateway_unit import GATEWAY_USER, admin_key_file
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan, PoolPlan
+from kvtierd.plan.planner import make_plan
+from kvtierd.plan.toolchain import UNIT_PATH, Emulation, Toolchain
+from kvtierd.plugins import PluginSet
+from kvtierd.settings import EngineSettings, MetaSettings, Settings
+from kvtierd.base.text_files import TextFileError, read_json
+
+if TYPE_CHECKING:
+    from kvtierd.host.engine_profiles import Installation
+    from kvtierd.host.environments import Asker
+    from kvtierd.host.view import HostView
+
+DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
+SOCKET_NAME = "kvtierd.sock"
+EMULATION_VARIABLE = "EMULATED_ASCEND_ROOT"
+MAX_INVENTORY_BYTES = 4 * 1024 * 1024
+_FAILED_QUERIES: dict[
+    str, tuple[float, dict[str, Any]]
+] = {}  # engines that could not be asked; the daemon plans often
+
+
+def cache_directory() -> Path:
+    """Where the emulated driver is kept between runs."""
+    return Path(platformdirs.user_cache_dir("kvtierd")) / "emulator"
+
+
+def emulation_root(settings: Settings) -> Path:
+    """The directory whose units share one emulated host: memory and devices.
+
+    ``EMULATED_ASCEND_ROOT`` names another one: several emulated nodes of one pool on one machine share it.
+    """
+    return Path(os.environ.get(EMULATION_VARIABLE) or Path(settings.paths.runtime) / "emulation")
+
+
+def make_toolchain(settings: Settings) -> Toolchain:
+    """Paths of our own programs. Nothing is built here: the driver's directory is known by its name."""
+    scripts = resources.files("kvtierd.memcache")
+    emulation = None
+    if settings.node.series == "emulated":
+        root, driver = emulation_root(settings), locate_driver(cache_directory())
+        emulation = Emulation(
+            root=str(root),
+            prefix=(sys.executable, "-P", "-m", "kvtierd.emulator.launch", "--root", str(root), "--"),
+            env=driver.env(),
+            mounts=(
+                f"{driver.home}:{driver.home}:ro",
+                f"{root}/ascend_install.info:/etc/ascend_install.info:ro",
+                f"{shm_dir_for(root)}:/dev/shm",
+            ),
+        )
+    return Toolchain(
+        python=sys.executable,
+        run_meta_script=str(scripts.joinpath("run_meta.py")),
+        run_pool_script=str(scripts.joinpath("run_pool.py")),
+        emulation=emulation,
+        docker=_docker_override(settings),
+        gateway_user=default_gateway_user(settings),
+        runtime_dir=settings.paths.runtime,
+    )
+
+
+def default_gateway_user(settings: Settings) -> str | None:
+    """The packages' user for the gateway, unless it has run as another here or could not read its files."""
+    gateway = settings.gateway
+    if gateway is None or not is_packaged():
+        return None
+    try:
+        uid = find_account(GATEWAY_USER).owner[0]
+    except HostError:
+        return None
+    with contextlib.suppress(OSError):
+        return GATEWAY_USER if Path(admin_key_file(settings)).stat().st_uid == uid else None
+    if gateway.python or os.geteuid() != 0:
+        return None
+    for name in filter(None, (gateway.api_key_file, gateway.tls_key_file)):
+        with contextlib.suppress(OSError):
+            if Path(name).stat().st_uid != uid:
+                return None
+    return GATEWAY_USER
+
+
+def _docker_override(settings: Settings) -> str | None:
+    """The container client, unless it is the ``docker`` that the fixed PATH of units finds."""
+    client = settings.node.container_client
+    preferred = shutil.which(client)
+    if preferred and preferred != shutil.which(client, path=UNIT_PATH):
+        return preferred
+    return None if client == "docker" else client
+
+
+def purge_script() -> str:
+    """Path of the stand-alone purge program."""
+    return str(resources.files("kvtierd.memcache").joinpath("run_purge.py"))
+
+
+def prepare_emulation(settings: Settings) -> None:
+    """Builds the emulated driver if this machine does not have it yet, and what the units of one emulated host share.
+
+    Raises:
+        EmulatorError: no compiler, or it failed; or the emulation's directory cannot be used.
+    """
+    prepare(emulation_root(settings), ensure_driver(cache_directory()).home)
+
+
+def interpreter_users(settings: Settings) -> dict[str, str]:
+    """Interpreter of this host that the settings name -> the user whose unit it runs, where there is one."""
+    units: list[MetaSettings | EngineSettings] = [*settings.engine, settings.meta]
+    return {u.python: u.user for u in units if u.python and u.user and u.runner == "host"}
+
+
+async def inventory_of_this_host(
+    settings: Settings,
+    plugins: PluginSet,
+    *,
+    view: HostView | None = None,
+    command_seconds: float | None = None,
+) -> Inventory:
+    """Takes the inventory of this host (or of ``view``), including the interpreters in the settings.
+
+    ``command_seconds``: how long npu-smi and each interpreter may take; default: as ``take_inventory`` says.
+    """
+    # Imported late: planning from a recorded inventory does not need these and should start fast.
+    from kvtierd.host.engine_profiles import ask_engines
+    from kvtierd.host.environments import ASK_SECONDS, Asker
+    from kvtierd.host.inventory import take_inventory
+    from kvtierd.host.view import HostView
+
+    # A container's interpreter is not on this host.
+    preferred = settings.meta.python if settings.meta.runner == "host" else None
+    named = [e.python for e in settings.engine if e.python and e.runner == "host"]
+    pythons = list(dict.fromkeys([preferred or sys.executable, *named]))
+    packages = sorted({d.package for d in plugins.drivers.values() if d.package})
+    homes = (
+        (settings.meta.home,) if settings.meta.runtime == "binary" and settings.meta.runner == "host" else ()
+    )
+    limits = (
+        {"python_timeout_seconds": ASK_SECONDS}
+        if command_seconds is None
+        else {"npu_smi_timeout_seconds": command_seconds, "python_timeout_seconds": command_seconds}
+    )
+    host = view or HostView()
+    found = await take_inventory(
+        host,
+        python=pythons,
+        users=interpreter_users(settings),
+        packages=packages,
+        binary_homes=homes,
+        disks=settings.pool.ssd,
+        state_dir=settings.paths.state,
+        **limits,
+    )
+    cache = cache_directory().parent
+    asker = Asker(host, settings, make_toolchain(settings), found)
+    environments = await asker.environments(packages, cache, command_seconds or ASK_SECONDS)
+    found = found.model_copy(update={"environments": environments})
+    engines = installed_engines(asker, plugins, found, default_python=pythons[0])
+    profiles = await (
+        ask_engines(engines, cache, failed=_FAILED_QUERIES)
+        if command_seconds is None
+        # A copy: what fails within a short limit may still answer the planner.
+        else ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
+    )
+    hybrid = await asyncio.to_thread(_hybrid_models, settings, host)
+    return found.model_copy(update={"engines": profiles, "hybrid_models": hybrid})
+
+
+def _hybrid_models(settings: Settings, host: HostView) -> dict[str, bool]:
+    """Whether each model directory of the settings has hybrid attention, where its config.json tells."""
+    found = {}
+    for model in {engine.model for engine in settings.engine if engine.model.startswith("/")}:
+        if text := host.text(f"{model}/config.json"):
+            from kvtierd.workload.sizing.model_layers import is_hybrid  # imported late for startup time
+
+            if (hybrid := is_hybrid(text)) is not None:
+                found[model] = hybrid
+    return found
+
+
+def installed_engines(
+    asker: Asker, plugins: PluginSet, found: Inventory, *, default_python: str
+) -> list[Installation]:
+    """The engines of the settings that can be asked for their options, each installation once."""
+    from kvtierd.host.engine_profiles import Installation
+
+    installations: dict[tuple[str, str], Installation] = {}
+    for engine in asker.settings.engine:
+        driver = plugins.bounded.get(engine.plugin)
+        start = start_environment(asker.settings, engine, found)
+        install = start.install if start.image else found.install_in(engine.python or default_python)
+        if driver is None or install is None or driver.package not in install.packages:
+            continue
+        python, version = install.python or start.python, install.packages[driver.package]
+        # Of the operator's variables only the search paths: the others may be secrets, or ask for a card.
+        paths = {name: value for name, value in engine.env.items() if name in SEARCH_PATHS}
+        env, _ = expand_references(with_npu_env({}, ascend_env(start, found), python), paths, start)
+        if (source := driver.profile(version)).start:
+            installations[driver.package, start.image or python] = Installation(
+                driver.package,
+                version,
+                python,
+                source,
+                asker.runner(engine, env),
+                start.image,
+                start.image_id,
+                unreachable=bool(start.image and start.problem),
+            )
+    return list(installations.values())
+
+
+def read_inventory(path: Path) -> Inventory:
+    """Reads an inventory that ``kvtierctl inventory --json`` wrote.
+
+    Raises:
+        KvtierError: it cannot be read or is no inventory.
+    """
+    record = "record an inventory with: kvtierctl inventory --json > FILE"
+    try:
+        return Inventory.from_stored(read_json(path, max_bytes=MAX_INVENTORY_BYTES))
+    except TextFileError as error:
+        if error.kind in {"missing", "unreadable"}:
+            raise KvtierError(error.message, hint=error.hint, code="inventory.unreadable") from None
+        why = f"{error.message}: {error.why}".removesuffix(": ")
+        hint = f"{error.hint}; or {record}" if error.kind == "not-json" else error.hint
+        raise KvtierError(
+            f"{path} is not an inventory", why=why, hint=hint, code="inventory.invalid"
+        ) from None
+    except ValueError as error:
+        raise KvtierError(
+            f"{path} is not an inventory",
+            why=str(error).splitlines()[0]
+            if len(str(error).splitlines()) == 1
+            else "; ".join(str(error).splitlines()[1:3]),
+            hint=record,
+            code="inventory.invalid",
+        ) from None
+
+
+def plan_for(
+    settings: Settings,
+    inventory: Inventory,
+    plugins: PluginSet,
+    *,
+    node: str | None = None,
+    owned_pids: AbstractSet[int] = frozenset(),
+    owned_pages: int = 0,
+    master: str | None = None,
+    adjustments: Adjustments = NO_ADJUSTMENTS,
+    running: PoolPlan | None = None,
+    resize: bool = False,
+) -> NodePlan:
+    """The plan of one node with this installation's programs and plugins."""
+    return make_plan(
+        settings,
+        inventory,
+        plugins.bounded,
+        make_toolchain(settings),
+        node=node,
+        owned_pids=owned_pids,
+        owned_pages=owned_pages,
+        master=master,
+        adjustments=adjustments,
+        running=running,
+        resize=resize,
+        gateways=plugins.gateways,
+    )

@@ -1,0 +1,34 @@
+"""Decides which hugepages can be reserved before the NPUs appear, while memory is not yet fragmented."""
+
+from __future__ import annotations
+
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan, Refusal
+from kvtierd.plan.pool import check_memory, plan_hugepages
+from kvtierd.plan.remarks import Remarks
+from kvtierd.node.carry_out import last_plan, owned_pages
+from kvtierd.settings import Settings
+
+
+def page_refusals(plan: NodePlan) -> list[Refusal]:
+    """The refusals that put the plan's number of pages in doubt."""
+    return [r for r in plan.refusals if r.code.startswith(("hugepages", "memory", "pool", "plan"))]
+
+
+async def fitting_last_plan(settings: Settings, inventory: Inventory) -> NodePlan | None:
+    """The last plan, if cards of it are missing, the settings ask for the same pages, and the host can spare them."""
+    last, pool = last_plan(settings, lambda _: None), settings.pool
+    if (
+        last is None
+        or len(inventory.npus) >= last.dies
+        or settings.node.series not in {"auto", last.series}
+        or pool.protocol not in {"auto", last.pool.protocol}
+        or pool.dram != last.pool.budget_bytes
+    ):
+        return None
+    remarks = Remarks()
+    pages = plan_hugepages(pool, last.series, last.pool, inventory, remarks)
+    owned = await owned_pages(settings, inventory.default_hugepage_size_bytes)
+    ssd_bytes = last.ssd.memory_bytes if last.ssd else 0
+    check_memory(pool, last.pool, pages, inventory, remarks, owned_pages=owned, ssd_bytes=ssd_bytes)
+    return last if pages == last.hugepages and not remarks.refusals else None

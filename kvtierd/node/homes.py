@@ -1,0 +1,111 @@
+"""Makes the homes of units and keeps their logs and compile caches within a size.
+
+Only the directories that are named here are ever touched, so no weights are deleted. No link is followed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from kvtierd.base.accounts import file_owner
+from kvtierd.errors import HostError
+from kvtierd.base.openat import make_directory, open_directory
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.homes import HOME_KINDS, homes_directory
+from kvtierd.plan.model import UnitSpec
+
+GIB = 1024**3
+MAX_LOG_BYTES = GIB
+MAX_CACHE_BYTES = 20 * GIB
+LOGS = ("ascend/log", "extra-info")  # CANN's logs, and its dumps of failed operators
+CACHES = (
+    ".cache/sglang",
+    ".cache/torch_extensions",
+    ".cache/vllm/torch_compile_cache",
+    ".torchair_cache",
+    ".triton",
+    "atc_data",
+    "kernel_meta",
+)
+
+
+def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACHE_BYTES) -> None:
+    """Before a start: makes the unit's home if it is missing, and empties its compile caches if they are too large.
+
+    A cache is removed as a whole and only now, since its files refer to each other.
+    """
+    if unit.kind not in HOME_KINDS:
+        return
+    home = f"{homes_directory(state_dir)}/{unit.id}"
+    with contextlib.suppress(HostError):  # the start then fails, and names the user or the directory
+        account = file_owner(unit.user)
+        make_directory(home, account.owner if account else None, 0o700)
+        if container_of(unit.argv):
+            make_directory(f"{home}.memfabric", account.owner if account else None, 0o700)
+    if sum(status.st_size for name in CACHES for _, status in _files(home, name)) > max_cache_bytes:
+        for name in CACHES:
+            with contextlib.suppress(OSError), _parent(home, name) as parent:
+                shutil.rmtree(Path(name).name, dir_fd=parent, ignore_errors=True)
+
+
+def trim_logs(state_dir: str, max_bytes: int = MAX_LOG_BYTES) -> None:
+    """Deletes the oldest logs of each home that has too many, except those that a process has open."""
+    for home in Path(homes_directory(state_dir)).glob("*"):
+        logs = sorted(_logs(home), key=lambda found: found[1].st_mtime)
+        excess_bytes = sum(status.st_size for _, status in logs) - max_bytes
+        in_use = _open_files() if excess_bytes > 0 else set()
+        for name, status in logs:
+            if excess_bytes > 0 and (status.st_dev, status.st_ino) not in in_use:
+                with contextlib.suppress(OSError), _parent(str(home), name) as parent:
+                    os.unlink(Path(name).name, dir_fd=parent)
+                    excess_bytes -= status.st_size
+
+
+def home_logs(state_dir: str) -> list[Path]:
+    """The log files in all homes."""
+    homes = Path(homes_directory(state_dir)).glob("*")
+    return [home / name for home in homes for name, _ in _logs(home) if name.endswith((".log", ".dat"))]
+
+
+def _logs(home: Path) -> Iterator[tuple[str, os.stat_result]]:
+    # A container's /var/log/memfabric_hybrid lies beside its home.
+    for name in (".",) if home.suffix == ".memfabric" else LOGS:
+        yield from _files(str(home), name)
+
+
+@contextlib.contextmanager
+def _parent(home: str, name: str) -> Iterator[int]:
+    """A descriptor of the directory that holds ``name``, a path below the home."""
+    with contextlib.ExitStack() as stack:
+        directory = stack.enter_context(open_directory(home))
+        for part in Path(name).parent.parts:
+            directory = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
+            stack.callback(os.close, directory)
+        yield directory
+
+
+def _files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
+    """The regular files below this directory of a home, with their paths from the home."""
+    with contextlib.suppress(OSError, RecursionError), _parent(home, name) as parent:
+        for below, _, files, directory in os.fwalk(Path(name).name or ".", dir_fd=parent):
+            for file in files:
+                with contextlib.suppress(OSError):
+                    status = os.stat(file, dir_fd=directory, follow_symlinks=False)
+                    if stat.S_ISREG(status.st_mode):
+                        yield str(Path(name).parent / below / file), status
+
+
+def _open_files() -> set[tuple[int, int]]:
+    found = set()
+    for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - names are all that is needed
+        with contextlib.suppress(OSError):
+            for link in Path("/proc", pid, "fd").iterdir():
+                with contextlib.suppress(OSError):
+                    status = link.stat()
+                    found.add((status.st_dev, status.st_ino))
+    return found

@@ -1,1 +1,0 @@
-"""The policy controller, with its inputs and actions."""

@@ -1,0 +1,56 @@
+"""Writes a file into a user's directory from a child process that runs as that user.
+
+The user can replace any path there with a symlink at any time, so root must not write itself. The child imports its
+code before it drops privileges, so the user needs no read access to it.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import kvtierd
+from kvtierd.base.accounts import Account
+from kvtierd.errors import KvtierError, StateError
+from kvtierd.base.files import write_atomic
+
+_IMPORT_ROOT = str(Path(kvtierd.__file__).parent.parent)
+_BOOT = "import sys; sys.path.append(sys.argv[1]); from kvtierd.node.write_as import main; main()"
+TIMEOUT_SECONDS = 20.0
+
+
+def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
+    """``write_atomic`` with this user's rights, for root.
+
+    Raises:
+        StateError: The user cannot write there, or it took too long.
+    """
+    who = (*account.owner, *account.process["extra_groups"])
+    command = [sys.executable, "-I", "-S", "-c", _BOOT, _IMPORT_ROOT, path, str(mode), *map(str, who)]
+    try:
+        done = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)
+        why = done.stderr.decode(errors="replace").strip() if done.returncode else ""
+    except (OSError, subprocess.TimeoutExpired) as error:
+        why = str(error)
+    if why:
+        raise StateError(
+            f"{path} cannot be written as {account.name}",
+            why=why.splitlines()[-1],
+            hint="check owner and mode of its directories",
+            code="state.not-writable",
+        )
+
+
+def main() -> None:
+    """Entry point of the child. Arguments: path, mode, uid, gid and supplementary groups."""
+    path, mode, uid, gid, *groups = sys.argv[2], *map(int, sys.argv[3:])
+    data = sys.stdin.buffer.read()
+    os.setgroups(groups)
+    os.setresgid(gid, gid, gid)
+    os.setresuid(uid, uid, uid)
+    try:
+        write_atomic(path, data, mode=mode)
+    except KvtierError as error:
+        sys.exit(error.why or error.message)

@@ -1,0 +1,136 @@
+"""Implements the policy's action interface with the same operations that the operator's verbs use."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+
+from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.proposals import Proposal, RestartUnit
+from kvtierd.engines.l3_switch import POLICY
+from kvtierd.node.restart_queue import Restart
+from kvtierd.errors import ActionError, ClusterError, UnitError
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.state import Node
+from kvtierd.daemon.verbs.service import NodeVerbs
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.plan.adjustments import Adjustments
+
+STOP_SECONDS = 60.0
+L3_WAIT_SECONDS = 120.0  # for a moment without requests
+REMOTE_SECONDS = 420.0  # a holder of hundreds of GiB has to be registered there
+POLL_SECONDS = 0.1
+
+
+def restart_of(proposal: Proposal) -> Restart:
+    """The request for a rule's restart; its cause is the rule."""
+    assert isinstance(proposal.action, RestartUnit)
+    return Restart(proposal.action.unit, "policy", proposal.reason, proposal.rule, proposal.action.drained)
+
+
+class NodeActions:
+    """``kvtierd.policy.interface.ActionInterface`` over a running node.
+
+    Attributes:
+        newest: The newest snapshot.
+    """
+
+    def __init__(self, node: Node, applier: SettingsApplier, verbs: NodeVerbs) -> None:
+        self._node = node
+        self._applier = applier
+        self._verbs = verbs
+        self.newest: Snapshot | None = None
+        # Makes request tokens unique even if proposal numbers start again after a restart.
+        self._nonce = secrets.token_hex(4)
+
+    @property
+    def node(self) -> str:
+        return self._node.plan.node if self._node.plan is not None else ""
+
+    def snapshot(self) -> Snapshot | None:
+        return self.newest
+
+    def adjustments(self) -> Adjustments:
+        """The adjustments of the plan in force, which are also the saved ones."""
+        return self._node.adjusted
+
+    async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
+        """Applies the change to the plan and wakes the loop. Cancelling the caller does not interrupt it."""
+        await asyncio.shield(asyncio.ensure_future(self._applier.adjust(change)))
+        self._node.supervisor.wake()
+
+    def shortage(self) -> str:
+        """Why hugepages are short, or ""."""
+        return self._node.hugepages.problem.splitlines()[0] if self._node.hugepages.problem else ""
+
+    def planned_bytes(self, unit: str) -> int | None:
+        """The planned memory of a pool holder that the policy added; ``None`` for any other unit."""
+        plan = self._node.plan
+        if plan is None or plan.unit(unit) is None:
+            return None
+        holder = next((h for h in self.adjustments().holders if unit.endswith(f"-{h.name}")), None)
+        return min(holder.dram_bytes, plan.pool.dram_bytes_per_provider) if holder is not None else None
+
+    def unit(self, unit: str) -> UnitCondition | None:
+        view = self._node.view(unit)
+        if view is None:
+            return None
+        return UnitCondition(view.state, view.instance if view.pid is not None else None, view.reason or "")
+
+    async def stop_unit(self, unit: str) -> None:
+        """Stops it and waits until it has ended.
+
+        Raises:
+            UnitError: it has not ended in time.
+        """
+        self._node.supervisor.request_stop(unit, persist=False)
+        deadline = time.monotonic() + STOP_SECONDS
+        while (view := self._node.view(unit)) is not None and (view.pid or view.state == "stopping"):
+            if time.monotonic() >= deadline:
+                raise UnitError(f"{unit} did not stop within {STOP_SECONDS:.0f} s", code="unit.stop-late")
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def restart_unit(self, proposal: Proposal) -> str:
+        """Queues the restart that a rule proposes and waits until the unit serves again; how it went."""
+        restart = self._node.queue_restart(restart_of(proposal))
+        try:
+            while restart.pending:  # noqa: ASYNC110 - the queue is pure and has no event
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            self._node.restarts.withdraw(restart.unit, "policy", "its turn did not come in time")
+        if restart.state == "failed":
+            raise PartiallyAppliedError(f"{restart.unit} does not come back: {restart.detail}")
+        if restart.state == "dropped":
+            raise ActionError(f"{restart.unit} was not restarted: {restart.detail}", code="act.no-unit")
+        return restart.detail
+
+    async def switch_l3(self, unit: str, *, on: bool) -> str:
+        """Attaches or detaches an engine's L3, as kvtierctl l3 does."""
+        reply = await self._verbs.switch_l3(unit, on=on, wait_seconds=L3_WAIT_SECONDS, by=POLICY)
+        return reply.note
+
+    async def purge(self) -> float:
+        """Empties the pool. Raises ``UnitError``: no MetaService runs here."""
+        return (await self._verbs.purge(by=POLICY)).seconds
+
+    async def change_remote_holder(
+        self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
+    ) -> tuple[str, int]:
+        """Asks another node's daemon to add or remove a pool holder.
+
+        Raises:
+            ClusterError: this is not the master, or the other one refuses or cannot be reached.
+        """
+        mastership = self._node.mastership
+        if not mastership.is_master:
+            raise ActionError("this node is not the master any more", code="act.not-master")
+        network = mastership.network
+        if node not in network.links:
+            raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
+        epoch = mastership.coordinator.leadership.epoch
+        return await network.change_holders(
+            node, epoch, f"{epoch}-{self._nonce}-{token}", reason, REMOTE_SECONDS,
+            add_bytes=add_bytes, remove_unit=remove_unit,
+        )  # fmt: skip

@@ -1,0 +1,344 @@
+"""The policy controller: takes a snapshot, lets the decider propose actions, and executes them.
+
+The decider is pure; its state is saved to a file, so that budgets survive a restart of the daemon. Actions run in
+the background and are recorded in the journal, and their outcome goes back to the decider.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import time
+import zlib
+from typing import Any
+
+import structlog
+
+from kvtierd.policy.executor import ActionOutcome, Executor
+from kvtierd.policy.holders import HolderRequests, Holders
+from kvtierd.policy.journal import ActionJournal
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.server import HolderChange
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.limits import DecisionContext
+from kvtierd.policy.proposals import Proposal, RestartUnit
+from kvtierd.policy.recorded import snapshot_line
+from kvtierd.node.restart_queue import DISCONNECTED, Constraints, Restart
+from kvtierd.errors import ActionError, KvtierError
+from kvtierd.base.events import Severity
+from kvtierd.policy.actions import NodeActions, restart_of
+from kvtierd.daemon.sources import NodeSources
+from kvtierd.node.state import Node
+from kvtierd.plan.units import pool_id
+from kvtierd.quantities import format_size
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import DECIDER
+from kvtierd.base.tasks import next_tick
+from kvtierd.units.procfs import boot_id
+
+log = structlog.get_logger(__name__)
+
+STEP_SECONDS = 2.0  # rules work in minutes; a snapshot of 8 engines and 256 segments takes about 15 ms
+SAVE_SECONDS = 10.0  # between saves of the decider's state when nothing was decided
+SNAPSHOT_SECONDS = 15.0
+FRESH_SECONDS = 30.0  # a peer's busy groups expire after this
+MAX_SNAPSHOTS = 240  # an hour
+
+
+class PolicyController:
+    """Runs the policy of one node. A failing source, rule or action never makes ``step`` raise.
+
+    Attributes:
+        journal: The record of actions.
+        decider: Evaluates the rules and holds their findings.
+        observer: Takes the snapshots and holds the newest.
+        snapshots: Samples of the last hour, for simulating a policy: JSON lines, compressed with zlib.
+        counts: Proposals by rule and outcome since the daemon started.
+    """
+
+    def __init__(self, node: Node, sources: NodeSources, actions: NodeActions) -> None:
+        self._node = node
+        self._sources = sources
+        self._actions = actions
+        self._file = StateFile(
+            node.state / DECIDER.name, DECIDER, lambda text: self._event("warning", "policy.memory", text)
+        )
+        self._boot = boot_id()
+        self._loop = asyncio.get_running_loop()
+        self.observer = sources.observer
+        self.decider = Decider(node.settings.policy)
+        self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
+        self._holders = Holders(actions)
+        self._requests = HolderRequests(self._holders)
+        self._executor = Executor(
+            actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline
+        )
+        self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
+        self.counts: collections.Counter[tuple[str, str]] = collections.Counter()
+        self._save_lock = asyncio.Lock()
+        self._written = b""
+        self._fault = ""
+        self._stepping: asyncio.Task[None] | None = None
+        self._next_seconds = 0.0
+        self._next_save_seconds = 0.0
+        self.snapshots: collections.deque[bytes] = collections.deque(maxlen=MAX_SNAPSHOTS)
+        self._recorded_seconds = float("-inf")
+        self._restore()
+        for entry in self.journal.interrupted:
+            node.events.add(
+                "warning", "policy.half-done",
+                f"kvtierd ended while trying to {entry.what}: {entry.step or 'its progress is unknown'}",
+            )  # fmt: skip
+        node.mastership.extend_facts = self._extend_facts
+        node.mastership.network.handlers.change_holders = self._change_holders
+
+    @property
+    def acting(self) -> bool:
+        """Whether an action is in progress."""
+        return bool(self._acting)
+
+    # -- disruptive actions, shared between nodes
+
+    def _extend_facts(self, facts: NodeFacts) -> NodeFacts:
+        pending = self.decider.limits.pending.values()
+        # A restart of an engine counts once it has begun: two nodes whose requests wait would wait for each other.
+        busy = self._node.restarts.busy_groups() | {
+            f.proposal.group
+            for f in pending
+            if f.proposal.disruptive
+            and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
+        }
+        facts = self._sources.add_facts(facts, self.observer.snapshot)
+        return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
+
+    def _busy_peer_groups(self) -> frozenset[str]:
+        now = boottime_seconds()
+        return frozenset(
+            group
+            for link in self._node.mastership.network.links.values()
+            if link.facts is not None and now - (link.facts_at_seconds or 0.0) < FRESH_SECONDS
+            for group in link.facts.busy_groups
+        )
+
+    # -- for the queue of restarts
+
+    def restart_constraints(self) -> Constraints:
+        """The pause, the other nodes and the budgets, which are the same as for rules."""
+
+        def over_budget(unit: str) -> str:
+            blocked = self.decider.limits.over_budget(_recovery(unit), boottime_seconds())
+            return (
+                f"{blocked.why}; kvtierctl restart {unit} restarts it outside the budget"
+                if blocked is not None
+                else ""
+            )
+
+        return Constraints(self._node.paused is not None, self._busy_peer_groups(), over_budget)
+
+    def restart_began(self, restart: Restart) -> None:
+        """Charges a restart to the budgets and announces it to the peers."""
+        if restart.budgeted:
+            self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
+            self._next_save_seconds = 0.0
+        if self._node.restarts.busy_groups():
+            self._node.mastership.remote_clients.send_heartbeats()
+
+    # -- steps
+
+    def round(self) -> None:
+        """Begins a step when it is time and none is under way. Returns at once."""
+        now = time.monotonic()
+        if now < self._next_seconds or (self._stepping is not None and not self._stepping.done()):
+            return
+        self._next_seconds = next_tick(now, max(STEP_SECONDS, self._node.settings.observe.interval))
+        self._stepping = asyncio.create_task(self._guarded_step())
+
+    async def _guarded_step(self) -> None:
+        try:
+            await self.step()
+        except Exception as error:
+            log.exception("policy.step-failed")
+            fault = f"internal error: {type(error).__name__}: {error}"
+            if fault != self._fault:  # once, not in every step
+                self._node.events.add("error", "policy.internal", fault)
+            self._fault = fault
+            await asyncio.sleep(SAVE_SECONDS)
+        else:
+            self._fault = ""
+
+    async def step(self) -> None:
+        """Takes one snapshot and handles the decider's proposals."""
+        node = self._node
+        policy = node.settings.policy
+        if policy != self.decider.policy:
+            self._apply_policy()
+        snapshot = await self.observer.step()
+        self._actions.newest = snapshot
+        self._sources.curve.poll(snapshot.pool)
+        if snapshot.now_seconds - self._recorded_seconds >= SNAPSHOT_SECONDS:
+            self._recorded_seconds = snapshot.now_seconds
+            self.snapshots.append(zlib.compress(snapshot_line(snapshot).encode(), 1))
+        circumstances = DecisionContext(
+            paused=node.paused is not None,
+            no_master=not node.mastership.master,
+            busy_groups=self._busy_peer_groups(),
+            under_way=frozenset(self._acting),
+            restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
+        )
+        proposals = self.decider.step(snapshot, circumstances)
+        for proposal in proposals:
+            await self._handle(proposal)
+        if proposals or time.monotonic() >= self._next_save_seconds:
+            await self._save()
+
+    async def _handle(self, proposal: Proposal) -> None:
+        node, unit = self._node, proposal.target if self._node.view(proposal.target) is not None else ""
+        reason = f"{proposal.rule}: {proposal.reason}"
+        if proposal.is_advice:
+            node.events.add(
+                proposal.severity, "policy.advice", f"{reason}; {proposal.action.text}", unit=unit
+            )
+            self.counts[proposal.rule, "said"] += 1
+            await asyncio.to_thread(self.journal.note, proposal, "said", proposal.action.text)
+            return
+        if proposal.dry_run:
+            node.events.add(
+                proposal.severity, "policy.dry-run", f"{reason}; would {proposal.action.text}", unit=unit
+            )
+            self.counts[proposal.rule, "dry run"] += 1
+            await asyncio.to_thread(self.journal.note, proposal, "dry run")
+            return
+        node.events.add(proposal.severity, "policy.acts", f"{reason}; {proposal.action.text}", unit=unit)
+        if proposal.disruptive:
+            self._node.mastership.remote_clients.send_heartbeats()  # announces the busy group
+        self._acting[proposal.id] = task = asyncio.create_task(self._act(proposal, unit))
+        task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
+
+    async def _act(self, proposal: Proposal, unit: str) -> None:
+        try:
+            outcome = await self._executor.carry_out(proposal)
+        except Exception as error:
+            log.exception("act.failed")
+            outcome = ActionOutcome("failed", f"internal error: {type(error).__name__}: {error}")
+        self.counts[proposal.rule, outcome.state] += 1
+        severity = "info" if outcome.ok else "error" if outcome.state == "half done" else "warning"
+        self._node.events.add(
+            severity,  # type: ignore[arg-type]
+            f"policy.{outcome.state.replace(' ', '-')}",
+            f"{proposal.action.text}: {outcome.text}",
+            unit=unit,
+        )
+        now = boottime_seconds()
+        self.decider.outcome(proposal.id, ok=outcome.ok, text=outcome.text, now_seconds=now)
+        await self._save()
+        self._node.supervisor.wake()
+
+    async def undo_all(self) -> list[str]:
+        """Reverts all adjustments and returns a line for each. Raises ``KvtierError``."""
+        saved = self._actions.adjustments()
+        undone: list[str] = []
+
+        def did(text: str) -> None:  # reported at once, since a later step may fail
+            undone.append(text)
+            self._node.events.add("warning", "policy.reset", f"by an operator: {text}")
+
+        for holder in saved.holders:
+            unit, memory_bytes = await self._holders.remove(pool_id(holder.name))
+            did(f"{unit} ({format_size(memory_bytes)}) was removed")
+        if saved.evict_high is not None or saved.evict_low is not None:
+            await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
+            did(f"thresholds {saved.evict_high}/{saved.evict_low} are as the settings say again")
+        return undone
+
+    # -- requests from the master
+
+    async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
+        """Handles the master's request to add or remove a pool holder. Raises ``KvtierError`` if refused or failed."""
+        node = self._node
+        view = node.mastership.leader_cache.newest
+        if view is None or (view.master, view.epoch) != (change.sender, change.epoch):
+            raise ActionError(
+                f"{self._actions.node} does not know {change.sender} as the master (epoch {change.epoch})",
+                hint="try again in a moment", code="act.not-master",
+            )  # fmt: skip
+        if node.paused is not None:
+            raise ActionError(f"{self._actions.node} is paused by an operator", code="act.paused")
+        if node.settings.policy.dry_run:
+            raise ActionError(f"{self._actions.node} has [policy] dry_run on", code="act.dry-run")
+        if not change.remove_unit and change.add_bytes <= 0:
+            raise ActionError("the size of a pool holder must be positive", code="act.no-size")
+        what = f"remove {change.remove_unit}" if change.remove_unit else "add a pool holder"
+        node.events.add("info", "policy.asked", f"{change.sender} asks to {what}: {change.reason}")
+        return await self._requests.take(
+            change.token,
+            add_bytes=change.add_bytes,
+            remove_unit=change.remove_unit,
+            say=lambda text: self._event("info", "policy.asked", f"{change.sender} asked: {text}"),
+        )
+
+    def _journal_problem(self, text: str) -> None:
+        """Reports a problem of the journal; may be called from any thread."""
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(self._event, "error", "policy.journal", text)
+
+    def _event(self, severity: Severity, kind: str, text: str) -> None:
+        self._node.events.add(severity, kind, text)
+
+    # -- saved state
+
+    def _apply_policy(self) -> None:
+        """Switches to changed policy settings, keeping the decider's budgets and timers."""
+        saved = self.decider.save(self._boot)
+        self.decider = Decider(self._node.settings.policy)
+        self.decider.restore(saved, self._boot, boottime_seconds())
+        self._executor.deadline_seconds = self.decider.policy.deadline
+
+    def _restore(self) -> None:
+        now = boottime_seconds()
+
+        def restore(saved: dict[str, Any]) -> bool:
+            if problem := self.decider.restore(saved, self._boot, now):
+                raise ValueError(problem)
+            return True
+
+        if not self._file.load(restore, True, if_damaged=False):
+            self.decider.restore({}, self._boot, now)  # nothing is done for one cool-down
+        for number in list(self.decider.limits.pending):
+            text = "kvtierd ended while it was under way"
+            self.decider.outcome(number, ok=False, text=text, now_seconds=now)
+
+    async def _save(self) -> None:
+        async with self._save_lock:  # keeps the writes in order
+            saved = self._state_to_save()
+            if DECIDER.encode(saved) != self._written:
+                await asyncio.to_thread(self._write, saved)
+
+    def _state_to_save(self) -> dict[str, Any]:
+        self._next_save_seconds = time.monotonic() + SAVE_SECONDS
+        return self.decider.save(self._boot)
+
+    def _write(self, saved: dict[str, Any]) -> None:
+        with contextlib.suppress(KvtierError):  # a full disk: tried again
+            self._written, encoded = b"", DECIDER.encode(saved)
+            self._file.write(saved)
+            self._written = encoded
+
+    async def close(self) -> None:
+        """Cancels the actions in progress, which the journal records, and saves the decider's state."""
+        self._holders.closing = True
+        tasks = [*self._acting.values(), *([self._stepping] if self._stepping is not None else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self.observer.close()
+        await self._sources.curve.close()
+        self._write(self._state_to_save())
+        self.journal.close()
+
+
+def _recovery(unit: str) -> Proposal:
+    """A restart by client recovery, as the budgets count it."""
+    return Proposal(DISCONNECTED, unit, RestartUnit(unit, drained=True, rolling=True), "")

@@ -1,0 +1,235 @@
+"""Evaluates the rules on each snapshot and returns the proposals that may be executed.
+
+Time comes from the snapshot. A finding fires when its condition has lasted for the rule's hold time and the limits
+allow it. A proposal is pending until ``outcome`` reports its end or its deadline passes. ``explain`` gives the reason
+for every finding that did not fire.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from kvtierd.policy.finding import Finding, Rule, State
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.limits import Advised, DecisionContext, Limits
+from kvtierd.policy.proposals import (
+    Proposal,
+    proposal_from_json,
+    proposal_to_json,
+)
+from kvtierd.policy.rules.readings import hit_rate, pool_of
+from kvtierd.policy.rules.registry import RULES
+from kvtierd.errors import StateError
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.quantities import format_duration
+from kvtierd.settings.policy import PolicySettings
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Explanation:
+    """Why a rule acts or does not, now.
+
+    Attributes:
+        rule: The rule's name.
+        key: The target or host that the finding is about.
+        state: Of its condition; "off" when the policy says so.
+        text: What it sees.
+        verdict: What follows from it: "fires", or why not.
+        next_seconds: The earliest that it could fire if all stays as it is; ``None`` if unknown.
+        proposal: What it would do.
+    """
+
+    rule: str
+    key: str
+    state: State | str
+    text: str
+    verdict: str
+    next_seconds: float | None = None
+    proposal: Proposal | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Decision:
+    """A fired proposal and its outcome: ``under way``, ``done``, ``failed``, ``said`` (advice) or ``dry run``."""
+
+    at_seconds: float
+    proposal: Proposal
+    outcome: str
+    text: str = ""
+
+
+class Decider:
+    """Call ``step`` with each snapshot, execute the proposals, and report their results to ``outcome``."""
+
+    def __init__(self, policy: PolicySettings) -> None:
+        self.policy = policy
+        self.limits = Limits(policy)
+        self.last: Decision | None = None
+        self._now = -math.inf
+        self._since: dict[tuple[str, str], float] = {}  # a finding's name -> since when it has held
+        self._history = ActionHistory()
+        self._explained: tuple[Explanation, ...] = ()
+
+    def step(self, snapshot: Snapshot, context: DecisionContext | None = None) -> tuple[Proposal, ...]:
+        """The proposals that fire now, advice included, the most urgent first."""
+        context = context or DecisionContext()
+        now = snapshot.now_seconds
+        if not math.isfinite(now):
+            self._since.clear()
+            return ()
+        self._advance_time(now)
+        for late in self.limits.overdue(now):
+            if late.id in context.under_way:
+                continue  # still running: waiting is safer than starting a second action
+            waited = format_duration(self.policy.deadline)
+            self.outcome(late.id, ok=False, text=f"no result within {waited}", now_seconds=now)
+        pool = pool_of(snapshot, self.policy)
+        rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window_seconds))
+        self._history.evaluate_trial(rate, self.policy, now)
+        self._history.prune(self.policy, now)
+        self.limits.prune(now)
+        fired: list[Proposal] = []
+        explanations: list[Explanation] = []
+        seen: set[tuple[str, str]] = set()
+        for name, rule in RULES.items():
+            if name in self.policy.off:
+                explanations.append(Explanation(name, "", "off", "switched off by [policy] off", "off"))
+                continue
+            for finding in rule.evaluate(snapshot, self.policy, self._history):
+                seen.add(finding.name)
+                explanation = self._evaluate(rule, finding, snapshot, context)
+                explanations.append(explanation)
+                if explanation.verdict == "fires" and explanation.proposal is not None:
+                    fired.append(self._fire(finding, explanation.proposal, now))
+        self._since = {name: at for name, at in self._since.items() if name in seen}
+        self._explained = tuple(explanations)
+        return tuple(fired)
+
+    def outcome(self, proposal_id: int, *, ok: bool, text: str, now_seconds: float) -> None:
+        """Records the end of an action; ``ok`` means verified. An unknown id is ignored."""
+        proposal = self.limits.ended(proposal_id, ok=ok)
+        if proposal is None:
+            return
+        if self.last is not None and self.last.proposal.id == proposal_id:
+            self.last = dataclasses.replace(self.last, outcome="done" if ok else "failed", text=text)
+        if ok:
+            self._history.record_success(proposal, self.policy, now_seconds)
+
+    def explain(self) -> tuple[Explanation, ...]:
+        """The verdicts of the last step, the most urgent rule first."""
+        return self._explained
+
+    def next_possible(self) -> Explanation | None:
+        """The waiting finding that would fire first if nothing changed."""
+        waiting = [
+            e
+            for e in self._explained
+            if e.next_seconds is not None and e.state == "holds" and e.verdict != "fires"
+        ]
+        return min(waiting, key=lambda e: e.next_seconds or 0.0, default=None)
+
+    def _advance_time(self, now: float) -> None:
+        if now < self._now:
+            # The clock went backwards, so the hold times are invalid.
+            self._since.clear()
+            self.limits.clamp_times(now)
+            self._history.clamp_times(self.policy, now)
+        elif now - self._now > self.policy.stale:
+            self._since.clear()  # a condition may have cleared during the gap between snapshots
+        self._now = now
+
+    def _evaluate(
+        self, rule: Rule, finding: Finding, snapshot: Snapshot, context: DecisionContext
+    ) -> Explanation:
+        now, name = snapshot.now_seconds, finding.name
+        if finding.state in {"unknown", "clear"}:
+            self._since.pop(name, None)
+            if finding.state == "clear" and name in self.limits.advice:
+                given = self.limits.advice[name]
+                self.limits.advice[name] = Advised(given.at_seconds, over=True)
+            verdict = "not known" if finding.state == "unknown" else "no reason to act"
+            return self._explanation(finding, verdict)
+        if finding.state == "between":
+            since = self._since.get(name)
+            verdict = (
+                f"below the firing level; its hold time keeps running ({format_duration(now - since)})"
+                if since is not None
+                else ""
+            )
+            return self._explanation(finding, verdict or "below the firing level")
+        since = self._since.setdefault(name, now)
+        if finding.proposal is None:
+            return self._explanation(finding, finding.waiting or "nothing can be done", finding.until_seconds)
+        hold = rule.hold_seconds(self.policy)
+        if finding.proposal.is_advice:
+            blocked = self.limits.why_no_advice(name, now)
+        else:
+            blocked = self.limits.why_not(finding.proposal, rule, now, context, snapshot.master)
+        due = since + hold
+        if now < due:
+            verdict = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
+            later = due if blocked is None else _later(due, blocked.until_seconds)
+            return self._explanation(finding, verdict, later)
+        if blocked is not None:
+            return self._explanation(finding, blocked.why, blocked.until_seconds)
+        return self._explanation(finding, "fires", now)
+
+    @staticmethod
+    def _explanation(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
+        return Explanation(
+            finding.rule, finding.key or finding.target, finding.state, finding.text, verdict, next_seconds,
+            finding.proposal,
+        )  # fmt: skip
+
+    def _fire(self, finding: Finding, proposal: Proposal, now: float) -> Proposal:
+        dry = self.policy.dry_run and not proposal.is_advice
+        proposal = dataclasses.replace(proposal, id=self.limits.next_id, dry_run=dry)
+        self.limits.next_id += 1
+        self._since.pop(finding.name, None)
+        if proposal.is_advice:
+            self.limits.advice[finding.name] = Advised(now)
+            self.last = Decision(now, proposal, "said")
+        else:
+            self.limits.begun(proposal, now)
+            self.last = Decision(now, proposal, "dry run" if dry else "under way")
+        return proposal
+
+    def save(self, boot: str) -> dict[str, Any]:
+        """The state as JSON values. ``boot`` is the boot id that its timestamps belong to."""
+        last = self.last
+        return {
+            "boot": boot,
+            "limits": self.limits.save(),
+            **self._history.save(),
+            "last": None
+            if last is None
+            else [last.at_seconds, proposal_to_json(last.proposal), last.outcome, last.text],
+        }
+
+    def restore(self, stored: Mapping[str, Any], boot: str, now_seconds: float) -> str:
+        """Loads the result of ``save``, completely or not at all. Hold times are not saved.
+
+        Returns "" or why the state is unreadable; actions are then suspended for one cool-down.
+        """
+        limits, last = Limits(self.policy), None
+        try:
+            limits.restore(stored["limits"])
+            history = ActionHistory.restore(stored)
+            if stored["last"] is not None:
+                at, proposal, outcome, text = stored["last"]
+                last = Decision(float(at), proposal_from_json(proposal), outcome, text)
+            rebooted = stored["boot"] != boot
+            limits.clamp_times(now_seconds, rebooted=rebooted)
+            history.clamp_times(self.policy, now_seconds, rebooted=rebooted)
+        except (KeyError, TypeError, ValueError, AttributeError, StateError) as error:
+            self.limits.quiet_until_seconds = now_seconds + self.policy.cooldown
+            return f"what was decided before cannot be read, so nothing is done for a while: {error}"
+        self.limits, self._history, self.last = limits, history, last
+        return ""
+
+
+def _later(due: float, until: float | None) -> float | None:
+    return None if until is None else max(due, until)

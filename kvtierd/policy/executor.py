@@ -1,0 +1,340 @@
+"""Executes proposals within a deadline, verifies their effect, and rolls back where that is possible.
+
+Every action is journaled before it starts and after it ends. It is verified by later snapshots, because a call can
+succeed without having any effect on the pool.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable, Iterator
+from typing import Literal, Protocol
+
+import structlog
+
+from kvtierd.policy.holders import Holders
+from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
+from kvtierd.policy.proposals import (
+    AddHolder,
+    AttachL3,
+    DetachL3,
+    Proposal,
+    Purge,
+    Rebalance,
+    RemoveHolder,
+    RestartUnit,
+    SetThresholds,
+)
+from kvtierd.node.restart_queue import RESTART_SECONDS
+from kvtierd.errors import ActionError, KvtierError
+from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
+from kvtierd.plan.adjustments import Adjustments
+from kvtierd.quantities import format_size
+
+log = structlog.get_logger(__name__)
+
+State = Literal["done", "failed", "undone", "half done"]
+
+LIVE_SECONDS = 20.0  # MemCache reads its thresholds every 5 s, and a sample is a few seconds old
+CAPACITY_SECONDS = 60.0  # until the MetaService reports that a segment was added or removed
+POLL_SECONDS = 0.25
+MIN_CAPACITY_SHARE = 0.9  # of a holder's memory, by which the capacity must have changed
+ANSWER_LOST = frozenset({"cluster.unreachable", "cluster.malformed"})
+MAX_KEYS_SHARE = 0.1  # of the keys before, which may be there again after a purge
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ActionOutcome:
+    """How an action ended. ``done``: verified; ``undone``: rolled back; ``half done``: partially applied."""
+
+    state: State
+    text: str
+
+    @property
+    def ok(self) -> bool:
+        return self.state == "done"
+
+
+class ActionLog(Protocol):
+    """The part of the journal that the executor writes to."""
+
+    def begin(self, proposal: Proposal, *, precondition: str = "") -> int:
+        """Records the start of an action and returns the entry's id."""
+        ...
+
+    def end(self, entry_id: int, state: State, outcome: str) -> None: ...
+
+
+class Executor:
+    """Executes one node's actions. A failed action is an outcome, never an exception.
+
+    Args:
+        actions: The node.
+        holders: Its added pool holders.
+        record: The journal.
+        deadline_seconds: Of one action; the restart of a unit has at least ``RESTART_SECONDS``.
+    """
+
+    def __init__(
+        self,
+        actions: ActionInterface,
+        holders: Holders,
+        record: ActionLog,
+        *,
+        deadline_seconds: float = 900.0,
+    ) -> None:
+        self._actions = actions
+        self._holders = holders
+        self._record = record
+        self.deadline_seconds = deadline_seconds
+
+    async def carry_out(self, proposal: Proposal) -> ActionOutcome:
+        """Executes, verifies and journals one proposal."""
+        precondition = _precondition(self._actions.snapshot(), self._actions.adjustments())
+        # In a thread: a disk that hangs must not hang the daemon's loop.
+        entry = await asyncio.to_thread(self._record.begin, proposal, precondition=precondition)
+        seconds = self.deadline_seconds
+        if isinstance(proposal.action, RestartUnit):
+            seconds = max(seconds, RESTART_SECONDS)
+        try:
+            async with asyncio.timeout(seconds):
+                text = await self._execute(proposal)
+            outcome = ActionOutcome("done", text)
+        except UndoneError as error:
+            outcome = ActionOutcome("undone", describe_error(error))
+        except PartiallyAppliedError as error:
+            outcome = ActionOutcome("half done", describe_error(error))
+        except TimeoutError:  # before OSError, of which it is one
+            outcome = ActionOutcome("half done", f"it did not end within {seconds:.0f} s")
+        except (KvtierError, OSError) as error:
+            outcome = ActionOutcome("failed", describe_error(error))
+        except asyncio.CancelledError:
+            self._record.end(entry, "half done", "kvtierd was stopped meanwhile")
+            raise
+        except Exception as error:  # a bug: the action's progress is unknown
+            log.exception("act.failed", action=proposal.action.text)
+            outcome = ActionOutcome("half done", f"internal error: {type(error).__name__}: {error}")
+        await asyncio.to_thread(self._record.end, entry, outcome.state, outcome.text)
+        return outcome
+
+    async def _execute(self, proposal: Proposal) -> str:
+        action = proposal.action
+        match action:
+            case SetThresholds():
+                return await self._set_thresholds(action)
+            case AddHolder():
+                return await self._add(action, proposal)
+            case RemoveHolder():
+                return await self._remove(action, proposal)
+            case Rebalance():
+                return await self._rebalance(action, proposal)
+            case RestartUnit():
+                return await self._actions.restart_unit(proposal)
+            case DetachL3():
+                return await self._actions.switch_l3(action.engine, on=False)
+            case AttachL3():
+                return await self._actions.switch_l3(action.engine, on=True)
+            case Purge():
+                return await self._purge()
+            case _:
+                raise ActionError(f"{action!r} is nothing to carry out", code="act.advice")
+
+    # -- thresholds
+
+    async def _set_thresholds(self, wanted: SetThresholds) -> str:
+        before = self._actions.adjustments()
+        high, low = wanted.high_percent, wanted.low_percent
+        if not 0 < low < high < 100:
+            raise ActionError(f"{high}/{low} are not valid thresholds", code="act.thresholds")
+        seen = self._pool()
+        await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": high, "evict_low": low}))
+        # An earlier log line may come from a previous instance and proves nothing.
+        logged_before = seen is not None and seen.told_thresholds == (high, low)
+        # The MetaService logs accepted and rejected values. A rejected one would also fail its next start.
+        answer = await self._wait_for(
+            lambda pool: (
+                (pool.told_thresholds == (high, low) and not logged_before)
+                or _refusals(pool) > _refusals(seen)
+            ),
+            LIVE_SECONDS,
+            after=seen,
+        )
+        if answer is not None and not logged_before and answer.told_thresholds == (high, low):
+            return f"in force: the MetaService applied {high}/{low}, according to its log"
+        back = {"evict_high": before.evict_high, "evict_low": before.evict_low}
+        if answer is not None:
+            await self._roll_back(back, f"the MetaService refused the thresholds {high}/{low}")
+            raise UndoneError(f"the MetaService refused the thresholds {high}/{low}")
+        was, use = _use_percent(seen), _use_percent(self._pool())
+        if use is None or was is None:
+            return f"written; that {high}/{low} are in force cannot be seen: the use of the pool is not known"
+        if use > high + 1:
+            # It should evict now. Roll back, so that the file holds no thresholds that are not in effect.
+            problem = f"the pool is still {use:.0f} % full {LIVE_SECONDS:.0f} s after {high}/{low}"
+            await self._roll_back(back, problem)
+            raise UndoneError(problem)
+        if was > high:
+            return f"in force: the pool has gone from {was:.0f} to {use:.0f} % of use"
+        return f"written; at {use:.0f} % of use nothing shows yet that {high}/{low} are in force"
+
+    async def _roll_back(self, before: dict[str, int | None], problem: str) -> None:
+        try:
+            await self._actions.adjust(lambda a: a.model_copy(update=before))
+        except (KvtierError, OSError) as error:
+            raise PartiallyAppliedError(
+                f"{problem}, and they could not be rolled back: {describe_error(error)}"
+            ) from error
+
+    # -- pool holders
+
+    async def _add(self, action: AddHolder, proposal: Proposal) -> str:
+        before = self._pool()
+        unit, memory_bytes = await self._add_on(action, proposal)
+        if before is None or before.capacity_bytes is None:
+            return f"{unit} holds {format_size(memory_bytes)}; the pool's capacity cannot be seen from here"
+        wanted = before.capacity_bytes + int(memory_bytes * MIN_CAPACITY_SHARE)
+        grown = await self._wait_for(
+            lambda pool: (pool.capacity_bytes or 0) >= wanted, CAPACITY_SECONDS, after=before
+        )
+        if grown is None:
+            problem = f"the pool did not grow within {CAPACITY_SECONDS:.0f} s though {unit} said it was ready"
+            try:
+                await self._remove_on(RemoveHolder(action.node, unit, memory_bytes), proposal)
+            except (KvtierError, OSError) as error:
+                raise PartiallyAppliedError(
+                    f"{problem}, and it could not be removed: {describe_error(error)}"
+                ) from error
+            raise UndoneError(f"{problem}; it was removed")
+        return f"{unit} on {action.node} holds {format_size(memory_bytes)}; the pool has {_size(grown)}"
+
+    async def _remove(self, action: RemoveHolder, proposal: Proposal) -> str:
+        before = self._pool()
+        unit, memory_bytes = await self._remove_on(action, proposal)
+        if before is None or before.capacity_bytes is None:
+            return f"{unit} is gone; the pool's capacity cannot be seen from here"
+        wanted = before.capacity_bytes - int(memory_bytes * MIN_CAPACITY_SHARE)
+        smaller = await self._wait_for(
+            lambda pool: pool.capacity_bytes is not None and pool.capacity_bytes <= wanted,
+            CAPACITY_SECONDS,
+            after=before,
+        )
+        if smaller is None:
+            raise PartiallyAppliedError(f"{unit} is gone, but the MetaService still counts its memory")
+        return f"{unit} on {action.node} is gone; the pool has {_size(smaller)}"
+
+    async def _rebalance(self, action: Rebalance, proposal: Proposal) -> str:
+        added = await self._add(action.add, proposal)
+        try:
+            removed = await self._remove(action.remove, proposal)
+        except (KvtierError, OSError) as error:
+            raise PartiallyAppliedError(
+                f"{added}; but {action.remove.unit} is not gone: {describe_error(error)}"
+            ) from error
+        return f"{added}; {removed}"
+
+    async def _add_on(self, action: AddHolder, proposal: Proposal) -> tuple[str, int]:
+        if action.node == self._actions.node:
+            try:
+                return await self._holders.add(action.bytes)
+            except PartiallyAppliedError:
+                raise
+            except KvtierError as error:
+                raise UndoneError(describe_error(error)) from error
+        with _remote_errors(action.node):
+            return await self._actions.change_remote_holder(
+                action.node, f"add-{proposal.id}", proposal.reason, add_bytes=action.bytes
+            )
+
+    async def _remove_on(self, action: RemoveHolder, proposal: Proposal) -> tuple[str, int]:
+        if action.node == self._actions.node:
+            return await self._holders.remove(action.unit)
+        with _remote_errors(action.node):
+            return await self._actions.change_remote_holder(
+                action.node, f"remove-{proposal.id}-{action.unit}", proposal.reason, remove_unit=action.unit
+            )
+
+    async def _purge(self) -> str:
+        before = self._pool()
+        seconds = await self._actions.purge()
+        if before is None or before.stored_keys is None:
+            return f"the pool was emptied ({seconds:.1f} s)"
+        max_keys = int(before.stored_keys * MAX_KEYS_SHARE)
+        empty = await self._wait_for(
+            lambda pool: pool.stored_keys is not None and pool.stored_keys <= max_keys,
+            CAPACITY_SECONDS,
+            after=before,
+        )
+        if empty is None:
+            raise PartiallyAppliedError("the purge ended, but most keys are there again")
+        return f"the pool was emptied ({seconds:.1f} s); {before.stored_keys} keys before"
+
+    # -- verification
+
+    def _pool(self) -> PoolSnapshot | None:
+        snapshot = self._actions.snapshot()
+        return snapshot.pool if snapshot is not None else None
+
+    async def _wait_for(
+        self, condition: Callable[[PoolSnapshot], bool], seconds: float, *, after: PoolSnapshot | None
+    ) -> PoolSnapshot | None:
+        """Waits for a pool snapshot newer than ``after`` that meets the condition; ``None`` on timeout."""
+        deadline = time.monotonic() + seconds
+        since = after.at_seconds if after is not None else float("-inf")
+        while True:
+            pool = self._pool()
+            if pool is not None and pool.at_seconds > since and condition(pool):
+                return pool
+            if time.monotonic() >= deadline:
+                return None
+            await asyncio.sleep(POLL_SECONDS)
+
+
+def _precondition(snapshot: Snapshot | None, adjustments: Adjustments) -> str:
+    """Describes the state before an action, for an operator who wants to revert it."""
+    pool = snapshot.pool if snapshot is not None else None
+    parts = []
+    if pool is not None:
+        use = _use_percent(pool)
+        parts.append(
+            f"pool {_size(pool)}, {'an unknown part' if use is None else f'{use:.0f} %'} used, evicts at"
+            f" {pool.evict_high_percent}/{pool.evict_low_percent} %"
+        )
+    if adjustments.holders:
+        parts.append(f"added holders {', '.join(h.name for h in adjustments.holders)}")
+    return "; ".join(parts)
+
+
+@contextlib.contextmanager
+def _remote_errors(node: str) -> Iterator[None]:
+    """Reports a failed request to another node as partially applied if it was, or if the reply was lost.
+
+    The request is not retried: a daemon that restarted in between would execute it twice.
+    """
+    try:
+        yield
+    except KvtierError as error:
+        if error.stable_code == PartiallyAppliedError.code:
+            raise PartiallyAppliedError(f"on {node}: {describe_error(error)}") from error
+        if error.stable_code in ANSWER_LOST:
+            raise PartiallyAppliedError(
+                f"what became of it on {node} is not known: {describe_error(error)}"
+            ) from error
+        raise
+
+
+def _size(pool: PoolSnapshot) -> str:
+    return format_size(pool.capacity_bytes) if pool.capacity_bytes is not None else "an unknown capacity"
+
+
+def _use_percent(pool: PoolSnapshot | None) -> float | None:
+    if pool is None or not pool.capacity_bytes or pool.used_bytes is None:
+        return None
+    return 100.0 * pool.used_bytes / pool.capacity_bytes
+
+
+def _refusals(pool: PoolSnapshot | None) -> int:
+    """How many values of its configuration the MetaService has refused, by its log."""
+    return pool.log_errors.get("config", 0) if pool is not None else 0

@@ -1,0 +1,66 @@
+"""What a rule is, and the findings that it reports for a snapshot."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator
+from typing import Literal
+
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import Proposal
+from kvtierd.observe.snapshot import (
+    Snapshot,
+)
+from kvtierd.settings.policy import PolicySettings
+
+State = Literal["holds", "between", "clear", "unknown"]
+"""A condition with hysteresis: past the firing threshold, between the thresholds, past the clearing one, or no data."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Finding:
+    """The result of one rule for one target.
+
+    Attributes:
+        rule: The rule's name.
+        target: What it would change.
+        state: Whether its condition holds.
+        text: Why, with the numbers.
+        proposal: What should be done, when it holds; ``None`` when there is nothing to do.
+        key: Separates the hold times of findings with the same target (a host, a direction).
+        waiting: Why there is nothing to do yet.
+        until_seconds: Until when, where that is known.
+    """
+
+    rule: str
+    target: str
+    state: State
+    text: str
+    proposal: Proposal | None = None
+    key: str = ""
+    waiting: str = ""
+    until_seconds: float | None = None
+
+    @property
+    def name(self) -> tuple[str, str]:
+        """Identifies the finding across steps."""
+        return (self.rule, self.key or self.target)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rule:
+    """A rule, and how the decider and the limits treat it.
+
+    Attributes:
+        evaluate: Yields one finding for each thing that the rule watches.
+        hold_seconds: How long the condition must hold before the rule fires.
+        cooldown_factor: Scales ``[policy] cooldown`` for this rule.
+        needs_master: Its actions wait while the cluster has no master.
+        target_is_down: The target serves nobody anyway, so the action need not wait for other disruptive ones.
+    """
+
+    evaluate: Callable[[Snapshot, PolicySettings, ActionHistory], Iterator[Finding]]
+    hold_seconds: Callable[[PolicySettings], float] = lambda _: 0.0
+    cooldown_factor: float = 1.0
+    needs_master: bool = True
+    target_is_down: bool = False

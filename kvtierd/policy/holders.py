@@ -1,0 +1,167 @@
+"""Adds and removes pool holders on this node. A holder that does not become ready is rolled back."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, describe_error
+from kvtierd.errors import ActionError, KvtierError
+from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, AddedHolder, Adjustments
+from kvtierd.plan.units import pool_id
+from kvtierd.quantities import format_size
+
+# Registering hundreds of GiB is slow on hardware; the unit's own deadline is 300 s.
+JOIN_SECONDS = 360.0
+# How long a rollback waits for a plan that is still being applied: reserving hugepages can take minutes.
+ADJUST_SECONDS = 300.0
+POLL_SECONDS = 0.1
+
+
+class Holders:
+    """This node's added pool holders; one change at a time."""
+
+    def __init__(self, actions: ActionInterface, *, join_seconds: float = JOIN_SECONDS) -> None:
+        self._actions = actions
+        self._join_seconds = join_seconds
+        self._lock = asyncio.Lock()
+        # Set at shutdown. Units can no longer be stopped then, so an unfinished holder is left to the next daemon.
+        self.closing = False
+
+    async def add(self, dram_bytes: int) -> tuple[str, int]:
+        """Adds a holder and waits until it is ready. Returns its unit id and its size in bytes.
+
+        Raises:
+            PartiallyAppliedError: it failed, and so did the rollback.
+            KvtierError: it failed and was rolled back.
+        """
+        async with self._lock:
+            added: list[AddedHolder] = []
+
+            def with_holder(before: Adjustments) -> Adjustments:
+                after, holder = before.with_holder(dram_bytes)
+                added[:] = [holder]
+                return after
+
+            adjusting = asyncio.ensure_future(self._actions.adjust(with_holder))
+            try:
+                await asyncio.shield(adjusting)
+                unit = pool_id(added[0].name)
+                memory_bytes = self._actions.planned_bytes(unit)
+                if memory_bytes is None:
+                    raise ActionError(
+                        "the plan of this node has no room for one more pool holder",
+                        hint="kvtierctl plan says why", code="act.no-room",
+                    )  # fmt: skip
+                if shortage := self._actions.shortage():
+                    raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
+                await self._until_ready(unit)
+            except BaseException as error:
+                # Roll back after any failure, cancellation included.
+                if not self.closing:
+                    await asyncio.shield(asyncio.ensure_future(self._undo(adjusting, added, error)))
+                raise
+            return unit, memory_bytes
+
+    async def _undo(
+        self, adjusting: asyncio.Future[None], added: list[AddedHolder], error: BaseException
+    ) -> None:
+        done, _ = await asyncio.wait([adjusting], timeout=ADJUST_SECONDS)
+        if not done:
+            raise PartiallyAppliedError(
+                "the plan with one more pool holder is still being applied", why=describe_error(error)
+            )
+        if not added or added[0] not in self._actions.adjustments().holders:
+            return  # it never became part of the plan
+        try:
+            await self._stop_and_remove(added[0].name)
+        except (KvtierError, OSError) as rollback_error:
+            raise PartiallyAppliedError(
+                f"{pool_id(added[0].name)} could not be undone: {describe_error(rollback_error)}",
+                why=f"it was being removed because {describe_error(error)}"
+                if isinstance(error, KvtierError)
+                else "",
+            ) from rollback_error
+
+    async def remove(self, unit: str) -> tuple[str, int]:
+        """Removes an added holder, whose keys are lost. Returns its unit id and its size in bytes.
+
+        Raises:
+            ActionError: ``act.not-added``: the unit is not an added holder.
+            PartiallyAppliedError: it was told to stop, and has not ended or is still part of the plan.
+        """
+        async with self._lock:
+            holder = next((h for h in self._actions.adjustments().holders if pool_id(h.name) == unit), None)
+            if holder is None:
+                raise ActionError(
+                    f"{unit} is no pool holder that kvtierd has added",
+                    hint=f"only units named {pool_id(ADDED_HOLDER_PREFIX)}N are; the others are in the settings",
+                    code="act.not-added",
+                )
+            memory_bytes = self._actions.planned_bytes(unit) or holder.dram_bytes
+            try:
+                await self._stop_and_remove(holder.name)
+            except (KvtierError, OSError) as error:
+                raise PartiallyAppliedError(
+                    f"{unit} was told to stop, but it is not gone: {describe_error(error)}"
+                ) from error
+            return unit, memory_bytes
+
+    async def _stop_and_remove(self, name: str) -> None:
+        unit = pool_id(name)
+        if self._actions.unit(unit) is not None:
+            await self._actions.stop_unit(unit)  # first: hugepages that are in use cannot be given back
+        await self._actions.adjust(lambda before: before.without_holder(name))
+
+    async def _until_ready(self, unit: str) -> None:
+        deadline = time.monotonic() + self._join_seconds
+        while (now := self._actions.unit(unit)) is None or now.state != "ready":
+            if now is not None and now.state == "failed":
+                raise ActionError(f"{unit} has failed", why=now.reason, code="act.holder-failed")
+            if time.monotonic() >= deadline:
+                why = f"it is {now.state}: {now.reason}" if now is not None else "it was not started"
+                raise ActionError(
+                    f"{unit} did not join within {self._join_seconds:.0f} s", why=why, code="act.holder-late"
+                )
+            await asyncio.sleep(POLL_SECONDS)
+
+
+class HolderRequests:
+    """Executes the master's holder requests idempotently: a repeated token gets the first result."""
+
+    MAX_KEPT = 32
+
+    def __init__(self, holders: Holders) -> None:
+        self._holders = holders
+        self._answers: dict[str, asyncio.Task[tuple[str, int]]] = {}
+
+    async def take(
+        self, token: str, *, add_bytes: int, remove_unit: str, say: Callable[[str], None]
+    ) -> tuple[str, int]:
+        """Starts the request, or joins the one with the same token. Raises ``KvtierError``."""
+        task = self._answers.get(token)
+        if task is None:
+            while len(self._answers) >= self.MAX_KEPT:
+                done = next((t for t, w in self._answers.items() if w.done()), None)
+                if done is None:
+                    raise ActionError("too many changes are under way", code="act.busy")
+                del self._answers[done]
+            task = asyncio.ensure_future(self._execute(add_bytes, remove_unit, say))
+            self._answers[token] = task
+        return await asyncio.shield(task)
+
+    async def _execute(self, add_bytes: int, remove_unit: str, say: Callable[[str], None]) -> tuple[str, int]:
+        try:
+            if remove_unit:
+                unit, memory_bytes = await self._holders.remove(remove_unit)
+                say(f"{unit} was removed ({format_size(memory_bytes)})")
+            else:
+                unit, memory_bytes = await self._holders.add(add_bytes)
+                say(f"{unit} was added ({format_size(memory_bytes)})")
+        except KvtierError as error:
+            partial = isinstance(error, PartiallyAppliedError)
+            effect = "is partially applied" if partial else "has changed nothing"
+            say(f"that did not work and {effect}: {describe_error(error)}")
+            raise
+        return unit, memory_bytes

@@ -1,0 +1,296 @@
+"""Rate limits on actions: cool-downs, hourly budgets, and mutual exclusion per target and per group.
+
+The state is saved across restarts of the daemon. Timestamps use the snapshots' clock, which restarts at boot; all
+saved actions then count as just done, because acting late is safer than acting too often.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Set
+from typing import Any
+
+from kvtierd.policy.finding import Rule
+from kvtierd.policy.proposals import (
+    EVERYTHING,
+    POOL,
+    AttachL3,
+    DetachL3,
+    Proposal,
+    RestartUnit,
+    opposite_of,
+    proposal_from_json,
+    proposal_to_json,
+)
+from kvtierd.errors import StateError
+from kvtierd.quantities import HOUR_SECONDS, format_duration
+from kvtierd.settings.policy import PolicySettings
+from kvtierd.base.state_file import from_stored
+
+MAX_DOUBLINGS = 3
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DecisionContext:
+    """Inputs to a decision that are not part of the snapshot.
+
+    Attributes:
+        paused: The operator paused the policy: it only gives advice.
+        no_master: The cluster has no master, even if the snapshot still names one.
+        busy_groups: Groups in which another node does something disruptive.
+        under_way: Ids of proposals known to be executing; they do not time out.
+        restart_waits: Why the queue of restarts would not begin this one now; "" when it would.
+    """
+
+    paused: bool = False
+    no_master: bool = False
+    busy_groups: Set[str] = frozenset()
+    under_way: Set[int] = frozenset()
+    restart_waits: Callable[[Proposal], str] = lambda _: ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ChargedAction:
+    """A started action, as counted for budgets and cool-downs."""
+
+    at_seconds: float
+    rule: str
+    target: str
+    disruptive: bool
+    direction: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PendingAction:
+    """An action that has not ended as far as we know."""
+
+    at_seconds: float
+    proposal: Proposal
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Advised:
+    """When advice was given. ``over``: its condition has cleared since."""
+
+    at_seconds: float
+    over: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Blocked:
+    """Why a proposal must wait, and until when (``None`` if unknown)."""
+
+    why: str
+    until_seconds: float | None = None
+
+
+class Limits:
+    """``why_not`` checks a proposal against the actions recorded with ``begun`` and ``ended``."""
+
+    def __init__(self, policy: PolicySettings) -> None:
+        self._policy = policy
+        self.done: list[ChargedAction] = []
+        self.pending: dict[int, PendingAction] = {}
+        self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
+        self.advice: dict[tuple[str, str], Advised] = {}  # a finding's name -> when
+        self.next_id = 1
+        self.quiet_until_seconds = 0.0  # no actions until then: the saved state was lost
+
+    # -- recording
+
+    def charge(self, proposal: Proposal, now: float) -> None:
+        """Counts it for budgets and cool-downs."""
+        self.done.append(
+            ChargedAction(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction)
+        )
+
+    def begun(self, proposal: Proposal, now: float) -> None:
+        """Charges the action and, unless it is a dry run, marks it as pending."""
+        self.charge(proposal, now)
+        if not proposal.dry_run:
+            self.pending[proposal.id] = PendingAction(now, proposal)
+
+    def ended(self, proposal_id: int, *, ok: bool) -> Proposal | None:
+        """Records the end of a pending action and returns it; ``None`` if it was not pending."""
+        pending = self.pending.pop(proposal_id, None)
+        if pending is None:
+            return None
+        name = (pending.proposal.rule, pending.proposal.target)
+        if ok:
+            self.failures.pop(name, None)
+        else:
+            self.failures[name] = self.failures.get(name, 0) + 1
+        return pending.proposal
+
+    def overdue(self, now: float) -> list[Proposal]:
+        """Pending actions that are past their deadline."""
+        late = self._policy.deadline
+        return [f.proposal for f in self.pending.values() if now - f.at_seconds >= late]
+
+    def prune(self, now: float) -> None:
+        """Drops records that are too old to affect any limit."""
+        policy = self._policy
+        longest = max(
+            HOUR_SECONDS,
+            policy.reversal,
+            policy.settle,
+            policy.cooldown * 2 ** (MAX_DOUBLINGS + 1),
+        )
+        self.done = [d for d in self.done if now - d.at_seconds < longest]
+        live = {(d.rule, d.target) for d in self.done}
+        self.failures = {name: n for name, n in self.failures.items() if name in live}
+        keep = max(policy.advise_every, policy.cooldown)
+        self.advice = {name: a for name, a in self.advice.items() if now - a.at_seconds < keep}
+
+    # -- checks
+
+    def why_no_advice(self, name: tuple[str, str], now: float) -> Blocked | None:
+        """Advice repeats after ``advise_every``, or after ``cooldown`` if its condition cleared in between."""
+        given = self.advice.get(name)
+        if given is None:
+            return None
+        wait = self._policy.cooldown if given.over else self._policy.advise_every
+        until = given.at_seconds + wait
+        if now >= until:
+            return None
+        return Blocked(f"said {format_duration(now - given.at_seconds)} ago", until)
+
+    def why_not(
+        self, proposal: Proposal, rule: Rule, now: float, context: DecisionContext, master: str
+    ) -> Blocked | None:
+        """The limit that blocks the proposal now, if any."""
+        if context.paused:
+            return Blocked("paused by the operator")
+        if now < self.quiet_until_seconds:
+            return Blocked("what was done before is not known", self.quiet_until_seconds)
+        # Detaching L3 is local to the engine, whichever rule asks for it.
+        needs_master = rule.needs_master and not isinstance(proposal.action, DetachL3)
+        if needs_master and (context.no_master or not master):
+            return Blocked("the cluster has no master")
+        if isinstance(proposal.action, RestartUnit) and (why := context.restart_waits(proposal)):
+            return Blocked(why)
+        return (
+            self._conflict(proposal, rule, context)
+            or self._too_soon(proposal, rule, now)
+            or self.over_budget(proposal, now)
+        )
+
+    def _conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> Blocked | None:
+        disturbs = proposal.disruptive and not rule.target_is_down
+        for pending in self.pending.values():
+            other = pending.proposal
+            until = pending.at_seconds + self._policy.deadline
+            if other.target == proposal.target:
+                return Blocked(f"{other.action.text} is not done yet", until)
+            if other.disruptive and disturbs and _groups_overlap(other.group, proposal.group):
+                return Blocked(f"{other.action.text} is not done yet, and both are disruptive", until)
+        if disturbs:
+            for group in sorted(context.busy_groups):
+                if _groups_overlap(group, proposal.group):
+                    return Blocked(f"another node does something disruptive in {group}")
+        return None
+
+    def _too_soon(self, proposal: Proposal, rule: Rule, now: float) -> Blocked | None:
+        policy = self._policy
+        failures = self.failures.get((proposal.rule, proposal.target), 0)
+        if isinstance(proposal.action, RestartUnit):
+            # A restart that has to be repeated did not help; unlike a second holder, it counts as a failure.
+            before = [d for d in self.done if (d.rule, d.target) == (proposal.rule, proposal.target)]
+            failures = max(failures, len(before))
+        cooldown = policy.cooldown * rule.cooldown_factor * 2 ** min(failures, MAX_DOUBLINGS)
+        waits: list[tuple[float, str]] = []
+        for done in self.done:
+            if done.target != proposal.target:
+                continue
+            if done.rule == proposal.rule:
+                detail = f" after {failures} that did not help" if failures else ""
+                waits.append((done.at_seconds + cooldown, f"cool-down{detail}"))
+            if not proposal.urgent:
+                waits.append((done.at_seconds + policy.settle, f"{done.rule} acted on it lately"))
+                if done.direction and done.direction == opposite_of(proposal.direction):
+                    waits.append((done.at_seconds + policy.reversal, f"it would reverse {done.rule}"))
+        until, why = max(waits, default=(now, ""))
+        return Blocked(f"{why}: {format_duration(until - now)} more", until) if until > now else None
+
+    def over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
+        """The hourly budget that the proposal would exceed, if any."""
+        policy = self._policy
+        hour = [d for d in self.done if now - d.at_seconds < HOUR_SECONDS]
+        budgets = [(hour, policy.actions_per_hour, "actions")]
+        if proposal.disruptive:
+            budgets.append(
+                ([d for d in hour if d.disruptive], policy.disruptive_per_hour, "disruptive actions")
+            )
+        if proposal.target != POOL:
+            of_engine = [d for d in hour if d.target == proposal.target]
+            budgets.append((of_engine, policy.engine_actions_per_hour, f"actions on {proposal.target}"))
+        # L3 comes back only when the budget allows to take it away again.
+        spare = 1 if isinstance(proposal.action, AttachL3) else 0
+        for spent, budget, what in budgets:
+            allowed = max(0, budget - spare)
+            if len(spent) >= allowed:
+                until = (
+                    sorted(d.at_seconds for d in spent)[len(spent) - allowed] + HOUR_SECONDS
+                    if allowed
+                    else None
+                )
+                return Blocked(f"budget: {len(spent)} of {budget} {what} within the hour", until)
+        return None
+
+    # -- persistence
+
+    def save(self) -> dict[str, Any]:
+        return {
+            "done": [dataclasses.asdict(d) for d in self.done],
+            "flights": [[f.at_seconds, proposal_to_json(f.proposal)] for f in self.pending.values()],
+            "failures": [[*name, n] for name, n in self.failures.items()],
+            "advice": [[*name, a.at_seconds, a.over] for name, a in self.advice.items()],
+            "next_id": self.next_id,
+            "quiet_until_seconds": self.quiet_until_seconds,
+        }
+
+    def restore(self, stored: Mapping[str, Any]) -> None:
+        """Loads the result of ``save``.
+
+        Raises:
+            StateError: ``state.decisions-damaged``.
+        """
+        try:
+            self.done = [from_stored(ChargedAction, d) for d in stored["done"]]
+            self.pending = {
+                proposal.id: PendingAction(float(at), proposal)
+                for at, proposal in ((at, proposal_from_json(p)) for at, p in stored["flights"])
+            }
+            self.failures = {(rule, target): int(n) for rule, target, n in stored["failures"]}
+            self.advice = {
+                (rule, key): Advised(float(at), bool(over)) for rule, key, at, over in stored["advice"]
+            }
+            self.next_id = int(stored["next_id"])
+            self.quiet_until_seconds = float(stored["quiet_until_seconds"])
+        except (KeyError, TypeError, ValueError, StateError) as error:
+            raise StateError(
+                "what was decided before cannot be read",
+                why=repr(error),
+                hint="nothing to do: kvtierd waits for one cool-down and goes on",
+                code="state.decisions-damaged",
+            ) from error
+
+    def clamp_times(self, now: float, *, rebooted: bool = False) -> None:
+        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted."""
+
+        def clamped(at: float) -> float:
+            return now if rebooted or at > now else at
+
+        if rebooted or self.quiet_until_seconds > now + self._policy.cooldown:
+            self.quiet_until_seconds = 0.0
+        self.done = [dataclasses.replace(d, at_seconds=clamped(d.at_seconds)) for d in self.done]
+        self.pending = {
+            i: dataclasses.replace(f, at_seconds=clamped(f.at_seconds)) for i, f in self.pending.items()
+        }
+        self.advice = {
+            n: dataclasses.replace(a, at_seconds=clamped(a.at_seconds)) for n, a in self.advice.items()
+        }
+
+
+def _groups_overlap(one: str, other: str) -> bool:
+    return one == other or EVERYTHING in {one, other}

@@ -1,0 +1,256 @@
+"""The actions that rules can propose, and their JSON form. A proposal holds all that is needed to execute it.
+
+Every action is reversible or safe to repeat; anything else is advice to the operator. An action is *disruptive* when
+it interrupts an engine or the MetaService, or discards keys. ``text`` describes an action to the operator.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from kvtierd.errors import StateError
+from kvtierd.quantities import format_size
+from kvtierd.base.state_file import from_stored
+
+Severity = Literal["info", "warning", "error"]
+
+POOL = "pool"
+"""The target of everything that changes the pool or its MetaService: one thing at a time there."""
+
+EVERYTHING = "*"
+"""The group of an action that touches every engine's tier: it excludes all other disruptive actions."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SetThresholds:
+    """Eviction begins above ``high_percent`` of use and ends below ``low_percent``; live within 5 seconds."""
+
+    high_percent: int
+    low_percent: int
+
+    @property
+    def text(self) -> str:
+        return f"set the eviction thresholds to {self.high_percent}/{self.low_percent} %"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AddHolder:
+    """One more pool holder of this size on this node."""
+
+    node: str
+    bytes: int
+
+    @property
+    def text(self) -> str:
+        return f"add a pool holder of {format_size(self.bytes)} on {self.node}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RemoveHolder:
+    """Take an added pool holder away. Its keys are lost. ``bytes``: what it holds; 0 where that is not known."""
+
+    node: str
+    unit: str
+    bytes: int
+
+    @property
+    def text(self) -> str:
+        size = f" ({format_size(self.bytes)})" if self.bytes else ""
+        return f"remove pool holder {self.unit}{size} on {self.node}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rebalance:
+    """Add a holder and, once it is verified, remove another."""
+
+    add: AddHolder
+    remove: RemoveHolder
+
+    @property
+    def text(self) -> str:
+        return f"{self.add.text}, then {self.remove.text}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RestartUnit:
+    """Restart a unit in place. ``drained``: first it gets no requests; ``rolling``: one of its group at a time."""
+
+    unit: str
+    drained: bool = False
+    rolling: bool = False
+
+    @property
+    def text(self) -> str:
+        how = [word for word, on in (("drained", self.drained), ("rolling", self.rolling)) if on]
+        return f"restart {self.unit}" + (f" ({', '.join(how)})" if how else " in place")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DetachL3:
+    """The engine goes on without the pool. ``engine``: its unit's id."""
+
+    engine: str
+
+    @property
+    def text(self) -> str:
+        return f"detach L3 from {self.engine}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AttachL3:
+    """The engine uses the pool again. ``engine``: its unit's id."""
+
+    engine: str
+
+    @property
+    def text(self) -> str:
+        return f"attach L3 to {self.engine}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Purge:
+    """Empty the pool: the cost is a cold cache."""
+
+    @property
+    def text(self) -> str:
+        return "purge the pool"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Advise:
+    """A recommendation to the operator; nothing is executed."""
+
+    text: str
+
+
+Action = (
+    SetThresholds | AddHolder | RemoveHolder | Rebalance | RestartUnit | DetachL3 | AttachL3 | Purge | Advise
+)
+
+DISRUPTIVE = (RemoveHolder, Rebalance, RestartUnit, Purge)
+
+_DIRECTIONS: dict[type, str] = {
+    AddHolder: "grow",
+    RemoveHolder: "shrink",
+}
+_OPPOSITES = {
+    "grow": "shrink",
+    "shrink": "grow",
+    "lower": "raise",
+    "raise": "lower",
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Proposal:
+    """An action with its reasons.
+
+    Attributes:
+        rule: Which rule wants it.
+        target: What it changes: ``pool``, or an engine's unit id. One thing at a time per target.
+        action: What to do.
+        reason: Why, in one or two sentences with the numbers.
+        severity: Of the condition that was found.
+        group: Engines that take each other's load, or ``EVERYTHING``.
+        urgent: It does not wait for earlier actions on the target to show their effect.
+        numbers: The measurements behind the reason, by name.
+        expected: What is better afterwards.
+        verified_by: How to see, from observation, that it worked.
+        direction: Used to detect reversals: ``grow``, ``lower``, ...; "" for none.
+        id: Given by the decider; 0 before.
+        dry_run: Report it without executing it.
+    """
+
+    rule: str
+    target: str
+    action: Action
+    reason: str
+    severity: Severity = "warning"
+    group: str = EVERYTHING
+    urgent: bool = False
+    numbers: Mapping[str, float | int | str] = dataclasses.field(default_factory=dict)
+    expected: str = ""
+    verified_by: str = ""
+    direction: str = ""
+    id: int = 0
+    dry_run: bool = False
+
+    @property
+    def disruptive(self) -> bool:
+        return isinstance(self.action, DISRUPTIVE)
+
+    @property
+    def is_advice(self) -> bool:
+        return isinstance(self.action, Advise)
+
+
+def direction_of(action: Action, *, high_now_percent: int | None = None) -> str:
+    """The action's direction; "" if it has no opposite."""
+    if isinstance(action, SetThresholds):
+        return "lower" if high_now_percent is None or action.high_percent < high_now_percent else "raise"
+    return _DIRECTIONS.get(type(action), "")
+
+
+def opposite_of(direction: str) -> str:
+    """The direction that reverses this one; "" if there is none."""
+    return _OPPOSITES.get(direction, "")
+
+
+# -- as JSON, for the journal and for the decider's saved state
+
+_BY_NAME: dict[str, type[Any]] = {
+    c.__name__: c
+    for c in (
+        SetThresholds, AddHolder, RemoveHolder, RestartUnit, DetachL3, AttachL3, Purge, Advise,
+    )
+}  # fmt: skip
+
+
+def action_to_json(action: Action) -> dict[str, Any]:
+    """``{"kind": "AddHolder", "node": ..., "bytes": ...}``."""
+    if isinstance(action, Rebalance):
+        return {
+            "kind": "Rebalance",
+            "add": action_to_json(action.add),
+            "remove": action_to_json(action.remove),
+        }
+    return {"kind": type(action).__name__, **dataclasses.asdict(action)}
+
+
+def action_from_json(stored: Mapping[str, Any]) -> Action:
+    """The inverse of ``action_to_json``.
+
+    Raises:
+        StateError: ``state.action-unknown``: it was written by another version.
+    """
+    try:
+        if stored["kind"] == "Rebalance":
+            add, remove = action_from_json(stored["add"]), action_from_json(stored["remove"])
+            if isinstance(add, AddHolder) and isinstance(remove, RemoveHolder):
+                return Rebalance(add, remove)
+            raise TypeError("not a holder to add and one to remove")
+        action: Action = from_stored(_BY_NAME[stored["kind"]], stored)
+    except (KeyError, TypeError, AttributeError) as error:
+        raise StateError(
+            f"an action cannot be read: {dict(stored)!r}", why=str(error), code="state.action-unknown"
+        ) from error
+    return action
+
+
+def proposal_to_json(proposal: Proposal) -> dict[str, Any]:
+    fields = {f.name: getattr(proposal, f.name) for f in dataclasses.fields(proposal)}
+    return {**fields, "numbers": dict(proposal.numbers), "action": action_to_json(proposal.action)}
+
+
+def proposal_from_json(stored: Mapping[str, Any]) -> Proposal:
+    """The inverse of ``proposal_to_json``.
+
+    Raises:
+        StateError: ``state.action-unknown``.
+    """
+    try:
+        return from_stored(Proposal, {**stored, "action": action_from_json(stored["action"])})
+    except (KeyError, TypeError) as error:
+        raise StateError("a proposal cannot be read", why=repr(error), code="state.action-unknown") from error

@@ -1,0 +1,35 @@
+"""Warns of a pool that makes an engine slower. It only advises: TTFT is not all that an operator may care for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtierd.policy.finding import Finding
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import Advise, Proposal
+from kvtierd.policy.rules.readings import unit_group
+from kvtierd.engines.benefit.report import advise, summarize
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.settings.policy import PolicySettings
+
+
+def pool_harms(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """An engine's first token comes later with the pool than without."""
+    rule = "pool-harms"
+    for engine in snapshot.engines:
+        benefit = engine.benefit
+        if benefit is None or not engine.uses_pool or engine.l3_detached:
+            yield Finding(rule, engine.unit, "clear", "no requests use L3 now")
+            continue
+        text = summarize(benefit)
+        if benefit.verdict != "harms":
+            yield Finding(rule, engine.unit, "unknown" if benefit.verdict == "unknown" else "clear", text)
+            continue
+        advice = Advise(f"the pool slows {engine.unit} down; {advise(engine, benefit, {})}")
+        yield Finding(
+            rule,
+            engine.unit,
+            "holds",
+            text,
+            Proposal(rule, engine.unit, advice, text, group=unit_group(engine)),
+        )

@@ -1,0 +1,249 @@
+"""Rules for engines that lost their registration with the pool, or whose KV loads fail.
+
+A failed load can make an engine produce wrong output (seen in public reports). So the first failure is reported and
+repeated ones detach L3: a cold cache does less harm. A failure of all engines at once is not blamed on any one of
+them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtierd.policy.finding import Finding
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import (
+    POOL,
+    Action,
+    Advise,
+    AttachL3,
+    DetachL3,
+    Proposal,
+    Purge,
+    RestartUnit,
+    Severity,
+)
+from kvtierd.policy.rules.readings import engine_problem, known, pool_of, unit_group
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.quantities import format_duration
+from kvtierd.settings.policy import PolicySettings
+
+MAX_WAIT_SECONDS = 86400.0
+RECENT_SECONDS = 60
+
+
+def engine_unregistered(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """A ready engine that has no links with the MetaService."""
+    rule = "engine-unregistered"
+    using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
+    lost = [e for e in using if e.registered is False]
+    for engine in snapshot.engines:
+        why = engine_problem(engine, snapshot, policy)
+        if not engine.uses_pool or engine.l3_detached:
+            yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
+        elif why:
+            yield Finding(rule, engine.unit, "unknown", why)
+        elif engine.registered is None:
+            yield Finding(rule, engine.unit, "unknown", "whether it is registered cannot be seen")
+        elif engine.registered:
+            yield Finding(rule, engine.unit, "clear", "it is registered with the MetaService")
+        elif _pool_problem(snapshot):
+            yield Finding(
+                rule, engine.unit, "unknown", f"it is not registered; but {_pool_problem(snapshot)}"
+            )
+        else:
+            text = f"{engine.unit} is ready and has no registration with the MetaService"
+            action: Action
+            if len(lost) == len(using) > 1:
+                action = Advise(
+                    f"all {len(using)} engines of {snapshot.node} lost their registration: see its endpoint and the"
+                    " MetaService, not the engines"
+                )
+            else:
+                action = _remedy(
+                    engine,
+                    policy.unregistered,
+                    "it lost its registration: kvtierctl restart brings it back",
+                )
+            yield _finding(
+                rule, engine, action, text, {"registered": "no"},
+                expected="it finds and stores blocks in L3 again", verified_by="its links at the endpoint",
+            )  # fmt: skip
+
+
+def _pool_problem(snapshot: Snapshot) -> str:
+    if not snapshot.master:
+        return "there is no master"
+    if snapshot.is_master and (snapshot.pool is None or snapshot.pool.hung_seconds):
+        return "the MetaService does not answer"
+    return ""
+
+
+def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
+    if how == "advise":
+        return Advise(f"{engine.unit}: {advice}")
+    if how == "detach" and engine.can_switch_l3:
+        return DetachL3(engine.unit)
+    return RestartUnit(engine.unit, drained=True, rolling=True)
+
+
+def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
+    """Engines whose loads keep failing, and the number of pool users with usable metrics."""
+    seen = [
+        e
+        for e in snapshot.engines
+        if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
+    ]
+    bad = [
+        e
+        for e in seen
+        if (known(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
+    ]
+    return bad, len(seen)
+
+
+def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
+    """Whether an engine that cannot detach its L3 keeps running, since one fault of the pool explains its failures.
+
+    Such a fault fails all open loads at once. Loads keep failing if many did so both in the last minute and before.
+    """
+    if policy.failed_loads != "detach" or engine.can_switch_l3 or policy.window_seconds <= RECENT_SECONDS:
+        return False
+    recent = known(engine.failed_loads_windows.get(RECENT_SECONDS)) or 0
+    return min(recent, failed - recent) < policy.failed_loads_most
+
+
+def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Reports the first failed load from L3, and acts when failures continue."""
+    rule = "failed-loads"
+    bad, seen = _failing(snapshot, policy)
+    purge_instead = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
+    for engine in snapshot.engines:
+        first = f"{engine.unit} first"
+        why = engine_problem(engine, snapshot, policy)
+        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
+        if not engine.uses_pool or engine.l3_detached:
+            yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
+            yield Finding(rule, engine.unit, "clear", "it does not use L3 now", key=first)
+            continue
+        if why or failed is None:
+            yield Finding(rule, engine.unit, "unknown", why or "its failed loads are not known")
+            yield Finding(rule, engine.unit, "unknown", why or "its failed loads are not known", key=first)
+            continue
+        text = (
+            f"{failed:.0f} KV loads of {engine.unit} failed within {format_duration(policy.window_seconds)}"
+        )
+        numbers: dict[str, float | int | str] = {"failed_loads": int(failed)}
+        if failed == 0:
+            yield Finding(rule, engine.unit, "clear", text, key=first)
+        else:
+            advice = Advise(
+                f"{engine.unit} is degraded: a KV load failed. At {policy.failed_loads_most} within the window:"
+                f" {policy.failed_loads}"
+            )
+            yield _finding(rule, engine, advice, text, numbers, key=first)
+        if failed <= policy.failed_loads_most / 4:
+            yield Finding(rule, engine.unit, "clear", text)
+        elif failed < policy.failed_loads_most or _spares_restart(engine, policy, failed):
+            yield Finding(rule, engine.unit, "between", text)
+        elif purge_instead:
+            yield Finding(
+                rule, engine.unit, "clear", f"{text}; all engines are affected: see failed-loads-everywhere"
+            )
+        else:
+            yield _finding(
+                rule, engine,
+                _remedy(engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"),
+                text, numbers, severity="error", urgent=True,
+                expected="no more failed loads; without L3 it computes what it would have loaded",
+                verified_by="its count of failed loads stands still",
+            )  # fmt: skip
+
+
+def failed_loads_everywhere(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """All engines' loads fail: the pool is at fault."""
+    rule = "failed-loads-everywhere"
+    bad, seen = _failing(snapshot, policy)
+    if not seen:
+        yield Finding(rule, POOL, "unknown", "no engine that uses L3 can be seen")
+        return
+    text = (
+        f"{len(bad)} of {seen} engines have {policy.failed_loads_most} failed KV loads or more in the window"
+    )
+    if seen < 2 or not bad:
+        yield Finding(rule, POOL, "clear", text)
+    elif len(bad) < seen:
+        yield Finding(rule, POOL, "between", text)
+    elif policy.failed_loads_everywhere == "purge" and snapshot.is_master:
+        if isinstance(pool := pool_of(snapshot, policy), str):
+            # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
+            yield Finding(rule, POOL, "unknown", f"{text}; but {pool}")
+            return
+        yield Finding(rule, POOL, "holds", text, Proposal(
+            rule, POOL, Purge(), text, severity="error", urgent=True, numbers={"engines": seen},
+            expected="loads succeed again, from an empty pool", verified_by="no failed loads in the next window",
+        ))  # fmt: skip
+    else:
+        advice = Advise(
+            "all engines' KV loads fail: the pool's contents are suspect; kvtierctl purge empties it"
+        )
+        yield Finding(
+            rule,
+            POOL,
+            "holds",
+            text,
+            Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": seen}),
+        )
+
+
+def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
+    """Reattaches an L3 that a rule detached, with exponential back-off."""
+    rule = "l3-attach"
+    for engine in snapshot.engines:
+        detached = history.detached.get(engine.unit)
+        why = engine_problem(engine, snapshot, policy)
+        if detached is None or detached.attached or not engine.l3_detached:
+            yield Finding(rule, engine.unit, "clear", "no rule has detached its L3")
+            continue
+        if why or not engine.can_switch_l3 or _pool_problem(snapshot):
+            yield Finding(
+                rule,
+                engine.unit,
+                "unknown",
+                why or _pool_problem(snapshot) or "its L3 cannot be switched while it runs",
+            )
+            continue
+        wait = min(policy.attach_after * 2 ** min(detached.times - 1, 20), MAX_WAIT_SECONDS)
+        elapsed = snapshot.now_seconds - detached.at_seconds
+        text = f"{engine.unit} has been without L3 for {format_duration(max(elapsed, 0.0))} of {format_duration(wait)}"
+        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
+        if elapsed < wait or failed:
+            yield Finding(rule, engine.unit, "between", text)
+        else:
+            yield _finding(
+                rule, engine, AttachL3(engine.unit), text, {"detached_times": detached.times}, severity="info",
+                expected="it finds blocks in L3 again", verified_by="lookups in L3, and no failed loads",
+            )  # fmt: skip
+
+
+def _finding(
+    rule: str,
+    engine: EngineSnapshot,
+    action: Action,
+    text: str,
+    numbers: dict[str, float | int | str],
+    *,
+    key: str = "",
+    severity: Severity = "warning",
+    urgent: bool = False,
+    expected: str = "",
+    verified_by: str = "",
+) -> Finding:
+    proposal = Proposal(
+        rule, engine.unit, action, text, severity=severity, group=unit_group(engine), urgent=urgent,
+        numbers=numbers, expected=expected, verified_by=verified_by,
+    )  # fmt: skip
+    return Finding(rule, engine.unit, "holds", text, proposal, key=key)

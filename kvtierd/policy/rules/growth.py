@@ -1,0 +1,89 @@
+"""Judges by the hit-rate curve whether growing the pool is worth its memory."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import AddHolder
+from kvtierd.policy.rules.placement import place_for_holder, step_bytes
+from kvtierd.policy.rules.readings import known
+from kvtierd.observe.curve import FACTORS
+from kvtierd.observe.snapshot import HostSnapshot, Snapshot
+from kvtierd.quantities import format_size
+from kvtierd.settings.policy import PolicySettings
+
+MIN_STEP = 0.5  # of the step: a smaller holder is not worth a rank
+MAX_STEPS = 64
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class GrowthForecast:
+    """``steps``: the fewest added holders that gain ``grow_gain`` each on average; 0 if no number within reach does."""
+
+    steps: int
+    gain: float
+    text: str
+    settled: bool = True  # if not, the gain may turn out larger
+
+
+def forecast_growth(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
+) -> GrowthForecast | None:
+    """``None`` if there is no curve for this pool."""
+    curve = snapshot.curve
+    if curve is None or curve.capacity_bytes != capacity_bytes:
+        return None
+    # What an SSD serves is a hit already.
+    now = known(curve.measured_hit_rate if curve.ssd else curve.at(1))
+    if now is None:
+        return None
+
+    def forecast(size_bytes: float, steps: int = 0) -> GrowthForecast:
+        rate = max(now, known(curve.at(min(size_bytes / capacity_bytes, FACTORS[-1]))) or 0.0)
+        added = format_size(int(size_bytes - capacity_bytes)) + (f" in {steps} steps" if steps > 1 else "")
+        text = f"adding {added} would take the blocks' hit rate from {now:.0%} to {rate:.0%}"
+        return GrowthForecast(steps, rate - now, text)
+
+    sizes = list(_reachable_sizes(snapshot, policy, history, capacity_bytes))
+    sizes = sizes or [capacity_bytes + step_bytes(capacity_bytes, policy)]
+    for steps, size_bytes in enumerate(sizes, 1):  # a cliff may lie several steps away
+        if (found := forecast(size_bytes, steps)).gain >= steps * policy.grow_gain:
+            return found
+    if sizes[0] > curve.settled_factor * capacity_bytes:
+        return GrowthForecast(0, 0.0, "a larger pool would not have gained enough so far", settled=False)
+    first = forecast(sizes[0])
+    for factor in FACTORS[-2:]:
+        if (larger := forecast(factor * capacity_bytes)).gain >= first.gain + policy.grow_gain:
+            return dataclasses.replace(
+                first, text=f"{first.text}, {factor:g} times the pool to {now + larger.gain:.0%}"
+            )
+    return first
+
+
+def _reachable_sizes(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
+) -> Iterator[int]:
+    """The pool's size after each holder that the hosts could take, as far as the curve goes."""
+    size_bytes = capacity_bytes
+    for _ in range(MAX_STEPS):
+        step = step_bytes(size_bytes, policy)
+        place = place_for_holder(snapshot, policy, history, step, min_bytes=int(step * MIN_STEP))
+        if isinstance(place, str) or size_bytes >= FACTORS[-1] * capacity_bytes:
+            return
+        size_bytes += place.bytes
+        yield size_bytes
+        snapshot = dataclasses.replace(
+            snapshot,
+            host=snapshot.host and _with_holder(snapshot.host, place),
+            peers=tuple(_with_holder(peer, place) for peer in snapshot.peers),
+        )
+
+
+def _with_holder(host: HostSnapshot, place: AddHolder) -> HostSnapshot:
+    if host.node != place.node:
+        return host
+    return dataclasses.replace(
+        host, holders=(*host.holders, ""), room_bytes=(host.room_bytes or 0) - place.bytes
+    )

@@ -1,0 +1,30 @@
+"""The rule that restarts hung engines. ``observe.hangs.detector`` detects them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtierd.policy.finding import Finding
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import Proposal, RestartUnit
+from kvtierd.policy.rules.readings import unit_group
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.settings.policy import PolicySettings
+
+
+def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Restarts without draining, since the engine's requests would never finish."""
+    rule = "engine-hung"
+    for engine in snapshot.engines:
+        if engine.instance is None:
+            yield Finding(rule, engine.unit, "unknown", "it does not run")
+        elif not engine.hung:
+            yield Finding(rule, engine.unit, "clear", "it shows no sign of a hang")
+        else:
+            text = f"{engine.unit} is hung: {engine.hung}"
+            proposal = Proposal(
+                rule, engine.unit, RestartUnit(engine.unit, drained=False, rolling=True), text,
+                severity="error", group=unit_group(engine), urgent=True,
+                expected="it serves requests again", verified_by="its new run generates a token",
+            )  # fmt: skip
+            yield Finding(rule, engine.unit, "holds", text, proposal)

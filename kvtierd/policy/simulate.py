@@ -1,0 +1,93 @@
+"""Replays recorded snapshots to show what a policy would have decided.
+
+The recording does not react to actions. A replay shows when and how often the policy would have acted, not the
+effect.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.limits import DecisionContext
+from kvtierd.policy.proposals import Proposal, action_to_json
+from kvtierd.policy.recorded import read_line
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.settings.policy import PolicySettings
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Simulated:
+    """A proposal that would have fired, at a time of the recording's clock."""
+
+    at_seconds: float
+    proposal: Proposal
+
+    def as_dict(self) -> dict[str, Any]:
+        proposal = self.proposal
+        return {
+            "at_seconds": self.at_seconds,
+            "rule": proposal.rule,
+            "target": proposal.target,
+            "severity": proposal.severity,
+            "disruptive": proposal.disruptive,
+            "action": action_to_json(proposal.action),
+            "text": proposal.action.text,
+            "reason": proposal.reason,
+            "numbers": dict(proposal.numbers),
+        }
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Replay:
+    """The result of replaying a recording.
+
+    Attributes:
+        snapshots: How many were read.
+        first_seconds: The first one's time; ``None`` without any.
+        last_seconds: The last one's.
+        decided: The actions and the advice, in order.
+        kept_back: Rule -> why it did not act though its condition held, -> in how many snapshots.
+    """
+
+    snapshots: int
+    first_seconds: float | None
+    last_seconds: float | None
+    decided: tuple[Simulated, ...]
+    kept_back: dict[str, dict[str, int]]
+
+
+def replay(
+    snapshots: Iterable[Snapshot], policy: PolicySettings, context: DecisionContext | None = None
+) -> Replay:
+    """Feeds the snapshots to a new decider, assuming that every action succeeds at once."""
+    decider = Decider(policy)
+    decided: list[Simulated] = []
+    kept_back: dict[str, dict[str, int]] = {}
+    count, first, last = 0, None, None
+    for snapshot in snapshots:
+        count += 1
+        first = snapshot.now_seconds if first is None else first
+        last = snapshot.now_seconds
+        for proposal in decider.step(snapshot, context):
+            decided.append(Simulated(snapshot.now_seconds, proposal))
+            decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
+        for explanation in decider.explain():
+            if explanation.state == "holds" and explanation.verdict != "fires":
+                why = explanation.verdict.partition(":")[0].partition(" for ")[0]
+                counts = kept_back.setdefault(explanation.rule, {})
+                counts[why] = counts.get(why, 0) + 1
+    return Replay(count, first, last, tuple(decided), kept_back)
+
+
+def snapshots_of(lines: Iterable[str]) -> Iterator[Snapshot]:
+    """The snapshots of a recording; empty lines are skipped.
+
+    Raises:
+        StateError: ``state.picture-unreadable``, with the line's number.
+    """
+    for number, line in enumerate(lines, 1):
+        if line.strip():
+            yield read_line(line, number)

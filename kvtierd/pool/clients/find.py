@@ -1,0 +1,108 @@
+"""Finds this node's pool clients and their connection state, from the endpoint's status or else from their sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from kvtierd.pool.clients.recovery import PoolClient
+from kvtierd.host.links import connections_to
+from kvtierd.node.state import Node
+from kvtierd.plan.model import DirectPlan, NodePlan
+from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.procfs import ancestry_table
+from kvtierd.units.views import UnitView
+
+TAIL_LINES = 500
+_RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
+
+
+class ProcessCache:
+    """The units' processes. They are looked up again when a unit or the endpoint's list of clients changes."""
+
+    def __init__(self) -> None:
+        self._inputs: object = None
+        self._found: list[tuple[UnitView, int | None, set[int]]] = []
+
+    async def find(
+        self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[Mapping[str, Any]]
+    ) -> list[tuple[UnitView, int | None, set[int]]]:
+        """See ``_find_processes``. A result that lacks a unit's processes is not reused."""
+        inputs = (units, [row["pid"] for row in rows])
+        if inputs != self._inputs or not all(processes for _, _, processes in self._found):
+            self._found = await asyncio.to_thread(_find_processes, units, rows)
+            self._inputs = inputs
+        return self._found
+
+
+async def find_clients(
+    node: Node, plan: NodePlan, cache: ProcessCache | None = None
+) -> dict[str, PoolClient]:
+    """The clients by unit id, except starting units, which have their own deadline, and those with a detached L3."""
+    rows = node.endpoint_status["clients"] if node.endpoint_status is not None else None
+    views = [
+        v
+        for v in node.supervisor.views()
+        if v.kind in {"pool", "engine"} and v.state in {"ready", "degraded"}
+    ]
+    units = [
+        (view, spec.argv)
+        for view in views
+        if (spec := plan.unit(view.id)) is not None
+        and not node.detached.is_off(view.id, view.instance)
+        and not node.supervisor.running_spec(spec).awaits_pool
+    ]
+    found = {}
+    for view, pid, processes in await (cache or ProcessCache()).find(units, rows or ()):
+        client = PoolClient(view.id, view.instance, holder=view.kind == "pool")
+        if pid is not None and rows is not None:
+            client = _by_endpoint(client, {pid, *processes}, rows)
+        elif pid is not None and plan.direct is not None:
+            client = await _by_sockets(client, pid, plan.direct)
+        if client.holder and not client.ranks:
+            client = dataclasses.replace(client, ranks=await _logged_rank(node, client))
+        found[view.id] = client
+    return found
+
+
+def _find_processes(
+    units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[Mapping[str, Any]]
+) -> list[tuple[UnitView, int | None, set[int]]]:
+    """Each unit with its root process, and its processes among the endpoint's clients and their ancestors."""
+    roots = [(view, root_pid(argv, view.pid)) for view, argv in units]
+    table = ancestry_table(filter(None, [*(root for _, root in roots), *(row["pid"] for row in rows)]))
+    return [(view, root, set(unit_processes(view.id, root, table))) for view, root in roots]
+
+
+def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[Mapping[str, Any]]) -> PoolClient:
+    own = [row for row in rows if row["pid"] in pids and row["joined"]]
+    return dataclasses.replace(
+        client,
+        linked=all(row["back"] for row in own) if own else None,
+        fenced=any(row["stranded"] for row in own),
+        ranks={int(row["rank"]): bool(row["provider"]) for row in own if row["rank"] is not None},
+    )
+
+
+async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolClient:
+    means = next((c.means for c in direct.clients if c.unit == client.unit), None)
+    if means is None:
+        return client
+    ports = (direct.port, direct.config_store_port) if client.holder else (direct.port,)
+    links = await asyncio.to_thread(
+        connections_to, pid, [(direct.addresses[direct.master], port) for port in ports]
+    )
+    linked = None if links is None else len(links) == len(ports)
+    return dataclasses.replace(client, follows=means != "restart", linked=linked)
+
+
+async def _logged_rank(node: Node, holder: PoolClient) -> Mapping[int, bool]:
+    """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
+    known = node.recovery.clients.get(holder.unit)
+    if known is not None and known.instance == holder.instance:
+        return known.ranks
+    lines = await node.backend.tail(holder.unit, TAIL_LINES)
+    return dict.fromkeys([int(match[1]) for line in lines if (match := _RANK.search(line))][-1:], True)

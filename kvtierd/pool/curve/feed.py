@@ -1,0 +1,156 @@
+"""Samples the local endpoint's access log, and feeds the samples of all nodes to the model on the master."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import structlog
+
+from kvtierd.cluster.peers.wire import malformed, seconds
+from kvtierd.cluster.v1 import peers_pb2 as pb
+from kvtierd.endpoint.access_log import RING_BYTES, AccessLogReader
+from kvtierd.errors import ClusterError
+from kvtierd.node.state import Node
+from kvtierd.pool.curve.model import HALF_LIFE_SECONDS, LATE_SECONDS, CurveModel
+from kvtierd.observe.curve import PoolCurve
+from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, sample_requests, thin_out
+from kvtierd.observe.snapshot import PoolSnapshot
+
+FOLLOWER_SECONDS = 5.0  # between a follower's samples; the master takes one in every step
+BUSY_BYTES = RING_BYTES // 32  # so much is sampled at once
+BUSY_SECONDS = 0.2  # and again after this time
+LOCAL_DELAY_SECONDS = 1.0  # by then the endpoint has logged a request
+PREDICT_SECONDS = 2.0
+IDLE_SECONDS = 60.0  # between predictions without traffic
+REPORT_SECONDS = 3.0
+REPORT_ACCESSES = 8000  # fit into one message
+
+_log = structlog.get_logger(__name__)
+
+
+class CurveFeed:
+    """One ``task`` at a time does the work, in threads; only it touches the model."""
+
+    def __init__(self, node: Node, since_seconds: float) -> None:
+        self.curve = PoolCurve("little-traffic")
+        self.task: asyncio.Task[None] | None = None
+        self._node = node
+        self._model: CurveModel | None = None
+        self._since_seconds = since_seconds  # an earlier daemon has sampled what is older
+        self._reader: AccessLogReader | None = None
+        self._endpoint_start: object = None
+        self._pool: PoolSnapshot | None = None
+        self._level = 0
+        self._received: list[KeyAccess] = []
+        self._taken_seconds = self._predicted_seconds = float("-inf")
+        self._predicted_for: object = None
+        self._purged_seconds = 0.0
+        self._problem = ""
+
+    def accept(self, request: pb.ReportAccessesRequest) -> int:
+        """Takes a peer's sample; returns the level for its next. Raises ``ClusterError`` ``cluster.malformed``."""
+        if request.level > MAX_LEVEL:
+            raise malformed(f"a sampling level of {request.level}")
+        now = time.monotonic()
+        accesses = [
+            KeyAccess(now - seconds("age", a.age_seconds), a.kind, a.key, a.amount) for a in request.accesses
+        ]
+        # A level from an earlier master or sample must not lower this one's rate.
+        if self._node.mastership.is_master and request.asked_level <= self._level:
+            self._receive(accesses, request.level)
+        return self._level
+
+    def poll(self, pool: PoolSnapshot | None) -> None:
+        """Starts what is due and returns at once."""
+        self._pool = pool
+        if self.task is not None and not self.task.done():
+            return
+        if self._model is not None and not self._node.mastership.is_master:
+            self._model, self._received, self.curve = None, [], PoolCurve("little-traffic")
+        start = (self._node.endpoint_status or {}).get("started_unix_seconds")
+        if start != self._endpoint_start:
+            self._reader, self._endpoint_start = None, start
+        due = pool is not None or time.monotonic() - self._taken_seconds >= FOLLOWER_SECONDS
+        take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
+        if take or self._prediction_is_due():
+            self.task = asyncio.create_task(self._work(take=take))
+
+    async def _work(self, *, take: bool) -> None:
+        try:
+            while take and await self._take() >= BUSY_BYTES:
+                await self._predict()
+                await asyncio.sleep(BUSY_SECONDS)
+            await self._predict()
+        except Exception:  # noqa: BLE001 - only the curve is lost
+            _log.exception("curve.failed")
+            self._model, self.curve = None, PoolCurve("little-traffic")
+            await asyncio.sleep(IDLE_SECONDS)
+
+    async def _take(self) -> int:
+        """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""
+        node, self._taken_seconds = self._node, time.monotonic()
+        if node.endpoint is None:
+            return 0
+        try:
+            if self._reader is None:
+                opened = await asyncio.to_thread(AccessLogReader.open, node.endpoint.path)
+                self._reader = opened
+            unread_bytes = self._reader.unread_bytes
+            oldest = max(self._since_seconds, self._taken_seconds - HALF_LIFE_SECONDS)
+            recent = (entry for entry in self._reader.read() if oldest <= entry[0] <= time.monotonic())
+            accesses, level = await asyncio.to_thread(sample_requests, recent, self._level)
+            if node.mastership.is_master:
+                self._receive(accesses, level)
+            else:
+                await self._report(accesses, level)
+        except (OSError, ClusterError) as error:
+            if str(error) != self._problem:
+                _log.info("curve.sample-lost", error=str(error))
+            self._problem = str(error)
+            return 0
+        return unread_bytes
+
+    def _receive(self, accesses: list[KeyAccess], level: int) -> None:
+        self._received += accesses
+        self._level = thin_out(self._received, max(self._level, level))
+
+    async def _report(self, accesses: list[KeyAccess], level: int) -> None:
+        mastership, asked_level = self._node.mastership, self._level
+        if (link := mastership.network.links.get(mastership.master)) is None:
+            return
+        accesses.sort(key=lambda access: access.at_seconds)
+        now = time.monotonic()  # ages, since the nodes' clocks differ
+        for start in range(0, len(accesses), REPORT_ACCESSES):
+            request = pb.ReportAccessesRequest(level=level, asked_level=asked_level)
+            for at, kind, key, amount in accesses[start : start + REPORT_ACCESSES]:
+                request.accesses.add(age_seconds=max(0.0, now - at), kind=kind, key=key, amount=amount)
+            self._level = min(await link.report_accesses(request, REPORT_SECONDS), MAX_LEVEL)
+
+    def _prediction_is_due(self) -> bool:
+        if self._pool is None:
+            return False
+        waiting = self._received or (self._model is not None and self._model.queued)
+        changed = waiting or _inputs(self._pool) != self._predicted_for
+        return time.monotonic() - self._predicted_seconds >= (PREDICT_SECONDS if changed else IDLE_SECONDS)
+
+    async def _predict(self) -> None:
+        if self._pool is None or not self._prediction_is_due():
+            return
+        self._predicted_seconds, self._predicted_for = time.monotonic(), _inputs(self._pool)
+        self._model = model = self._model or CurveModel(self._predicted_seconds)
+        if (keeper := self._node.keeper) is not None and keeper.purged_seconds > self._purged_seconds:
+            self._purged_seconds = keeper.purged_seconds  # kvtierd's own purges bypass the endpoint
+            self._received.append(KeyAccess(keeper.purged_seconds, AccessKind.PURGE))
+        model.add(self._received, self._level)
+        self._received, level = [], self._level
+        delay_seconds = LATE_SECONDS if self._node.mastership.clustered else LOCAL_DELAY_SECONDS
+        self.curve = await asyncio.to_thread(
+            model.predict, self._pool, self._predicted_seconds, delay_seconds=delay_seconds
+        )
+        # Unless the model has begun a new sample, a level that a peer has raised meanwhile stays.
+        self._level = model.level if model.level < level else max(model.level, self._level)
+
+
+def _inputs(pool: PoolSnapshot) -> object:
+    return pool.capacity_bytes, pool.evict_high_percent, pool.totals.get("looked_up_keys")

@@ -1,0 +1,223 @@
+"""PURE: predicts hit rates from sampled accesses, in bounded memory.
+
+Lookups cannot be counted: ranks repeat them, and engines repeat them before they store, the more often the smaller the
+pool. But a block that an engine needs is then either loaded or stored, whatever the pool's size. So a *reference* is the
+first load or store of a key after a lookup, at the greatest depth that the lookups met. Every access refreshes the key,
+as in MemCache. The blocks of a prefix are used together and lie at about one depth, so they hit or miss together.
+"""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from kvtierd.observe.curve import FACTORS, POINTS_PER_POOL, PoolCurve
+from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, key_limit, thin_out
+from kvtierd.pool.curve.stack import LruStack
+from kvtierd.observe.snapshot import PoolSnapshot
+from kvtierd.observe.shards import GROUPS, DepthDistribution, sampling_error
+
+MAX_KEYS: Final = 16_384
+HALF_LIFE_SECONDS: Final = 900.0
+MIN_REFERENCES: Final = 500  # sampled ones, after ageing
+MAX_ERROR: Final = 0.05
+MAX_UNSURE: Final = 0.02  # share of the references whose depth is not known
+MIN_COVERAGE: Final = 0.9  # of the lookups that the MetaService counts
+COVERAGE_SECONDS: Final = 300.0
+LATE_SECONDS: Final = 10.0  # by then every node has delivered an access
+RESAMPLE_SECONDS: Final = 3600.0
+_BUCKETS_PER_OCTAVE: Final = 32
+_FILL_LEVELS: Final = 5  # between the eviction thresholds
+
+
+class _Tally:
+    """Aged counts of one group of keys, scaled up to the whole traffic.
+
+    Attributes:
+        depths: References by the bucket of their depth.
+        first: First references by the bucket of the stack's size then; a larger pool might have held their keys.
+        counts: "references"; of them "hits" (loads), and "unexplained" (loads of keys stored before sampling began);
+            "loads", with repeats; "sampled", the references unscaled.
+    """
+
+    def __init__(self) -> None:
+        self.depths: dict[int, float] = collections.defaultdict(float)
+        self.first: dict[int, float] = collections.defaultdict(float)
+        self.counts: dict[str, float] = collections.defaultdict(float)
+
+    def add(self, other: _Tally, weight: float = 1.0) -> _Tally:
+        for name, mine in vars(self).items():
+            for key, count in getattr(other, name).items():
+                mine[key] += weight * count
+        return self
+
+    def hit_rates(self, missing: float, sizes: Sequence[Sequence[float]]) -> list[float]:
+        """The mean hit rate over each set of sizes."""
+        hits = _distribution(self.depths, missing).hits
+        references = max(self.counts["references"] + missing, 1.0)
+        return [min(1.0, sum(map(hits, some)) / len(some) / references) for some in sizes]
+
+
+class CurveModel:
+    """``add`` queues the accesses of all nodes, ``predict`` applies them. ``level`` is the one to sample at."""
+
+    def __init__(self, now_seconds: float) -> None:
+        self.level = 0
+        self.queued: list[KeyAccess] = []
+        self._lookups = 0
+        self._coverage: collections.deque[tuple[float, int, int]] = collections.deque()
+        self._stack, self._stack_level = LruStack(), 0
+        self._looked_up: dict[int, int] = {}  # depth in bytes by key, until its load or store
+        self._aged_seconds = self._started_seconds = now_seconds
+        self._clear_counts()
+
+    def add(self, accesses: Sequence[KeyAccess], level: int) -> None:
+        self._lookups += sum(access.amount for access in accesses if access.kind == AccessKind.ALL_LOOKUPS)
+        self.queued += accesses
+        self.level = thin_out(self.queued, max(self.level, level))
+
+    def predict(self, pool: PoolSnapshot, now_seconds: float, *, delay_seconds: float = 0.0) -> PoolCurve:
+        """Accesses wait ``delay_seconds`` for earlier ones, so that they are applied in the order of their times."""
+        if not pool.capacity_bytes:
+            self.queued.clear()
+            return PoolCurve("little-traffic")
+        self.queued.sort(key=lambda access: access.at_seconds)
+        count = bisect.bisect(self.queued, now_seconds - delay_seconds, key=lambda access: access.at_seconds)
+        due, self.queued = self.queued[:count], self.queued[count:]
+        self._age(due, now_seconds)
+        self._apply(due, pool)
+        sparse = self.level and len(self._stack.slots) < MAX_KEYS // 16
+        if sparse and now_seconds - self._started_seconds > RESAMPLE_SECONDS:
+            # A burst or a larger pool has lowered the rate, and only a new sample can have a higher one.
+            self.level, self._stack, self._started_seconds = 0, LruStack(), now_seconds
+            self._clear_counts()
+        if self._is_partial(pool, now_seconds):
+            self._clear_counts()
+            return PoolCurve("partial")
+        return self._curve(pool) or PoolCurve("little-traffic")
+
+    def _clear_counts(self) -> None:
+        self._groups = [_Tally() for _ in range(GROUPS)]
+        self._all_loads = 0.0
+        self._uses = 1
+
+    def _age(self, due: Sequence[KeyAccess], now_seconds: float) -> None:
+        """By time; faster in a young sample, whose first references all miss. Then a quarter of its traffic counts."""
+        before = self._uses
+        self._uses += sum(access.kind in {AccessKind.LOAD, AccessKind.STORE} for access in due) << self.level
+        by_time = 0.5 ** ((now_seconds - self._aged_seconds) / HALF_LIFE_SECONDS)
+        weight, self._aged_seconds = min(by_time, (before / self._uses) ** 3), now_seconds
+        self._groups = [_Tally().add(group, weight) for group in self._groups]
+        self._all_loads *= weight
+
+    def _apply(self, accesses: Sequence[KeyAccess], pool: PoolSnapshot) -> None:
+        for _, kind, key, amount in accesses:
+            if self._stack_level != self.level or len(self._stack.sizes) > MAX_KEYS * 3 // 2:
+                self._compact(FACTORS[-1] * (pool.capacity_bytes or 0))
+            if key >= key_limit(self.level):
+                continue
+            if kind == AccessKind.LOOKUP:
+                if (depth := self._stack.touch(key)) is not None:
+                    self._looked_up[key] = max(depth << self.level, self._looked_up.get(key, 0))
+            elif kind in {AccessKind.LOAD, AccessKind.STORE}:
+                self._use(key, amount, pool, loaded=kind == AccessKind.LOAD)
+            elif kind == AccessKind.ALL_LOADS:
+                self._all_loads += amount
+            elif kind == AccessKind.PURGE:
+                self._stack, self._looked_up = LruStack(), {}
+
+    def _use(self, key: int, size_bytes: int, pool: PoolSnapshot, *, loaded: bool) -> None:
+        tally, weight = self._groups[key % GROUPS], 1 << self.level
+        tally.counts["loads"] += loaded * weight
+        if self._stack.touch(key, size_bytes) is None:
+            self._stack.push(key, size_bytes or round(pool.mean_value_bytes or 0))
+            depth = self._stack.total_bytes * weight
+            if loaded and depth < (pool.capacity_bytes or 0):  # if deeper, it came from an SSD
+                tally.counts["unexplained"] += weight
+                tally.depths[_bucket(depth)] += weight
+            else:
+                tally.first[_bucket(depth)] += weight
+        elif key in self._looked_up:
+            tally.depths[_bucket(self._looked_up.pop(key))] += weight
+        else:
+            return  # another rank's repeat
+        tally.counts["references"] += weight
+        tally.counts["hits"] += loaded * weight
+        tally.counts["sampled"] += 1
+
+    def _compact(self, max_bytes: float) -> None:
+        while True:
+            self._stack.compact(key_limit(self.level), max_bytes / (1 << self.level))
+            if len(self._stack.slots) <= MAX_KEYS or self.level >= MAX_LEVEL:
+                break
+            self.level += 1
+        self._stack_level = self.level
+        self._looked_up = {key: depth for key, depth in self._looked_up.items() if key in self._stack.slots}
+
+    def _is_partial(self, pool: PoolSnapshot, now_seconds: float) -> bool:
+        """Whether the MetaService has lately counted lookups that no node has delivered."""
+        history = self._coverage
+        if (counted := pool.totals.get("looked_up_keys")) is None:
+            return False
+        history.append((now_seconds, counted, self._lookups))
+        while history[0][0] < now_seconds - COVERAGE_SECONDS:
+            history.popleft()
+        # The MetaService's interval lies within ours, since both counts arrive late.
+        inner = [
+            n for at, n, _ in history if history[0][0] + LATE_SECONDS <= at <= now_seconds - LATE_SECONDS
+        ]
+        expected = inner[-1] - inner[0] if inner else 0
+        return expected >= MIN_REFERENCES and self._lookups - history[0][2] < MIN_COVERAGE * expected
+
+    def _curve(self, pool: PoolSnapshot) -> PoolCurve | None:
+        whole = _Tally()
+        for group in self._groups:
+            whole.add(group)
+        counts, capacity_bytes, rate = whole.counts, pool.capacity_bytes or 0, 0.5**self.level
+        max_unsure = MAX_UNSURE * counts["references"]
+        if counts["sampled"] < MIN_REFERENCES or counts["unexplained"] > max_unsure:
+            return None
+        # Eviction keeps the pool's use between its thresholds.
+        low, high = (pool.evict_low_percent or 100) / 100, (pool.evict_high_percent or 100) / 100
+        fills = [low + (high - low) * (step + 0.5) / _FILL_LEVELS for step in range(_FILL_LEVELS)]
+        factors = [point / POINTS_PER_POOL for point in range(1, int(FACTORS[-1] * POINTS_PER_POOL) + 1)]
+        sizes = {factor: [factor * capacity_bytes * fill for fill in fills] for factor in factors}
+
+        def missing(tally: _Tally, share: float) -> float:
+            hits_per_load = counts["hits"] / counts["loads"] if counts["loads"] else 1.0
+            return (self._all_loads * share - tally.counts["loads"]) * hits_per_load if self.level else 0.0
+
+        shown = [sizes[factor] for factor in FACTORS]
+        error = sampling_error(group.hit_rates(missing(group, 1 / GROUPS), shown) for group in self._groups)
+        error *= math.sqrt(1 - rate)
+        if error > MAX_ERROR:
+            return None
+        unsure, adjustment = _distribution(whole.first).hits, missing(whole, 1)
+        return PoolCurve(
+            capacity_bytes=capacity_bytes,
+            hit_rates=(0.0, *(round(r, 4) for r in whole.hit_rates(adjustment, list(sizes.values())))),
+            settled_factor=max((f for f in factors if unsure(sizes[f][0]) <= max_unsure), default=0.0),
+            measured_hit_rate=round(
+                (counts["hits"] + adjustment) / max(counts["references"] + adjustment, 1), 4
+            ),
+            ssd=bool(pool.totals.get("flushed_bytes")),
+            sampling_rate=rate,
+            error=round(error, 4),
+        )
+
+
+def _bucket(depth_bytes: int) -> int:
+    return math.ceil(math.log2(depth_bytes or 1) * _BUCKETS_PER_OCTAVE)
+
+
+def _distribution(counts: Mapping[int, float], missing: float = 0.0) -> DepthDistribution:
+    edges = sorted({*counts, *(bucket - 1 for bucket in counts)})
+    return DepthDistribution(
+        [0.0, *(2 ** (edge / _BUCKETS_PER_OCTAVE) for edge in edges)],
+        [0.0, *itertools.accumulate(counts.get(edge, 0.0) for edge in edges)],
+        missing,
+    )

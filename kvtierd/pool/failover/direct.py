@@ -1,0 +1,138 @@
+"""Points this node's direct clients (those without an endpoint) at the master.
+
+``plan.direct`` decides how each client follows the master and ``cluster.reconcile`` when. This module rewrites
+the configuration files and the master's alias in the hosts file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvtierd.cluster.leadership import PoolRank
+from kvtierd.pool.failover.reconcile import ClientsTarget
+from kvtierd.errors import HostError
+from kvtierd.host.containers import container_hosts_file
+from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
+from kvtierd.memcache.health import PoolState
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import DirectPlan
+from kvtierd.node.carry_out import save_plan, sync_files
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import DIRECT
+
+if TYPE_CHECKING:
+    from kvtierd.node.state import Node
+
+
+class DirectClients:
+    """This node's direct clients. Does nothing while the plan has an endpoint.
+
+    Args:
+        node: The running node.
+        hosts_file: The file that holds the master's alias.
+    """
+
+    def __init__(self, node: Node, *, hosts_file: Path = HOSTS_FILE) -> None:
+        self._node = node
+        self._hosts_file = hosts_file
+        self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
+        self._epoch, self._master = self._file.load(
+            lambda saved: (int(saved["epoch"]), str(saved["master"])), (0, "")
+        )
+
+    @property
+    def plan(self) -> DirectPlan | None:
+        """How clients follow here; ``None``: they have an endpoint, or there is no cluster."""
+        return self._node.plan.direct if self._node.plan is not None else None
+
+    @property
+    def target(self) -> ClientsTarget | None:
+        """The master that clients point at; its name is empty if a reload wrote files that point elsewhere."""
+        if self.plan is None:
+            return None
+        return ClientsTarget(self._epoch, self._master if self.plan.master == self._master else "")
+
+    @property
+    def instance_id(self) -> str:
+        """Identifies the MetaService that clients point at: by the epoch, since no endpoint reports an id."""
+        return f"epoch {self._epoch}"
+
+    @property
+    def missing(self) -> int:
+        """Clients that are expected to come back by themselves and have not."""
+        return len(self._node.recovery.awaited) if self.plan is not None else 0
+
+    def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
+        """Why no client may start now: it would dial another MetaService, or take a survivor's rank."""
+        target = self.target
+        if target is None:
+            return None
+        if not target.master or target.epoch != epoch:
+            return "waits until clients are pointed at a master"
+        if not up:
+            return f"waits for the MetaService of {target.master}"
+        return None if is_open else "waits until the existing clients of the MetaService are back"
+
+    async def point(self, epoch: int, master: str) -> None:
+        """Points this node's clients at a master: files first, then the alias.
+
+        Raises:
+            KvtierError: it failed and must be retried; completed steps are not undone.
+        """
+        node, plan = self._node, self._node.plan
+        if plan is None or plan.direct is None:
+            return
+        if master not in plan.direct.addresses:
+            raise HostError(f"{master} is not among the nodes that can be the master", code="direct.stranger")
+        pointed = plan.for_master(master)
+        written = await asyncio.to_thread(sync_files, pointed.files)
+        await self._point_alias(plan.direct, plan.direct.addresses[master])
+        if node.plan is not plan:
+            return  # a reload replaced the plan: the next round retries
+        node.plan = pointed
+        await asyncio.to_thread(save_plan, node.settings, pointed)
+        self._file.write({"epoch": epoch, "master": master})
+        self._epoch, self._master = epoch, master
+        by_name = f", {plan.direct.alias} resolves to it" if plan.direct.alias else ""
+        node.events.add(
+            "info",
+            "cluster.clients-led",
+            f"local clients now point at {master}, epoch {epoch}: {len(written)} files rewritten{by_name}",
+        )
+
+    async def _point_alias(self, direct: DirectPlan, address: str) -> None:
+        if not direct.alias:
+            return
+        await asyncio.to_thread(point_alias, direct.alias, address, path=self._hosts_file)
+        for client in direct.clients:
+            if client.means == "alias" and (container := self._container(client.unit)) is not None:
+                file = await asyncio.to_thread(container_hosts_file, *container)
+                if file is None:
+                    continue  # it does not run: docker copies the host's file when it starts
+                await asyncio.to_thread(point_alias, direct.alias, address, path=file, in_place=True)
+
+    def _container(self, unit_id: str) -> tuple[str, str] | None:
+        plan, view = self._node.plan, self._node.view(unit_id)
+        unit = plan.unit(unit_id) if plan is not None else None
+        return container_of(unit.argv) if unit is not None and view is not None and view.pid else None
+
+
+def pool_ranks(pool: PoolState | None) -> tuple[PoolRank, ...]:
+    """The pool's members for the other nodes, by rank; none if the MetaService does not list them all."""
+    if pool is None or pool.cluster.providers_only:
+        return ()
+    memory_bytes: dict[int, int] = {}
+    for segment in pool.segments:
+        if segment.rank is not None:
+            memory_bytes[segment.rank] = memory_bytes.get(segment.rank, 0) + segment.total_bytes
+    return tuple(
+        PoolRank(
+            r.rank,
+            r.role,
+            r.state == "RANK_ACTIVE" and r.rank in pool.cluster.alive,
+            memory_bytes.get(r.rank, 0),
+        )
+        for r in pool.cluster.ranks
+    )

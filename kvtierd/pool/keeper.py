@@ -1,0 +1,301 @@
+"""The I/O around ``TierMachine``: queries the MetaService, executes the machine's actions and saves its state."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import re
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Protocol
+
+from kvtierd.errors import KvtierError, MemcacheError
+from kvtierd.base.events import EventLog, Severity
+from kvtierd.host.outside import run_outside
+from kvtierd.host.view import HostView, SystemRunner
+from kvtierd.memcache.health import ExpectedPool, PoolState
+from kvtierd.memcache.rest import MetaClient
+from kvtierd.memcache.run_purge import EXIT_CONFIG
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import NodePlan
+from kvtierd.base.state_file import StateFile, as_stored
+from kvtierd.base.state_formats import TIER
+from kvtierd.pool.machine import Action, TierInputs, TierMachine, TierView
+from kvtierd.pool.meta_check import tls_files
+
+PURGE_SECONDS = 30.0
+QUIESCE_SECONDS = 15.0
+NO_REMOVAL_SECONDS = 1.0  # five replication intervals
+NO_REMOVAL_TRIES = 4
+LAST_WRITES_SECONDS = 0.005  # of silence after their replication; one that comes later is only a miss
+FLUSH_QUIET_SECONDS = 1.0
+FLUSH_TRIES = 10
+_FLUSH_METRIC = re.compile(r"^memcache_flush_blobs_total (\d+)", re.MULTILINE)
+_REMOVAL_METRIC = re.compile(r"^(memcache_\w*(?:evict|remove|unmount)\S*) (\S+)", re.MULTILINE)
+
+
+class Endpoint(Protocol):
+    """What the keeper needs of the endpoint's control client."""
+
+    async def status(self) -> Mapping[str, Any]:
+        """Its state, including ``mode``."""
+        ...
+
+    async def serve(self) -> object:
+        """Relays all requests."""
+        ...
+
+    async def recover(self) -> object:
+        """Relays only registrations."""
+        ...
+
+    async def admit(self, who: str) -> object:
+        """Sets which clients may connect: ``survivors`` or ``all``."""
+        ...
+
+    async def cut(self) -> object:
+        """Closes every client's connection once."""
+        ...
+
+    async def quiesce(self, timeout_seconds: float, *, settled_seconds: float | None = None) -> object:
+        """Holds new requests; returns when nothing is in flight."""
+        ...
+
+
+async def _mode_of(endpoint: Endpoint) -> str | None:
+    """``None`` if it does not answer."""
+    try:
+        return str((await endpoint.status())["mode"])
+    except KvtierError:
+        return None
+
+
+class TierKeeper:
+    """Runs the tier's state machine. One instance per MetaService configuration; ``close`` it before replacing it."""
+
+    def __init__(
+        self,
+        plan: NodePlan,
+        machine: TierMachine,
+        *,
+        state_file: Path,
+        endpoint: Endpoint | None,
+        purge_argv: tuple[str, ...],
+        purge_user: str | None = None,
+        purge_env: dict[str, str],
+        events: EventLog,
+        purge_ended: Callable[[], None] = lambda: None,
+    ) -> None:
+        if plan.meta is None:
+            raise MemcacheError("the plan has no MetaService address")
+        self.pool: PoolState | None = None
+        self._machine = machine
+        self._state_file = StateFile(
+            state_file, TIER, lambda text: events.add("warning", "tier.state-damaged", text)
+        )
+        self._client = MetaClient(plan.meta.metrics_url, timeout_seconds=1.0, tls=tls_files(plan.tls))
+        self._endpoint = endpoint
+        self._purge_argv = purge_argv
+        self._purge_user = purge_user
+        self._in_container = any(unit.kind == "meta" and container_of(unit.argv) for unit in plan.units)
+        self._purge_env = purge_env
+        self._events = events
+        self._purge_ended = purge_ended
+        self._purge_task: asyncio.Task[None] | None = None
+        self._saved: dict[str, object] | None = None
+        self._view = machine.view
+        self._quiesces = 0
+        self.purged_seconds = 0.0  # monotonic time of the last purge
+        self._one_purge = asyncio.Lock()
+
+    @property
+    def view(self) -> TierView:
+        """The tier's state after the last step."""
+        return self._machine.view
+
+    def expect(self, expected: ExpectedPool) -> None:
+        """Takes the pool size of a new plan."""
+        self._machine.expected = expected
+
+    def restore(self) -> None:
+        """Restores the state that the previous daemon saved. An unreadable file counts as an unclean stop."""
+        unclean: dict[str, Any] = {}
+        state = self._state_file.load(as_stored, None, if_damaged=unclean)
+        if state is not None:
+            self._machine.restore(state)
+
+    async def fetch_pool(self) -> PoolState | None:
+        """The pool as the MetaService describes it now; ``None`` when it does not answer in time."""
+        try:
+            self.pool = await self._client.pool_state()
+        except KvtierError:
+            self.pool = None
+        return self.pool
+
+    async def step(self, sample: TierInputs) -> None:
+        """Passes one sample to the machine, executes its actions and saves its state."""
+        for action in self._machine.step(sample):
+            await self._execute(action)
+        self._report_change()
+        self._save()
+
+    async def wait_for_no_removals(self) -> dict[str, str] | None:
+        """The MetaService's counts of evictions and removals, once they stand still; ``None`` if they do not soon."""
+        counts = await self._removals()
+        for _ in range(NO_REMOVAL_TRIES):
+            await asyncio.sleep(NO_REMOVAL_SECONDS)
+            before, counts = counts, await self._removals()
+            if counts is not None and counts == before:
+                return counts
+        return None
+
+    async def _removals(self) -> dict[str, str] | None:
+        try:
+            counts = dict(_REMOVAL_METRIC.findall(await self._client.metrics_text()))
+        except KvtierError:
+            return None
+        return counts if counts.get("memcache_evict_running") == "0" else None
+
+    async def quiesce(self, removals: dict[str, str] | None = None) -> bool:
+        """Lets loads and saves end and holds new requests, before a planned action. False: it did not get quiet.
+
+        A provider that has not heard of a removal would replay a key whose memory was reused, so replication is
+        waited for in full unless ``removals``, from ``wait_for_no_removals``, still hold afterwards.
+        """
+        if self._endpoint is None:
+            return False
+        self._quiesces += 1
+        try:
+            if removals is not None:
+                await self._endpoint.quiesce(QUIESCE_SECONDS, settled_seconds=LAST_WRITES_SECONDS)
+            if removals is None or removals != await self._removals():
+                await self._endpoint.quiesce(QUIESCE_SECONDS)
+        except KvtierError as error:
+            self._events.add("warning", "tier.quiesce-failed", error.message)
+            return False
+        return True
+
+    async def purge(self) -> float:
+        """Empties the pool when the loads and saves under way have ended. Returns how long the removal took.
+
+        Raises:
+            MemcacheError: the MetaService refused, or did not answer in time.
+        """
+        async with self._one_purge:
+            if self._endpoint is None or self.view.phase != "serving":
+                return await self._remove_all()
+            ours = self._quiesces + 1 if await _mode_of(self._endpoint) == "serve" else None
+            try:
+                quiet = await self.quiesce()
+                # A block on its way to an SSD outlives the purge, and is read in place of its key's next value.
+                if await self._flushed() and not (quiet and await self._wait_for_flushes()):
+                    raise MemcacheError(
+                        "the pool was not purged: writes to its SSDs did not end",
+                        hint="try again, or restart the pool holders, which empties their disks",
+                        code="memcache.purge",
+                    )
+                return await self._remove_all()
+            finally:
+                # Not if a stop or a recovery of the MetaService has begun meanwhile.
+                if await _mode_of(self._endpoint) == "quiesce" and (
+                    self._quiesces == ours and self.view.phase == "serving"
+                ):
+                    await self._endpoint.serve()
+
+    async def _flushed(self) -> int | None:
+        """How many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
+        try:
+            return sum(map(int, _FLUSH_METRIC.findall(await self._client.metrics_text())))
+        except KvtierError:
+            return None
+
+    async def _wait_for_flushes(self) -> bool:
+        count = await self._flushed()
+        for _ in range(FLUSH_TRIES):
+            await asyncio.sleep(FLUSH_QUIET_SECONDS)
+            before, count = count, await self._flushed()
+            if count is not None and count == before:
+                return True
+        return False
+
+    async def _remove_all(self) -> float:
+        started = time.monotonic()
+        # podman cannot work in the daemon's sandbox.
+        run = functools.partial(run_outside, HostView()) if self._in_container else SystemRunner().run
+        result = await run(
+            self._purge_argv, timeout_seconds=PURGE_SECONDS, env=self._purge_env, user=self._purge_user
+        )
+        if result.timed_out:
+            raise MemcacheError(f"the purge did not end within {PURGE_SECONDS:.0f} s", code="memcache.purge")
+        if not result.ok:
+            raise MemcacheError(
+                f"the pool could not be purged: {result.describe()}",
+                hint="[meta] python names an interpreter that has memcache-hybrid, in the image with runner docker"
+                if result.code == EXIT_CONFIG
+                else "",
+                code="memcache.purge",
+            )
+        self.purged_seconds = time.monotonic()
+        return self.purged_seconds - started
+
+    async def close(self) -> None:
+        """Ends a purge that is under way."""
+        if self._purge_task is not None:
+            self._purge_task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await self._purge_task
+
+    async def _execute(self, action: Action) -> None:
+        try:
+            if action == "purge":
+                self._purge_task = asyncio.create_task(self._purge_and_report())
+            elif self._endpoint is not None:
+                await self._command_endpoint(self._endpoint, action)
+        except KvtierError as error:
+            self._events.add("warning", "tier.action-failed", f"{action}: {error.message}")
+
+    async def _command_endpoint(self, endpoint: Endpoint, action: Action) -> None:
+        if action == "serve":
+            await endpoint.serve()
+        elif action == "recover":
+            await endpoint.recover()
+        elif action == "admit-all":
+            await endpoint.admit("all")
+        elif action == "cut":
+            self._events.add(
+                "warning", "tier.role-lost", "a rank's role report was lost: cutting the connections once"
+            )
+            await endpoint.cut()
+
+    async def _purge_and_report(self) -> None:
+        try:
+            seconds = await self.purge()
+        except (KvtierError, OSError) as error:
+            self._machine.purge_ended(ok=False, now_seconds=time.monotonic())
+            self._events.add("error", "tier.purge-failed", str(error))
+        else:
+            self._machine.purge_ended(ok=True, now_seconds=time.monotonic())
+            self._events.add(
+                "info",
+                "tier.purged",
+                f"the pool was emptied after an unclean end of the MetaService ({seconds:.1f} s)",
+            )
+        self._purge_ended()
+
+    def _report_change(self) -> None:
+        before, now = self._view, self._machine.view
+        if (before.state, before.purge_due) != (now.state, now.purge_due):
+            severity: Severity = "info" if now.state == "joinable" else "warning"
+
+            self._events.add(severity, f"tier.{now.state}", now.describe())
+        self._view = now
+
+    def _save(self) -> None:
+        state = self._machine.save()
+        if state == self._saved:
+            return
+        with contextlib.suppress(KvtierError):  # a full disk: tried again at the next change
+            self._state_file.write(state)
+            self._saved = state

@@ -1,0 +1,87 @@
+"""Polls this host's disks: the kernel's write counters at every poll, smartctl once an hour."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from kvtierd.host.disks import written_bytes
+from kvtierd.pool.ssd.smart import read_health
+from kvtierd.host.view import HostView
+from kvtierd.observe.snapshot import DiskSnapshot
+from kvtierd.pool.ssd.health import DiskHealth, life_left_days
+from kvtierd.plan.model import SsdDisk
+from kvtierd.quantities import HOUR_SECONDS
+
+DAY_SECONDS: Final = 24 * HOUR_SECONDS
+MIN_SPAN_SECONDS: Final = 60.0
+SPACING_SECONDS: Final = 600.0
+
+
+class _DiskHistory:
+    def __init__(self) -> None:
+        self.health = DiskHealth()
+        self.health_due_seconds = -math.inf
+        self.written_bytes: int | None = None
+        self.bytes_per_day: float | None = None
+        self.span_seconds = 0.0
+        self._points: collections.deque[tuple[float, int]] = collections.deque()
+
+    def take(self, now_seconds: float, written: int | None) -> None:
+        points = self._points
+        if written is None or written < (self.written_bytes or 0):  # the device was gone
+            points.clear()
+        self.written_bytes, self.bytes_per_day, self.span_seconds = written, None, 0.0
+        if written is None:
+            return
+        if not points or now_seconds - points[-1][0] >= SPACING_SECONDS:
+            points.append((now_seconds, written))
+        while len(points) > 1 and points[1][0] <= now_seconds - DAY_SECONDS:
+            points.popleft()
+        self.span_seconds = now_seconds - points[0][0]
+        if self.span_seconds >= MIN_SPAN_SECONDS:
+            self.bytes_per_day = (written - points[0][1]) * DAY_SECONDS / self.span_seconds
+
+
+class DiskWatch:
+    """Keeps a day of history for each disk in use. A disk that is off is not touched."""
+
+    def __init__(self, view: HostView) -> None:
+        self._view = view
+        self._histories: dict[SsdDisk, _DiskHistory] = {}
+
+    async def poll(self, disks: Sequence[SsdDisk], now_seconds: float) -> None:
+        self._histories = {d: self._histories.get(d) or _DiskHistory() for d in disks if not d.off}
+        for disk, history in self._histories.items():
+            history.take(now_seconds, await asyncio.to_thread(written_bytes, self._view, disk.path))
+        for disk, history in self._histories.items():
+            if now_seconds >= history.health_due_seconds:
+                history.health_due_seconds = now_seconds + HOUR_SECONDS
+                history.health = await read_health(self._view, disk.path)
+
+    def snapshot(self, disk: SsdDisk) -> DiskSnapshot:
+        history = self._histories.get(disk) or _DiskHistory()
+        # The partitions of a drive wear it together.
+        drive_bytes_per_day = sum(
+            other.bytes_per_day or 0.0 for d, other in self._histories.items() if _drive(d) == _drive(disk)
+        )
+        return DiskSnapshot(
+            name=disk.name,
+            unit=disk.unit,
+            size_bytes=disk.size_bytes,
+            off=disk.off,
+            written_bytes=history.written_bytes,
+            written_bytes_per_day=history.bytes_per_day,
+            measured_seconds=history.span_seconds,
+            healthy=history.health.passed,
+            wear_used_percent=history.health.wear_used_percent,
+            life_left_days=life_left_days(history.health, drive_bytes_per_day),
+            health_problem=history.health.problem or "",
+        )
+
+
+def _drive(disk: SsdDisk) -> str:
+    return disk.identity.rsplit("@", 1)[0]
