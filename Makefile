@@ -28,7 +28,7 @@ help:  ## show this list
 	@printf '\nWhat to install first (apt-get install ...); tests that lack a tool are skipped and say so:\n'
 	@printf '%-24s%s\n' \
 	  'every suite' 'python3-venv gcc libc6-dev git' \
-	  test-cluster 'nftables iproute2 (as root); for etcd 3.4 run: $(BIN)/python tests/etcd/etcd_lab.py' \
+	  test-cluster 'nftables iproute2 (as root); for etcd 3.4 run: $(BIN)/python tests/support/etcd_lab.py' \
 	  test-endurance 'nftables iproute2 (as root)' \
 	  test-observe 'prometheus chromium chromium-driver' \
 	  test-systemd 'mmdebstrap systemd-container (as root)' \

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import time
 from pathlib import Path
 
 from bench.report import Row, print_table
+from tests.support.cluster_lab import Cluster
+from tests.support.switching import raw_clients, switch_under_load
+from tests.support.watch import Watch
 
 ROOT = Path(__file__).parent.parent
-for room in ("e2e", "cluster"):
-    sys.path.insert(0, str(ROOT / "tests" / room))
 
-from cluster_lab import Cluster  # noqa: E402 - the tests' clusters
-from switching import raw_clients, switch_under_load  # noqa: E402
-from watch import Watch  # noqa: E402
 
 LEASE_SECONDS = 6.0
 SWITCHOVERS = 6

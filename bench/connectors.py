@@ -25,8 +25,8 @@ from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair
 from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.report import Row, print_table
-from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 from kvtierd.cli.progress import progress
+from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 
 T = TypeVar("T")
 Pairs = list[tuple[float, float]]

@@ -8,9 +8,6 @@ import time
 from pathlib import Path
 
 from bench.report import Row
-from kvtierd.policy.journal import ActionJournal
-from kvtierd.policy.decider import Decider
-from kvtierd.policy.proposals import AddHolder, Proposal
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
     HostSnapshot,
@@ -20,6 +17,9 @@ from kvtierd.observe.snapshot import (
     Snapshot,
     TierWindow,
 )
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.journal import ActionJournal
+from kvtierd.policy.proposals import AddHolder, Proposal
 from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from bench.report import Row, print_table
 from kvtierd.host.weight_samples import SAMPLE_BYTES, SETTLED_SECONDS
-from kvtierd.plan.model import KeyPlan
 from kvtierd.node.identities import READ_SECONDS, Identities
+from kvtierd.plan.model import KeyPlan
 
 SHARDS = 200
 SHARD_BYTES = 3_500_000_000

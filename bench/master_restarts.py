@@ -14,14 +14,10 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 from bench.report import Row, print_table
 from kvtierd.units.guard_file import now_seconds
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
-
-from cluster_lab import Cluster
+from tests.support.cluster_lab import Cluster
 
 TARGET_LOAD = 8
 SAMPLE_SECONDS = 5.0

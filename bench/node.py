@@ -26,12 +26,11 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.errors import KvtierError
 from kvtierd.node.assembly import cache_directory
 from kvtierd.workload.demo import DemoNode, free_ports
-from tests.systemd.lab import CannotBootError, booted
+from tests.support.guest import CannotBootError, booted
+from tests.support.real_tier import RawClient, RealTier
 
 ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "e2e"))
 
-from lab import RawClient, RealTier  # noqa: E402 - the end-to-end tests' clients
 
 REST_SECONDS = 60.0  # the longest period of the daemon's routine work
 LOAD = {"size": 4096, "threads": 2, "pause_seconds": 0.005}

@@ -17,25 +17,24 @@ import tracemalloc
 from pathlib import Path
 
 from bench.report import Row, print_table
-from kvtierd.policy.decider import Decider
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
-from kvtierd.memcache.health import PoolState
-from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.daemon.export.encode import encode
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.export.status import History, status_json
+from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
+from kvtierd.memcache.health import PoolState
+from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import read_meta_metrics
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot
 from kvtierd.plan.engine import EngineObservation
+from kvtierd.policy.decider import Decider
 from kvtierd.settings.policy import PolicySettings
+from tests.support.full_snapshot import crowded
 
 ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "unit"))
 
-from observe.full import crowded  # noqa: E402 - the unit tests' full snapshot
 
 FIXTURES = ROOT / "tests" / "fixtures" / "memcache"
 ENGINES, SEGMENTS = 8, 256

@@ -11,7 +11,6 @@ import contextlib
 import random
 import socket
 import socketserver
-import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -21,11 +20,8 @@ from bench.report import Row, print_table
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache import framing
 from kvtierd.node.assembly import cache_directory
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "e2e"))
-
-from lab import RealTier
-from test_refengine_real import TEXT, Engine
+from tests.e2e.test_refengine_real import TEXT, Engine
+from tests.support.real_tier import RealTier
 
 ENGINES = 3
 RANKS = 4

@@ -1,7 +1,7 @@
 """What a unit backend costs: a start over a plain exec, and finding units again; and whether it loses last output.
 
 ``python -m bench.units`` alone prints it.
-For systemd's figures inside a booted one: ``python tests/systemd/lab.py .venv/bin/python -m bench.units``.
+For systemd's figures inside a booted one: ``python tests/support/guest.py .venv/bin/python -m bench.units``.
 """
 
 from __future__ import annotations

@@ -19,12 +19,11 @@ from pathlib import Path
 
 from bench.report import Row, print_table
 
-TESTS = Path(__file__).parents[1] / "tests"
-sys.path[:0] = [str(TESTS / "systemd"), str(TESTS / "packaging"), str(TESTS.parent / "packaging")]
+sys.path.append(str(Path(__file__).resolve().parents[1] / "packaging"))  # for kvpack
 
-from installed import Host  # noqa: E402
-from lab import INSTALLING, booted  # noqa: E402
-from packages import NEXT_VERSION, build  # noqa: E402
+from tests.support.guest import INSTALLING, booted
+from tests.support.installed import Host
+from tests.support.packages import NEXT_VERSION, build
 
 PHASE_SECONDS = 30.0
 # Open loop: a slow answer does not make the next question late.

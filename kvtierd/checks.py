@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
-from kvtierd.errors import KvtierError, PluginError
 from kvtierd.base.foreign import DeadlineCalls
+from kvtierd.errors import KvtierError, PluginError
 from kvtierd.host.outside import DRIVER_TOOLS, run_outside
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory

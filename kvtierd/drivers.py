@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib import resources
-from typing import Any
+from typing import Any, TypeVar
 
 from packaging.version import InvalidVersion, Version
 
@@ -21,9 +21,19 @@ from kvtierd.plan.engine import (
     ProfileSource,
     TierTokens,
 )
+from kvtierd.plan.gateway import (
+    GatewayContext,
+    GatewayDriver,
+    GatewayLaunch,
+    GatewayObservation,
+    Worker,
+    WorkerState,
+)
 from kvtierd.plan.model import HttpCall, Tier
 
 CALL_SECONDS = 5.0  # drivers' methods are pure; this is for one that hangs, also on a very busy host
+GATEWAY_CALL_SECONDS = 1.0  # short, because the daemon's event loop waits for some of the calls
+T = TypeVar("T")
 
 
 @functools.cache
@@ -112,3 +122,30 @@ class BoundedDriver:
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
         return self._call("l3_switch", context, on=on)  # type: ignore[no-any-return]
+
+
+class BoundedGateway:
+    """A ``GatewayDriver`` whose methods raise PluginError (``plugin.hangs``) instead of hanging."""
+
+    def __init__(self, driver: GatewayDriver, calls: DeadlineCalls) -> None:
+        self._driver = driver
+        self._calls = calls
+        self.name = driver.name
+        self.api_version = driver.api_version
+
+    def _call(self, method: str, function: Callable[[], T]) -> T:
+        return self._calls.call(
+            f"the gateway driver {self.name}'s {method}()", function, seconds=GATEWAY_CALL_SECONDS
+        )
+
+    def launch(self, context: GatewayContext) -> GatewayLaunch:
+        return self._call("launch", lambda: self._driver.launch(context))
+
+    def render_workers(self, workers: Sequence[Worker]) -> str:
+        return self._call("render_workers", lambda: self._driver.render_workers(workers))
+
+    def read_workers(self, body: bytes) -> dict[str, WorkerState]:
+        return self._call("read_workers", lambda: self._driver.read_workers(body))
+
+    def observe(self, metrics_text: str) -> GatewayObservation:
+        return self._call("observe", lambda: self._driver.observe(metrics_text))

@@ -6,6 +6,7 @@ import dataclasses
 import difflib
 import functools
 import importlib.metadata
+import pkgutil
 import platform
 import re
 from collections.abc import Iterable
@@ -14,12 +15,10 @@ from typing import TYPE_CHECKING
 import pluggy
 
 from kvtierd import hookspecs
-from kvtierd.drivers import BoundedDriver
-from kvtierd.errors import PluginError
 from kvtierd.base.extras import pip_command
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
-from kvtierd.gateway.bounded import BoundedGateway
-from kvtierd.gateway.smg import SmgDriver
+from kvtierd.drivers import BoundedDriver, BoundedGateway
+from kvtierd.errors import PluginError
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineDriver
 from kvtierd.plan.gateway import GatewayDriver
 
@@ -34,13 +33,15 @@ GATEWAY_MEMBERS = ("name", "api_version", "launch", "render_workers", "read_work
 
 # Members that came with a later plugin API: a driver written for an earlier one need not have them.
 MEMBERS_SINCE: dict[str, int] = {}
+DEFAULT_GATEWAY = "kvtierd.gateway.smg:SmgDriver"  # loaded by name, like a plugin's driver
 LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
 # Process-wide, so that a hung plugin costs one thread however often it is loaded.
 _CALLS = DeadlineCalls()
 
 
 def _builtin_gateways() -> dict[str, GatewayDriver]:
-    return {SmgDriver.name: SmgDriver()}
+    driver: GatewayDriver = pkgutil.resolve_name(DEFAULT_GATEWAY)()
+    return {driver.name: driver}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

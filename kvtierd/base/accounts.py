@@ -7,8 +7,8 @@ import pwd
 import stat
 import sys
 
-from kvtierd.errors import HostError
 from kvtierd.base.openat import stat_components
+from kvtierd.errors import HostError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

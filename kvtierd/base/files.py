@@ -12,8 +12,8 @@ import os
 import stat
 import time
 
-from kvtierd.errors import StateError
 from kvtierd.base.openat import open_directory, strict_opener
+from kvtierd.errors import StateError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ import ssl
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from kvtierd.errors import KvtierError
-from kvtierd.base.tcp import connect, connect_tls, reading, send_all
 from kvtierd.base.tasks import sleep_to_tick
+from kvtierd.base.tcp import connect, connect_tls, reading, send_all
+from kvtierd.errors import KvtierError
 
 MAX_BODY_BYTES = 8 * 1024**2
 MAX_HEAD_BYTES = 16 * 1024

@@ -19,8 +19,8 @@ import json
 import os
 import time
 
-from kvtierd.errors import KvtierError, StateError
 from kvtierd.base.files import aside_name, write_atomic
+from kvtierd.errors import KvtierError, StateError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

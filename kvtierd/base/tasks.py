@@ -1,12 +1,16 @@
-"""Aligns periodic work to multiples of its period, so that one wake-up of the process serves all that is due.
+"""Background and periodic work on the event loop.
 
+Periodic work is aligned to multiples of its period, so that one wake-up of the process serves all that is due.
 A deadline of "now + period" also slips: a loop with the same period often comes just too early, and skips a turn.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, ParamSpec
 
+_P = ParamSpec("_P")
 _sleepers: dict[tuple[asyncio.AbstractEventLoop, float], list[asyncio.Future[None]]] = {}
 
 
@@ -37,3 +41,70 @@ def _wake(loop: asyncio.AbstractEventLoop, at_seconds: float) -> None:
     for woken in _sleepers.pop((loop, at_seconds)):
         if not woken.cancelled():
             woken.set_result(None)
+
+
+async def wait_until(condition: Callable[[], object], seconds: float, poll_seconds: float) -> bool:
+    """Polls until the condition holds or the time is over. Returns whether it holds."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + seconds
+    while not condition():
+        if loop.time() >= deadline:
+            return False
+        await asyncio.sleep(poll_seconds)
+    return True
+
+
+class Job:
+    """Runs work in the background, one task at a time.
+
+    Args:
+        name: The name of its tasks.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._task: asyncio.Task[object] | None = None
+
+    @property
+    def busy(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    def start(
+        self, work: Callable[_P, Coroutine[Any, Any, object]], *args: _P.args, **kwargs: _P.kwargs
+    ) -> bool:
+        """Starts ``work(*args, **kwargs)`` unless earlier work is still running. Returns whether it did."""
+        if self.busy:
+            return False
+        self._task = asyncio.create_task(work(*args, **kwargs), name=self._name)
+        return True
+
+    async def wait(self) -> None:
+        """Waits for the last work and raises its error. Cancelling the caller does not cancel the work."""
+        if self._task is not None:
+            await asyncio.shield(self._task)
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def close(self) -> None:
+        """Cancels the work, and waits until it has ended."""
+        self.cancel()
+        if self._task is not None:
+            await asyncio.gather(self._task, return_exceptions=True)
+
+
+class Background:
+    """Runs any number of tasks, and keeps them from being garbage collected."""
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()

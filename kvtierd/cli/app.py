@@ -43,7 +43,7 @@ GROUPS = {
         "certs": ("certs:certs_app", "Manage the nodes' certificates."),
     },
     "Pool": {
-        "verify": ("verify:verify", "Prove that an engine gets hits from the pool."),
+        "verify": ("workload.verify:verify", "Prove that an engine gets hits from the pool."),
         "l3": ("l3:l3_app", "Detach an engine from the pool, or attach it."),
         "purge": ("purge:purge", "Empty the pool."),
         "hugepages": ("hugepages:hugepages", "Show, reserve or release hugepages."),
@@ -51,12 +51,12 @@ GROUPS = {
         "policy": ("policy:policy_app", "Show, reset or simulate automatic actions."),
     },
     "Workload": {
-        "size": ("size:size", "Estimate the pool size for a model and workload."),
-        "dataset": ("dataset:dataset_app", "Make test datasets."),
-        "bench": ("bench:bench_app", "Measure an engine, compare runs, write reports."),
+        "size": ("workload.size:size", "Estimate the pool size for a model and workload."),
+        "dataset": ("workload.dataset:dataset_app", "Make test datasets."),
+        "bench": ("workload.bench:bench_app", "Measure an engine, compare runs, write reports."),
     },
     "Development": {
-        "demo": ("demo:demo", "Run a pool and an engine in emulation."),
+        "demo": ("workload.demo:demo", "Run a pool and an engine in emulation."),
         "plugins": ("plugins:plugins", "List the installed engine plugins."),
         "plugin": ("plugin:plugin_app", "Create an engine plugin."),
     },

@@ -15,9 +15,9 @@ from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
+    from kvtierd.cli.rollout.verdict import Thresholds
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
-    from kvtierd.cli.rollout.verdict import Thresholds
 
 _BLOCKS = {"kept": "kept", "partly_lost": "PARTLY LOST", "lost": "LOST, this node's pool is emptied"}
 _WAIT_PANEL = "With --wait"

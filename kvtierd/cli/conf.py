@@ -131,10 +131,10 @@ def _settings(file: Path) -> list[dict[str, Any]]:
 
 def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     """Validates the engines' options against the plugins' recorded profiles, without probing a host."""
+    from kvtierd.node.assembly import plan_for
     from kvtierd.plan.engines import ARGUMENTS
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
-    from kvtierd.node.assembly import plan_for
 
     found: dict[str, dict[str, Any]] = {}
     plugins = load_plugins()

@@ -9,8 +9,8 @@ import rich.console
 from rich.segment import Segment, Segments
 from rich.text import Text
 
-from kvtierd.cli.common import piped_width
 from kvtierd.base.readable import readable
+from kvtierd.cli.common import piped_width
 
 GAP = "  "
 

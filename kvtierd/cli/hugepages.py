@@ -80,11 +80,11 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     import asyncio
 
     from kvtierd.errors import PlanError
-    from kvtierd.plugins import load_plugins
     from kvtierd.node.carry_out import hugepage_manager
     from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
     from kvtierd.node.host_plan import plan_this_host
     from kvtierd.node.witness import is_witness
+    from kvtierd.plugins import load_plugins
 
     plan, inventory = asyncio.run(plan_this_host(settings, load_plugins()))
     witness = is_witness(settings)

@@ -39,8 +39,8 @@ async def _take(settings: Path | None, pythons: list[str]) -> Inventory:
 
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
-    from kvtierd.plugins import load_plugins
     from kvtierd.node.assembly import inventory_of_this_host
+    from kvtierd.plugins import load_plugins
 
     file, named = settings_path(settings)
     if pythons or not (named or file.exists()):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvtierd.base.readable import readable
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -27,7 +28,6 @@ from kvtierd.cli.completion import unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import StateError, UsageError
 from kvtierd.quantities import format_duration, format_size
-from kvtierd.base.readable import readable
 
 if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
@@ -210,8 +210,8 @@ def simulate(
     JSON: pictures, first_seconds, last_seconds; decided [{at_seconds, rule, target, severity, disruptive, action, text,
     reason, numbers}]; kept_back {rule: {why: snapshots}}.
     """
-    from kvtierd.policy.simulate import replay, snapshots_of
     from kvtierd.base.text_files import errors_as, read_lines
+    from kvtierd.policy.simulate import replay, snapshots_of
 
     with errors_as(UsageError):
         lines = (line.decode() for _, line in read_lines(file))

@@ -71,9 +71,9 @@ def prepare(
     """
     import asyncio
 
-    from kvtierd.pool.ssd import ownership as disk_ownership
     from kvtierd.host.disks import is_same_disk
     from kvtierd.host.view import HostView
+    from kvtierd.pool.ssd import ownership as disk_ownership
 
     loaded, view = load(settings), HostView()
     disk = asyncio.run(
@@ -102,8 +102,8 @@ def release(
 
     JSON: identity.
     """
-    from kvtierd.pool.ssd import ownership as disk_ownership
     from kvtierd.host.view import HostView
+    from kvtierd.pool.ssd import ownership as disk_ownership
 
     loaded = load(settings)
     identity = disk_ownership.release(HostView(), device, loaded.paths.state, loaded.pool.ssd)

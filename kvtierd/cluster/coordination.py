@@ -17,20 +17,28 @@ from pathlib import Path
 import structlog
 
 from kvtierd import __version__
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.events import EventLog
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
+from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.observer import ObserverCoordinator
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
+from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import HeldLease
+from kvtierd.cluster.etcd.announcer import Announcer
+from kvtierd.cluster.etcd.coordinator import etcd_coordinator
 from kvtierd.cluster.leadership import Coordinator
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.cluster.peers.server import RpcHandlers
 from kvtierd.errors import KvtierError
-from kvtierd.base.events import EventLog
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import LEASE_FILE
 from kvtierd.settings import ClusterSettings, Settings
-from kvtierd.units.guard_file import now_seconds, read_deadline
+from kvtierd.units.guard_file import read_deadline
 
 log = structlog.get_logger(__name__)
 
@@ -95,6 +103,7 @@ def make_coordination(
     settings: Settings,
     node: str,
     facts: Callable[[], NodeFacts],
+    handlers: RpcHandlers,
     *,
     witness: bool = False,
     meta_runs: bool = False,
@@ -105,22 +114,17 @@ def make_coordination(
         settings: With a ``[cluster]`` that is not standalone.
         node: This node's name among the peers.
         facts: Gives the node's facts for the heartbeat.
+        handlers: What answers the calls of peers.
         witness: It only votes.
         meta_runs: A MetaService was adopted, and runs under the lease in its guard file.
 
     Raises:
         ClusterError: the settings are not safe.
     """
-    # Imported late, to save memory on a single host.
-    from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
-    from kvtierd.cluster.coordinators.master_store import MasterStore
-    from kvtierd.cluster.coordinators.observer import ObserverCoordinator
-    from kvtierd.cluster.coordinators.static import StaticCoordinator
-
     cluster = settings.cluster
     directory = Path(settings.paths.state) / "cluster"
     security = PeerTls(cluster)
-    network = PeerNetwork(cluster, node, security, facts=facts)
+    network = PeerNetwork(cluster, node, security, facts=facts, handlers=handlers)
     if cluster.mode == "static":
         static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
         return Coordination(network, static, security, None)
@@ -129,10 +133,6 @@ def make_coordination(
     held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
     if cluster.mode == "etcd":
-        # Imported late, to save memory in the other modes.
-        from kvtierd.cluster.etcd.announcer import Announcer
-        from kvtierd.cluster.etcd.coordinator import etcd_coordinator
-
         highest, master = seen.load(), seen.master
         named = MasterStore(directory / "master.json", cluster.name).load()
         if named is not None and named.epoch > highest:  # the mode was static before
@@ -165,7 +165,7 @@ def make_coordination(
 def held_lease(runtime: Path) -> HeldLease | None:
     """The lease that the guard still enforces; ``None``: none, or one of another boot."""
     until = read_deadline(str(runtime / LEASE_FILE))
-    if until is None or until <= now_seconds():
+    if until is None or until <= boottime_seconds():
         return None
     with contextlib.suppress(OSError, ValueError):
         return HeldLease(int((runtime / LEASE_EPOCH_FILE).read_text(encoding="ascii")), until)

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 
+from kvtierd.base.events import Event, EventLog
 from kvtierd.cluster.peers.events import MAX_EVENTS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
-from kvtierd.base.events import Event, EventLog
 
 TIMEOUT_SECONDS = 3.0
 POLL_SECONDS = 1.0

@@ -8,17 +8,20 @@ from collections.abc import Mapping
 from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
 from kvtierd.doctor.registry import blocking_checks
 from kvtierd.doctor.starting import StartChecks
-from kvtierd.host.view import HostView
-from kvtierd.node.cards import Cards
-from kvtierd.pool.memory import PoolMemory
 from kvtierd.engines.pool_wait import PoolWait
-from kvtierd.pool.rank_release import RankRelease
+from kvtierd.gateway.local import LocalGateway
+from kvtierd.host.view import HostView
+from kvtierd.node.assembly import inventory_of_this_host
+from kvtierd.node.cards import Cards
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.node.assembly import inventory_of_this_host
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.link import PoolLink
+from kvtierd.pool.memory import PoolMemory
 from kvtierd.pool.meta_check import check_meta as check_meta_service
+from kvtierd.pool.rank_release import RankRelease
 from kvtierd.units.backend import UnitProcess
 from kvtierd.units.views import UnitView
 
@@ -29,22 +32,39 @@ class Gates:
     Attributes:
         start_checks: The checks of doctor that block a start.
         cards: The condition of the cards.
+        pool_memory: Compacts memory for pool holders.
+        pool_wait: Limits the engines' wait for the pool.
     """
 
-    def __init__(self, node: Node, start_checks: StartChecks | None = None) -> None:
-        self._node = node
+    def __init__(
+        self,
+        node: Node,
+        pool: PoolLink,
+        mastership: Mastership,
+        gateway: LocalGateway,
+        start_checks: StartChecks,
+    ) -> None:
+        self._node, self._pool, self._mastership, self._gateway = node, pool, mastership, gateway
         self.start_checks = start_checks
         self.cards = Cards(node)
-        self.pool_memory = PoolMemory(node)
-        self.pool_wait = PoolWait(node, self._why_no_pool)
-        self._rank_release = RankRelease(node)
+        self.pool_memory = PoolMemory(node, pool.recovery)
+        self.pool_wait = PoolWait(node, pool, self._why_no_pool)
+        self._rank_release = RankRelease(node, pool, mastership)
         self._meta_verified: str | None = None
+
+    def problems(self) -> list[str]:
+        """What the cards and doctor's checks have found."""
+        return self.cards.problems() + self.start_checks.problems()
+
+    async def close(self) -> None:
+        await self.start_checks.close()
+        await self.cards.close()
 
     def why_not(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Why a unit may not start yet. Only starts are gated: what runs is never stopped by this."""
         why = self._why_wait(spec, views)
         # Last, so that a unit that waits anyway triggers no run of the checks.
-        if why is None and self.start_checks is not None:
+        if why is None:
             why = self.start_checks.why_not(spec.kind, spec.id)
         if self._node.planned:
             why = self.cards.why_wait(spec, views.get(spec.id), due=why is None) or why
@@ -55,8 +75,8 @@ class Gates:
         if not node.planned:
             return "waits until the settings are planned"
         if spec.kind == "gateway":
-            return node.gateway.local.why_not_start()
-        if spec.kind == "meta" and not node.mastership.may_run_meta:
+            return self._gateway.why_not_start()
+        if spec.kind == "meta" and not self._mastership.may_run_meta:
             return "waits until this node is the master"  # a newly planned unit is not suspended yet
         joins_pool = spec.kind == "pool" or spec.uses_pool
         if joins_pool and node.plan is not None and (members := node.incompatible_members(node.plan)):
@@ -69,16 +89,21 @@ class Gates:
             return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
         for other in spec.after:
             view = views.get(other)
-            if view is None or view.state not in {"ready", "degraded"}:
+            if view is None or not view.started:
                 return f"waits for {other} ({view.state if view else 'not there'})"
-        tier = node.tier
-        if spec.kind in {"pool", "engine"} and (why := node.mastership.client_gate()):
+        tier = self._pool.tier
+        if spec.kind in {"pool", "engine"} and (why := self._mastership.client_gate()):
             return why
-        recovering = node.keeper is not None and tier.phase == "recovering"
-        if recovering and node.endpoint is None and spec.kind != "meta":
+        recovering = self._pool.keeper is not None and tier.phase == "recovering"
+        if recovering and self._pool.endpoint is None and spec.kind != "meta":
             return "waits until the existing clients of the MetaService are back"  # no endpoint holds new clients back
         standalone = node.plan is not None and node.plan.pool.placement == "standalone"
-        if spec.kind == "engine" and standalone and node.keeper is not None and tier.state != "joinable":
+        if (
+            spec.kind == "engine"
+            and standalone
+            and self._pool.keeper is not None
+            and tier.state != "joinable"
+        ):
             return f"waits for the pool: {'; '.join(tier.reasons)}"
         return None
 

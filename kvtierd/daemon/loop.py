@@ -1,4 +1,4 @@
-"""The kvtierd process: builds the node's components and runs the reconcile loop.
+"""Builds the node's components and runs the reconcile loop.
 
 The stages are settings -> inventory -> plan -> hugepages -> files -> units -> tier -> observation. Each round
 compares the plan with what runs and starts the work that follows. A fault of the daemon never stops a unit.
@@ -6,67 +6,75 @@ compares the plan with what runs and starts the work that follows. A fault of th
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import functools
-import gc
+import dataclasses
 import signal
-import sys
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-from kvtierd.daemon.heap import keep_heap_trimmed, share_one_heap
-
-# isort: split
 import structlog
 
 from kvtierd import __version__
-from kvtierd.node.adjusted import adjustments_file, read_adjustments
+from kvtierd.base.events import EventLog
+from kvtierd.base.tasks import Background, seconds_to_tick, sleep_to_tick
+from kvtierd.cluster.coordination import facts_of, make_coordination
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
+from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.l3_switch import DetachedEngines
-from kvtierd.engines.proof import GenerationProof
-from kvtierd.errors import KvtierError
-from kvtierd.base.events import EventLog
-from kvtierd.base.files import DirectoryLock
-from kvtierd.base.http import ConnectionPool, fetch_text
-from kvtierd.memcache import traces
-from kvtierd.node.apply import SettingsApplier
-from kvtierd.engines.monitor import EngineMonitor
-from kvtierd.daemon.gates import Gates, make_start_checks
-from kvtierd.engines.keys import KeyKeeper
 from kvtierd.daemon.export.server import MetricsServer
-from kvtierd.policy.actions import NodeActions
-from kvtierd.policy.controller import PolicyController
-from kvtierd.daemon.sources import NodeSources
-from kvtierd.pool.clients.watch import ClientWatcher
-from kvtierd.node.replanning import Replanner
+from kvtierd.daemon.gates import Gates, make_start_checks
+from kvtierd.daemon.heap import keep_heap_trimmed
+from kvtierd.daemon.notify import ServiceManager
+from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.restarts import Restarter
-from kvtierd.pool.ssd.monitor import SsdMonitor
-from kvtierd.node.state import Node
-from kvtierd.pool.monitor import TierMonitor
+from kvtierd.daemon.sources import NodeSources
+from kvtierd.daemon.status import NodeStatus
+from kvtierd.daemon.verbs.cluster import ClusterVerbs
+from kvtierd.daemon.verbs.logs import LogVerbs
+from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
-from kvtierd.engines.scraper import EngineScraper
-from kvtierd.engines.output import LineObserver
+from kvtierd.engines.keys import KeyKeeper
+from kvtierd.engines.l3 import L3Control
+from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.proof import GenerationProof
+from kvtierd.errors import ActionError, KvtierError
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.memcache import traces
+from kvtierd.node import homes
+from kvtierd.node.adjusted import adjustments_file, read_adjustments
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.assembly import SOCKET_NAME
+from kvtierd.node.carry_out import last_plan
+from kvtierd.node.identities import Identities
+from kvtierd.node.replanning import Replanner
+from kvtierd.node.restart_queue import Constraints, RestartQueue
+from kvtierd.node.state import Node
+from kvtierd.node.witness import peer_name
+from kvtierd.observe.observer import Observer
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plugins import load_plugins
-from kvtierd.node import homes
-from kvtierd.node.assembly import DEFAULT_SETTINGS, SOCKET_NAME
-from kvtierd.node.carry_out import last_plan
-from kvtierd.node.witness import is_witness
-from kvtierd.base.readable import readable_lines
-from kvtierd.daemon.notify import ServiceManager, configure_logging
-from kvtierd.settings import Settings, load_settings
+from kvtierd.policy.actions import NodeActions
+from kvtierd.policy.controller import PolicyController
+from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.pool.curve.feed import CurveFeed
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.failover.switchover import SwitchoverSteps
+from kvtierd.pool.link import PoolLink
+from kvtierd.pool.monitor import TierMonitor
+from kvtierd.pool.ssd.monitor import SsdMonitor
+from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
-from kvtierd.base.state_formats import L3_DETACHED
-from kvtierd.base.tasks import seconds_to_tick, sleep_to_tick
-from kvtierd.units.choice import Choice, choose_backend
+from kvtierd.units.backend import UnitProcess
+from kvtierd.units.choice import Choice
 from kvtierd.units.supervisor import Supervisor
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
 
 log = structlog.get_logger(__name__)
@@ -74,75 +82,111 @@ log = structlog.get_logger(__name__)
 ROUND_SECONDS = 1.0  # in steady state; a change of a unit wakes the loop at once
 BUSY_ROUND_SECONDS = 0.5  # while a unit or the tier is changing
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
-STEADY_STATES = frozenset({"ready", "stopped", "failed"})
+STEADY_STATES = frozenset({UnitState.READY, UnitState.STOPPED, UnitState.FAILED})
 STOP_ALL_SECONDS = 60.0
+NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
 
 
 class NodeDaemon:
-    """Owns the components of one node and calls them in order."""
+    """Owns the components of one node and calls them in order.
+
+    Each component gets what it needs when it is built. One that must ask a later one gets a method of this class.
+    """
 
     def __init__(
         self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool = False
     ) -> None:
         self._proof = GenerationProof(self._driver)
-        self._scrape_pool: ConnectionPool = {}
         self.node = node = self._make_node(settings_file, settings, choice, witness=witness)
-        self._applier = SettingsApplier(node)
-        self._replanner = Replanner(node, self._applier, node.mastership.join_cluster)
-        self._verbs = NodeVerbs(node, self._reload, self._applier.preview)
-        self._start_checks = make_start_checks(node)
-        self._gates = Gates(node, self._start_checks)
-        node.start_problems = lambda: self._gates.cards.problems() + self._start_checks.problems()
-        self._ssd = SsdMonitor(node, self._applier)
-        self._tier = TierMonitor(node)
-        self._engines = EngineMonitor(node, self._scrape_pool)
-        self._clients = ClientWatcher(node)
-        self._restarter = Restarter(node, self._verbs)
-        self._sources = NodeSources(node)
-        node.observer.adjust = self._sources.hangs.without_probes
-        node.gateway.hung = self._sources.hangs.reason
-        self._keys = KeyKeeper(node)
-        node.supervisor.prepare = self._prepare
-        node.supervisor.stop_gate = node.gateway.why_not_stop
-        node.current_snapshot = self._sources.observer.current
-        self._actions = NodeActions(node, self._applier, self._verbs)
-        # These two need the node's name, so they are made after the first plan.
-        self._controller: PolicyController | None = None
-        self._metrics_server: MetricsServer | None = None
+
+        self._pool = pool = PoolLink(node)
+        self._applier = SettingsApplier(node, pool.follow_plan)
+        self._replanner = Replanner(node, self._applier, self._join_cluster)
+        self._mastership = mastership = Mastership(node, pool)
+        self._switchover = SwitchoverSteps(node, pool, mastership)
+        self._tier = TierMonitor(node, pool, mastership)
+        self._clients = ClientWatcher(node, pool, mastership)
+        self._curve = CurveFeed(node, pool)
+
+        identities = Identities(node.state, node.events.damaged)
+        self._keys = KeyKeeper(node, identities)
+        self._engines = engines = EngineMonitor(node, pool)
+        l3 = L3Control(node, pool, engines.scraper, identities)
+        self._gateway = gateway = GatewayMembership(node, engines.hangs.reason)
+        self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node))
+
+        self._sources = NodeSources(node, pool, engines, self._curve)
+        self._observer = observer = Observer(self._sources.sources(), state_dir=node.state)
+        self._ssd = SsdMonitor(node, self._applier, pool, observer.current)
+        self._actions = NodeActions(node, self._applier, pool, l3, lambda: observer.snapshot)
+        self._controller: PolicyController | None = (
+            None  # its journal needs the node's name from the first plan
+        )
+
+        self._operations = UnitOperations(node, pool, gateway, engines.scraper)
+        self._restarter = Restarter(node, pool, gateway, self._operations)
+        status = NodeStatus(
+            node,
+            pool,
+            self._gates,
+            engines,
+            self._keys,
+            gateway,
+            observer,
+            choice.note,
+            self._exporter_problem,
+        )
+        self._metrics_server = MetricsServer(
+            node, status.read, lambda: observer.snapshot, self._action_counts
+        )
+        self._handlers = handlers_of(*self._make_verbs(status, l3))
         self._stopping = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Background()
 
     def _make_node(self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool) -> Node:
-        backend = choice.backend
+        state = Path(settings.paths.state)
         supervisor = Supervisor(
-            backend,
+            choice.backend,
             gate=self._why_not_start,
-            extra_checks={
-                "meta": lambda spec, process: self._gates.check_meta(spec, process),  # noqa: PLW0108
-                "engine": self._proof.check,
-            },
+            stop_gate=self._why_not_stop,
+            prepare=self._prepare,
+            extra_checks={"meta": self._check_meta, "engine": self._proof.check},
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
         )
-        events = EventLog(Path(settings.paths.state))
+        restarts = RestartQueue(
+            units=lambda: {view.id: view for view in supervisor.views()},
+            connected=lambda view: self._pool.recovery.connected(view.id, view.instance),
+            routing=lambda: self._gateway,
+            constraints=lambda: self._controller.restart_constraints() if self._controller else NO_BUDGET,
+        )
         return Node(
             settings_file=settings_file,
             settings=settings,
             plugins=load_plugins(),
-            events=events,
-            backend=backend,
-            backend_note=choice.note,
+            events=EventLog(state),
+            backend=choice.backend,
             supervisor=supervisor,
-            observer=EngineScraper(functools.partial(fetch_text, batched=True, pool=self._scrape_pool)),
-            lines=LineObserver(backend.follow),
-            detached=DetachedEngines(Path(settings.paths.state) / L3_DETACHED.name, events.damaged),
-            adjusted=read_adjustments(adjustments_file(Path(settings.paths.state))),
+            restarts=restarts,
+            adjusted=read_adjustments(adjustments_file(state)),
             witness=witness,
         )
 
-    async def _prepare(self, spec: UnitSpec) -> UnitSpec:
-        await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
-        return await self._keys.prepare(spec)
+    def _make_verbs(self, status: NodeStatus, l3: L3Control) -> tuple[object, ...]:
+        cluster = ClusterVerbs(self.node, self._pool, self._mastership, self._switchover)
+        policy = PolicyVerbs(self.node, self._gateway, lambda: self._controller)
+        units = NodeVerbs(
+            self.node,
+            status=status,
+            pool=self._pool,
+            gateway=self._gateway,
+            operations=self._operations,
+            l3=l3,
+            policy=policy,
+            reload=self._reload,
+            preview=self._applier.preview,
+        )
+        return units, cluster, policy, LogVerbs(self.node, cluster.events)
 
     # -- start and stop
 
@@ -152,11 +196,11 @@ class NodeDaemon:
         Raises:
             KvtierError: the control socket cannot be used, or the units cannot be listed.
         """
-        server = ControlServer(self._verbs.handlers, self.node.runtime / SOCKET_NAME)
+        server = ControlServer(self._handlers, self.node.runtime / SOCKET_NAME)
         try:
             await self._start(server, service)
             await self._loop(service)
-            await self.node.mastership.extend_lease()
+            await self._mastership.extend_lease()
         finally:
             service.stopping()
             await self._shut_down(server)
@@ -165,46 +209,37 @@ class NodeDaemon:
         """Adopts running units under the saved plan, opens the control socket and begins planning."""
         node = self.node
         adopted = await node.supervisor.adopt()
-        node.plan = last_plan(node.settings, node.events.damaged)
-        if node.plan is not None:
-            await self._applier.connect_tier(node.settings, node.plan)
-        node.mastership.join_cluster()  # early, to renew the lease that the previous daemon held
+        node.put_plan(last_plan(node.settings, node.events.damaged))
+        await self._pool.follow_plan()
+        self._join_cluster()  # early, to renew the lease that the previous daemon held
         await server.start()
         self._watch_signals(service)
         node.events.add(
             "info", "daemon.started", f"kvtierd {__version__} started, {len(adopted)} running units found"
         )
         service.ready()
-        if node.witness:
-            node.planned = True
-        else:
+        if not node.witness:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
-            self._spawn(self._plan())
+            self._tasks.start(self._plan())
 
     def _watch_signals(self, service: ServiceManager) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop)
-        loop.add_signal_handler(signal.SIGHUP, lambda: self._spawn(self._reload_by_signal(service)))
+        loop.add_signal_handler(signal.SIGHUP, lambda: self._tasks.start(self._reload_by_signal(service)))
 
     def _stop(self) -> None:
         self._stopping.set()
         self.node.supervisor.wake()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
     async def _plan(self) -> None:
         await self._replanner.first(
             cold=self.node.supervisor.running_digests().keys() <= {META_ID, ENDPOINT_ID}
         )
-        self.node.planned = True
-        self._start_checks.begin()
+        self._gates.start_checks.begin()
         await self._record_validated()
-        self._spawn(keep_heap_trimmed())
-        self._spawn(self._keep_logs_pruned())
+        self._tasks.start(keep_heap_trimmed())
+        self._tasks.start(self._keep_logs_pruned())
         await self._replanner.run()
 
     async def _keep_logs_pruned(self) -> None:
@@ -219,12 +254,12 @@ class NodeDaemon:
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
 
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
-        self._spawn(self._record_validated())
+        self._tasks.start(self._record_validated())
         reply = await self._applier.reload(restart_changed)
         self._replanner.stop_waiting()
         if self.node.planned:
-            self.node.mastership.join_cluster()  # the first plan may have failed, or been standalone
-        if note := self.node.mastership.outdated:
+            self._join_cluster()  # the first plan may have failed, or been standalone
+        if note := self.node.membership.outdated:
             reply.notes.append(note)
         return reply
 
@@ -241,25 +276,22 @@ class NodeDaemon:
         if node.settings.daemon.stop_units_on_exit and node.planned:
             looping = asyncio.create_task(self._loop_while_stopping())
             with contextlib.suppress(KvtierError):
-                await self._verbs.stop_all(STOP_ALL_SECONDS, persist=False)
+                await self._operations.stop_all(STOP_ALL_SECONDS, persist=False)
             looping.cancel()
         self._restarter.cancel()
-        self._ssd.cancel()
-        for task in self._tasks:
-            task.cancel()
-        if self._metrics_server is not None:
-            await self._metrics_server.close()
+        self._ssd.job.cancel()
+        self._tasks.cancel()
+        await self._metrics_server.close()
         if self._controller is not None:
             await self._controller.close()
-        await node.gateway.close()
-        await node.mastership.close()
-        await self._start_checks.close()
-        await self._gates.cards.close()
-        self._sources.hangs.cancel()
+        await self._observer.close()
+        await self._curve.job.close()
+        await self._gateway.close()
+        await node.membership.close()
+        await self._gates.close()
         await self._proof.close()
         await self._engines.close()
-        if node.keeper is not None:
-            await node.keeper.close()
+        await self._pool.close()
         await server.close()
         await node.supervisor.close()
         await node.backend.close()
@@ -288,44 +320,50 @@ class NodeDaemon:
     async def _round(self) -> None:
         plan = self.node.plan
         if plan is None:
-            if self.node.witness:
-                self.node.mastership.update_status()
             await self.node.supervisor.step(None)
             self._restarter.round(None)
             return
-        await self.node.mastership.round()
+        await self._switchover.delay_round()
+        await self._mastership.round()
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
-        self._gates.cards.observe(self._sources.observer.npus)
+        self._gates.cards.observe(self._observer.npus)
         self._keys.round(plan)
         self._ssd.round()
-        self.node.gateway.round()
+        self._gateway.round()
         await self._tier.round(steady=self._is_steady())
-        self._sources.hangs.round(plan)
         self._engines.round(plan)
         self._clients.round(plan)
         self._gates.pool_memory.round(plan)
         self._run_policy()
         self._restarter.round(self._controller)
-        self.node.gateway.round()  # a restart may have asked for its turn
+        self._gateway.round()  # a restart may have asked for its turn
 
     def _run_policy(self) -> None:
         """Runs the policy controller and the metrics server, after the first attempt to plan."""
         if not self.node.planned or self._stopping.is_set():  # units that are being stopped need no help
             return
         if self._controller is None:
-            self._controller = PolicyController(self.node, self._sources, self._actions)
-            self._verbs.policy.attach(self._controller)
-            self._metrics_server = MetricsServer(self.node, self._controller)
+            self._controller = PolicyController(self.node, self._actions, self._observe)
         self._controller.round()
-        if self._metrics_server is not None:
-            self._metrics_server.round()
+        self._metrics_server.round()
+
+    async def _observe(self) -> Snapshot:
+        snapshot = await self._observer.step()
+        self._curve.poll(snapshot.pool)
+        return snapshot
+
+    def _action_counts(self) -> Mapping[tuple[str, str], int]:
+        return self._controller.counts if self._controller is not None else {}
+
+    def _exporter_problem(self) -> str:
+        return self._metrics_server.problem
 
     def _pause_seconds(self) -> float:
         if self._is_steady():
             return seconds_to_tick(ROUND_SECONDS)
-        clients_blocked = self.node.tier.phase == "recovering" or not self._tier.endpoint_is_open
+        clients_blocked = self._pool.tier.phase == "recovering" or not self._tier.endpoint_is_open
         pause_seconds = RECOVERY_ROUND_SECONDS if clients_blocked else BUSY_ROUND_SECONDS
-        return min(pause_seconds, self.node.mastership.due_in_seconds())
+        return min(pause_seconds, self._mastership.due_in_seconds())
 
     def _is_steady(self) -> bool:
         """The tier is healthy and no unit is changing state, so slow polling is enough."""
@@ -333,15 +371,74 @@ class NodeDaemon:
 
     def _status_line(self) -> str:
         states = self.node.supervisor.states()
-        ready = sum(state == "ready" for state in states)
-        tier = f"tier {self.node.tier.state.replace('_', ' ')}" if self.node.settings.has_pool else "no pool"
+        ready = sum(state is UnitState.READY for state in states)
+        tier = f"tier {self._pool.tier.state.replace('_', ' ')}" if self.node.settings.has_pool else "no pool"
         return f"{tier}; {ready} of {len(states)} units ready"
+
+    # -- the cluster
+
+    def _join_cluster(self) -> None:
+        """Joins the cluster of the settings, once: as soon as there is one and the node knows its own name.
+
+        Raises:
+            ClusterError: the settings are not safe, or a stored epoch is damaged.
+        """
+        node = self.node
+        if node.membership.clustered or node.settings.cluster.mode == "standalone":
+            return
+        if node.plan is None and not node.witness:
+            return
+        handlers = RpcHandlers(
+            prepare=self._mastership.prepare,
+            switchover_step=self._switchover.take,
+            events=node.events.last,
+            change_holders=None if node.witness else self._change_holders,
+            report_workers=self._gateway.local.accept_from_peer,
+            report_accesses=self._curve.accept,
+        )
+        name, meta = node.name or peer_name(node.settings), node.view(META_ID)
+        meta_runs = meta is not None and meta.pid is not None
+        node.membership.join(
+            make_coordination(
+                node.settings, name, self._facts, handlers, witness=node.witness, meta_runs=meta_runs
+            )
+        )
+        self._mastership.update_fitness()  # before an election can begin
+        node.membership.start(node.supervisor.wake, node.events)
+
+    def _facts(self) -> NodeFacts:
+        """What this node tells its peers with each heartbeat."""
+        facts = dataclasses.replace(
+            self._mastership.add_facts(facts_of(self.node.plan, self.node.settings)),
+            engine_parts=self._gates.pool_wait.parts.own,
+            engine_keys=self._keys.own,
+        )
+        if self._controller is None:
+            return facts
+        return self._controller.add_facts(self._sources.add_facts(facts, self._observer.snapshot))
+
+    async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
+        if self._controller is None:
+            raise ActionError(
+                f"{self.node.name} has not started its policy controller yet", code="act.not-yet"
+            )
+        return await self._controller.change_holders(change)
 
     # -- callbacks of the supervisor
 
     def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         cards = self._replanner.why_wait() if spec.kind in {"pool", "engine"} else None
         return cards or self._gates.why_not(spec, views) or self._ssd.why_not_start(spec)
+
+    async def _prepare(self, spec: UnitSpec) -> UnitSpec:
+        await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
+        return await self._keys.prepare(spec)
+
+    def _why_not_stop(self, unit_id: str) -> str | None:
+        return self._gateway.why_not_stop(unit_id)
+
+    async def _check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
+        return await self._gates.check_meta(spec, process)
 
     def _driver(self, name: str) -> EngineDriver | None:
         return self.node.plugins.drivers.get(name)
@@ -350,58 +447,3 @@ class NodeDaemon:
         self.node.events.add(event.severity, event.kind, event.message, unit=event.unit_id)
         if event.kind == "ready":
             self._gates.cards.became_ready(event.unit_id)
-
-
-async def _run(
-    settings_file: Path, settings: Settings, service: ServiceManager, *, witness: bool = False
-) -> None:
-    paths = settings.paths
-    choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
-    await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
-
-
-def argument_parser() -> argparse.ArgumentParser:
-    """The command line of kvtierd."""
-    parser = argparse.ArgumentParser(
-        prog="kvtierd", description="Node daemon for a tiered KV cache on Ascend hosts."
-    )
-    parser.add_argument(
-        "--settings",
-        "-s",
-        type=Path,
-        default=DEFAULT_SETTINGS,
-        metavar="FILE",
-        help=f"settings file; default {DEFAULT_SETTINGS}",
-    )
-    parser.add_argument(
-        "--witness", action="store_true",
-        help="refuse to start unless [cluster] peers names this machine as a witness, which only votes for a master",
-    )  # fmt: skip
-    parser.add_argument("--version", action="version", version=f"kvtierd {__version__}")
-    return parser
-
-
-def main() -> None:
-    """Entry point of kvtierd."""
-    share_one_heap()
-    gc.collect()  # what the imports left
-    arguments = argument_parser().parse_args()
-    file = arguments.settings.absolute()
-    service = ServiceManager()
-    try:
-        settings = load_settings(file)
-        witness = is_witness(settings, required=arguments.witness)
-        configure_logging(settings.daemon.log_level, settings.daemon.log_format)
-        with contextlib.ExitStack() as locks:
-            for directory in (settings.paths.state, settings.paths.runtime):
-                lock = DirectoryLock(Path(directory))
-                locks.callback(lock.release)
-                lock.acquire()
-            asyncio.run(_run(file, settings, service, witness=witness))
-    except KvtierError as error:
-        print(readable_lines(f"kvtierd: {error}"), file=sys.stderr)
-        sys.exit(error.exit_code)
-
-
-if __name__ == "__main__":
-    main()

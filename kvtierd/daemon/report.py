@@ -1,18 +1,20 @@
-"""PURE: builds the control service's status reply from the node's state."""
+"""Builds the control service's status reply from the node's state. Pure."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from kvtierd import __version__
+from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.gateway.workers import Confirmation, EngineEntry, worker_state
-from kvtierd.observe.snapshot import ClusterState, Snapshot, sum_known
-from kvtierd.plan.model import NodePlan
 from kvtierd.node.carry_out import HugepageState
+from kvtierd.observe.snapshot import Snapshot, sum_known
+from kvtierd.plan.model import NodePlan
+from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
+from kvtierd.pool.ssd.report import tier_report
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 MAX_LAST_LINES = 5
@@ -30,7 +32,7 @@ class NodeState:
     remarks: Mapping[str, str]  # unit -> what an operator did to it
     tier: TierView
     tiers: Sequence[pb.Tier]
-    endpoint: Mapping[str, Any] | None
+    endpoint: EndpointStatus | None
     hugepages: HugepageState
     problems: Sequence[str]
     backend: str
@@ -57,16 +59,6 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
     )
-
-
-def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
-    """One engine as the gateways see it; ``answers`` are theirs, by node."""
-    state, reason = worker_state(entry, answers)
-    message = pb.GatewayWorker(node=node, unit=entry.unit, state=state, reason=reason)
-    if (worker := entry.worker) is not None:
-        requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
-        message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))
-    return message
 
 
 def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:
@@ -99,21 +91,10 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
             tiers["L3"].MergeFrom(pb.Tier(capacity_bytes=pool.capacity_bytes, used_bytes=pool.used_bytes))
     if not snapshot.has_ssd:
         return list(tiers.values())
-    from kvtierd.pool.ssd.report import tier_report
-
     ssd = pb.Tier(**tier_report(snapshot))
     if pool_view.state == "down":
         ssd.state, ssd.reason = "down", "the pool is down"
     return [*tiers.values(), ssd]
-
-
-def disk_problems(snapshot: Snapshot) -> list[str]:
-    """Describes SSDs that have failed or are about to."""
-    if not snapshot.has_ssd:
-        return []
-    from kvtierd.pool.ssd.report import ssd_problems
-
-    return ssd_problems(snapshot)
 
 
 def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
@@ -150,7 +131,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         hugepages=_hugepages(plan, state.hugepages),
         problems=state.problems,
         notes=state.notes,
-        endpoint_mode=str(state.endpoint["mode"]) if state.endpoint else "",
+        endpoint_mode=state.endpoint.mode if state.endpoint else "",
         started=state.started_unix_seconds,
         at=state.now_unix_seconds,
     )
@@ -167,30 +148,30 @@ def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | No
     )
 
 
-def _clients(endpoint: Mapping[str, Any] | None, views: Sequence[UnitView]) -> list[pb.EndpointClient]:
+def _clients(endpoint: EndpointStatus | None, views: Sequence[UnitView]) -> list[pb.EndpointClient]:
     """The endpoint's clients that joined the pool, by the unit they belong to where that is known."""
     if endpoint is None:
         return []
     units = {view.pid: view.id for view in views if view.pid}
     return [
         pb.EndpointClient(
-            pid=client["pid"] or None,
-            process=units.get(client["pid"], client["name"] or ""),
-            kind=client["kind"] or "",
-            lookups=client["lookups"],
-            lookup_hits=client["lookup_hits"],
-            loads=client["read_hits"],
-            writes=client["writes"],
-            connected=client["connected"],
+            pid=client.pid or None,
+            process=units.get(client.pid, client.name),
+            kind=client.kind,
+            lookups=client.lookups,
+            lookup_hits=client.lookup_hits,
+            loads=client.read_hits,
+            writes=client.writes,
+            connected=client.connected,
         )
-        for client in endpoint["clients"]
-        if client["joined"] or client["connected"]
+        for client in endpoint.clients
+        if client.joined or client.connected
     ]
 
 
 def unit_problems(views: Sequence[UnitView]) -> list[str]:
     """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones."""
-    failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state == "failed"]
+    failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state is UnitState.FAILED]
     held = [f"{v.id} cannot start: {v.reason}" for v in views if v.port_held]
     words = {"backoff": "has ended and will be tried again", "degraded": "is degraded"}
     unhealthy = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]

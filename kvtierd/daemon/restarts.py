@@ -1,70 +1,69 @@
-"""Executes the restarts that ``engines.restart_queue`` releases: leave the gateway, drain, quiesce, restart."""
+"""Executes the restarts that the restart queue releases: leave the gateway, drain, quiesce, restart."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 
+from kvtierd.base.tasks import Background
+from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
-from kvtierd.node.restart_queue import AUTOMATIC, Constraints, Restart, others_in_group
 from kvtierd.errors import KvtierError
-from kvtierd.policy.controller import PolicyController
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.restart_queue import AUTOMATIC, Restart, others_in_group
 from kvtierd.node.state import Node
-from kvtierd.daemon.verbs.service import NodeVerbs
+from kvtierd.policy.controller import PolicyController
+from kvtierd.pool.link import PoolLink
 
-NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
 
 
 class Restarter:
     """The only caller of the supervisor's ``request_restart``."""
 
-    def __init__(self, node: Node, verbs: NodeVerbs) -> None:
-        self._node = node
-        self._verbs = verbs
-        self._tasks: set[asyncio.Task[None]] = set()
+    def __init__(
+        self, node: Node, pool: PoolLink, gateway: GatewayMembership, operations: UnitOperations
+    ) -> None:
+        self._node, self._pool, self._gateway, self._operations = node, pool, gateway, operations
+        self._tasks = Background()
         # The endpoint must not stop while the MetaService is quiesced through it.
         self._in_order = asyncio.Lock()
 
     def cancel(self) -> None:
         """Cancels the restarts in progress; engines that are being drained keep running."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def round(self, controller: PolicyController | None) -> None:
         """Begins what is due and returns at once. ``controller`` has the budgets; there is none before the first plan."""
         node = self._node
-        node.restarts.constraints = controller.restart_constraints() if controller is not None else NO_BUDGET
         pending = [r for r in node.restarts.requests if r.pending]
         for restart in node.restarts.step(time.monotonic()):
             if controller is not None:
                 controller.restart_began(restart)
             if kind := EVENT_KINDS.get(restart.requester):
                 node.events.add("warning", kind, f"it is restarted: {restart.reason}", unit=restart.unit)
-            task = asyncio.create_task(self._restart(restart))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._restart(restart))
         for restart in pending:
             if restart.state == "failed":
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
 
     async def _restart(self, restart: Restart) -> None:
-        with self._node.gateway.withdrawn(restart.unit):
+        with self._gateway.withdrawn(restart.unit):
             await self._drain_and_restart(restart)
 
     async def _drain_and_restart(self, restart: Restart) -> None:
         node, unit = self._node, restart.unit
         try:
             view = node.view(unit)
-            started = view is not None and view.state in {"ready", "degraded"}
-            if restart.drain and (started or node.gateway.is_listed(unit)):
-                outcome = await self._verbs.drain_only(unit, DRAIN_SECONDS)
+            started = view is not None and view.started
+            if restart.drain and (started or self._gateway.is_listed(unit)):
+                outcome = await self._operations.drain(unit, DRAIN_SECONDS)
                 node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
                 if not node.restarts.may_stop(restart):
                     return
             self._warn_if_last(unit)
             async with self._in_order:
-                await self._verbs.quiesce(unit)
+                await self._pool.quiesce(unit)
                 if restart.state == "running":
                     node.supervisor.request_restart(
                         unit, restart.reason, automatic=restart.requester in AUTOMATIC

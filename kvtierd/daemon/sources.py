@@ -3,43 +3,43 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.cluster.coordination import HASH_SEED
-from kvtierd.engines.hangs.watch import HangWatch
-from kvtierd.engines.benefit.watch import BenefitWatch
-from kvtierd.pool.curve.watch import CurveWatch
+from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.output import merged
+from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
+from kvtierd.host.view import HostView
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineSample, PoolSample
-from kvtierd.gateway.scraper import GatewayTarget
-from kvtierd.engines.output import merged
-from kvtierd.observe.observer import Observer, Sources
-from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, HostSnapshot, Snapshot
+from kvtierd.observe.observer import Poll, Sources
+from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, GatewaySnapshot, HostSnapshot, Snapshot
 from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, eviction_thresholds, max_new_holder_bytes
+from kvtierd.plan.model import SsdDisk
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
 from kvtierd.plan.units import META_ID, pool_id
+from kvtierd.pool.curve.feed import CurveFeed
+from kvtierd.pool.link import PoolLink
 from kvtierd.pool.meta_check import tls_files
+from kvtierd.pool.ssd.wear import DiskWatch
+
+GATEWAY_SECONDS = 5.0
+DISK_SECONDS = 10.0
 
 
 class NodeSources:
-    """Reads the node's state for ``observer``, which the policy and the status share.
+    """Gives the observer the state of the node's components."""
 
-    Attributes:
-        hangs: Which engines hang; the daemon calls its ``round``.
-    """
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self.hangs = HangWatch(node, lambda: node.tier.state == "down" or not node.recovery.meta.open)
-        self._benefits = BenefitWatch(node)
-        self.curve = CurveWatch(node)
-        self.observer = Observer(self.sources(), state_dir=node.state)
+    def __init__(self, node: Node, pool: PoolLink, engines: EngineMonitor, curve: CurveFeed) -> None:
+        self._node, self._link, self._monitor, self._curve = node, pool, engines, curve
+        self._gateway_scraper = GatewayScraper()
+        self._disk_watch = DiskWatch(HostView())
 
     def sources(self) -> Sources:
         return Sources(
-            node=lambda: self._node.plan.node if self._node.plan is not None else "",
+            node=lambda: self._node.name,
             cluster=self._cluster,
             engines=self._engines,
             pool=self._pool,
@@ -49,9 +49,13 @@ class NodeSources:
             room_bytes=self._holder_capacity,
             peers=self._peers,
             engines_elsewhere=self._engines_elsewhere,
-            gateway=self._gateway,
-            disks=lambda: self._node.plan.ssd.disks if self._node.plan and self._node.plan.ssd else (),
-            curve=self.curve.current,
+            gateway=self._gateway_snapshot,
+            disks=lambda: [self._disk_watch.snapshot(disk) for disk in self._disks()],
+            curve=self._curve.current,
+            polls={
+                "gateway metrics": Poll(GATEWAY_SECONDS, self._gateway_runs, self._poll_gateway),
+                "disk counters": Poll(DISK_SECONDS, lambda: bool(self._disks()), self._poll_disks),
+            },
         )
 
     def add_facts(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
@@ -73,7 +77,7 @@ class NodeSources:
     # -- parts
 
     def _cluster(self) -> tuple[str, bool]:
-        return self._node.mastership.master, self._node.mastership.is_master
+        return self._node.membership.master, self._node.membership.is_master
 
     def _engines(self) -> list[EngineSample]:
         node = self._node
@@ -82,26 +86,26 @@ class NodeSources:
             view = node.view(unit.id)
             if unit.kind != "engine" or view is None:
                 continue
-            observation, at_seconds = node.observer.samples.get(unit.id, (None, None))
+            observation, at_seconds = self._monitor.scraper.samples.get(unit.id, (None, None))
             if (
-                observation is not None and unit.id in node.lines.readings
+                observation is not None and unit.id in self._monitor.lines.readings
             ):  # the log fills gaps in the metrics
-                observation = merged(node.lines.readings[unit.id], observation)
+                observation = merged(self._monitor.lines.readings[unit.id], observation)
             engine = EngineSnapshot(
                 unit.id,
                 instance=view.instance if view.pid is not None else None,
                 ready=view.ready,
                 at_seconds=at_seconds,
-                problem=node.observer.problems.get(unit.id, ""),
+                problem=self._monitor.scraper.problems.get(unit.id, ""),
                 group=unit.group or "",
                 uses_pool=unit.uses_pool,
-                registered=node.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
+                registered=self._link.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
                 can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
                 l3_detached=node.detached.is_off(view.id, view.instance),
                 hash_seed=unit.env.get(HASH_SEED),
                 l2_capacity_bytes=unit.l2_bytes,
-                hung=self.hangs.reason(unit.id),
-                benefit=self._benefits.of(unit),
+                hung=self._monitor.hangs.reason(unit.id),
+                benefit=self._monitor.benefits.of(unit),
             )
             samples.append(EngineSample(engine, observation))
         return samples
@@ -109,18 +113,18 @@ class NodeSources:
     def _pool(self) -> PoolSample | None:
         node, plan = self._node, self._node.plan
         _, is_master = self._cluster()
-        if plan is None or plan.meta is None or node.keeper is None or not is_master:
+        if plan is None or plan.meta is None or self._link.keeper is None or not is_master:
             return None
         meta = node.view(META_ID)
         high, low = self._thresholds()
         return PoolSample(
             instance=meta.instance if meta is not None and meta.pid is not None else None,
-            state=node.keeper.pool,
+            state=self._link.keeper.pool,
             metrics_base_url=plan.meta.metrics_url,
             log_file=f"{node.settings.paths.logs}/memcache/logs/mmc-meta.log",
             evict_high_percent=high,
             evict_low_percent=low,
-            owners=self._owners(plan.node),
+            owners=self._owners(),
         )
 
     def _gateway(self) -> GatewayTarget | None:
@@ -132,15 +136,33 @@ class NodeSources:
         instance = view.instance if view is not None and view.pid is not None else None
         return GatewayTarget(plan, node.plugins.gateways[plan.driver], instance)
 
+    def _gateway_runs(self) -> bool:
+        return (target := self._gateway()) is not None and target.instance is not None
+
+    async def _poll_gateway(self) -> None:
+        if (target := self._gateway()) is not None:
+            await self._gateway_scraper.poll(target, boottime_seconds)
+
+    def _gateway_snapshot(self) -> GatewaySnapshot | None:
+        return None if (target := self._gateway()) is None else self._gateway_scraper.snapshot(target)
+
+    def _disks(self) -> tuple[SsdDisk, ...]:
+        plan = self._node.plan
+        return plan.ssd.disks if plan is not None and plan.ssd is not None else ()
+
+    async def _poll_disks(self) -> None:
+        await self._disk_watch.poll(self._disks(), boottime_seconds())
+
     def _thresholds(self) -> tuple[int, int]:
         node = self._node
         return eviction_thresholds(node.settings.pool, node.plan.ssd if node.plan else None, node.adjusted)
 
     def _own_ranks(self) -> dict[int, tuple[str, str]]:
-        name = self._node.plan.node if self._node.plan is not None else ""
-        return {rank: (name, c.unit) for c in self._node.recovery.clients.values() for rank in c.ranks}
+        return {
+            rank: (self._node.name, c.unit) for c in self._link.recovery.clients.values() for rank in c.ranks
+        }
 
-    def _owners(self, name: str) -> Mapping[int, tuple[str, str]]:
+    def _owners(self) -> Mapping[int, tuple[str, str]]:
         owners: dict[int, tuple[str, str]] = {}
         for peer, facts in self._fresh_facts():
             owners |= {r.rank: (peer, r.unit) for r in facts.ranks}
@@ -168,9 +190,9 @@ class NodeSources:
         )
 
     def _peers(self) -> list[HostSnapshot]:
-        if not self._node.mastership.is_master:
+        if not self._node.membership.is_master:
             return []
-        network = self._node.mastership.network
+        network = self._node.membership.network
         found = []
         for name, link in network.links.items():
             if link.facts is None or link.facts.memory is None or link.facts_at_seconds is None:
@@ -196,9 +218,6 @@ class NodeSources:
             for e in facts.engines
         ]
 
-    def _fresh_facts(self) -> Iterator[tuple[str, NodeFacts]]:
+    def _fresh_facts(self) -> Iterable[tuple[str, NodeFacts]]:
         """The facts that peers reported, except those older than ``[policy] stale``."""
-        oldest = boottime_seconds() - self._node.settings.policy.stale
-        for name, link in self._node.mastership.network.links.items():
-            if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest:
-                yield name, link.facts
+        return self._node.membership.peer_facts(self._node.settings.policy.stale).items()

@@ -21,19 +21,19 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvtierd import __version__
-from kvtierd.policy.journal import FILE_NAME as JOURNAL
+from kvtierd.base.http import http_get
+from kvtierd.base.openat import strict_opener
+from kvtierd.base.readable import readable
+from kvtierd.base.secrets.files import read_secret
+from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.checks import CannotTellError, Check, CheckContext
 from kvtierd.control.client import ControlClient
 from kvtierd.control.messages import message_dict
 from kvtierd.doctor.run import examine
 from kvtierd.errors import KvtierError
-from kvtierd.base.http import http_get
-from kvtierd.base.openat import strict_opener
-from kvtierd.plan.homes import homes_directory
 from kvtierd.node.homes import home_logs
-from kvtierd.base.readable import readable
-from kvtierd.base.secrets.redact import Redactor, secrets_in
-from kvtierd.base.secrets.files import read_secret
+from kvtierd.plan.homes import homes_directory
+from kvtierd.policy.journal import FILE_NAME as JOURNAL
 
 MIB: Final = 1024 * 1024
 MAX_BYTES: Final = 32 * MIB

@@ -17,11 +17,11 @@ from kvtierd.doctor.shell_words import command_words
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView
+from kvtierd.node.assembly import inventory_of_this_host, plan_for
+from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import PluginSet
-from kvtierd.node.assembly import inventory_of_this_host, plan_for
-from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages
 from kvtierd.settings import check_settings
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from kvtierd.base.openat import opener
 from kvtierd.checks import CannotTellError, CheckContext, Outcome, fail, note, unknown, warn
 from kvtierd.doctor.host_files import local_path, present, shown
 from kvtierd.doctor.processes import CONF_VARIABLES, Process
@@ -17,7 +18,6 @@ from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, PathLookup, check_conf_path
 from kvtierd.mmc_conf.rules import METRICS_URL
 from kvtierd.mmc_conf.values import LOG_PATH
-from kvtierd.base.openat import opener
 from kvtierd.plan.series import detect_series
 
 ASSUMED_VERSION = "1.3.0"

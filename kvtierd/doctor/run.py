@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.secrets.redact import redact
 from kvtierd.checks import (
     CHECK_SECONDS,
     CannotTellError,
@@ -23,8 +25,6 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.registry import built_in
 from kvtierd.errors import PluginError
-from kvtierd.base.foreign import DeadlineCalls, describe_exception
-from kvtierd.base.secrets.redact import redact
 
 ALL_SECONDS: Final = 9.0
 PAGE: Final = "docs/checks.md"

@@ -15,9 +15,9 @@ import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvtierd.base.memory_file import memory_file
 from kvtierd.endpoint.relay.accounting import ACCESS_TIME
 from kvtierd.memcache.framing import HEADER, HEADER_BYTES
-from kvtierd.base.memory_file import memory_file
 
 RING_BYTES = 16 * 1024 * 1024  # more than any frame
 MAX_UNREAD_BYTES = RING_BYTES - 1024 * 1024  # the rest may be being overwritten

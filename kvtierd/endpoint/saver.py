@@ -13,12 +13,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.state_file import StateFile, as_stored
+from kvtierd.base.state_formats import ENDPOINT
 from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import AnyTarget, target_dict
 from kvtierd.errors import EndpointError, StateError
-from kvtierd.base.state_file import StateFile, as_stored
-from kvtierd.base.state_formats import ENDPOINT
 
 _log = logging.getLogger(__name__)
 SAVE_EVERY_SECONDS = 0.5

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvtierd.endpoint.identity import is_alive
@@ -13,17 +12,6 @@ if TYPE_CHECKING:
     from kvtierd.endpoint.service import EndpointService
 
 PROTOCOL = 2  # the version of the control protocol
-
-
-def admits_all_clients(status: Mapping[str, Any]) -> bool:
-    """Whether requests pass and new clients may join, by the answer to ``status``."""
-    return bool(status["mode"] == "serve" and status["admission"] == "all")
-
-
-def relay_counts(status: Mapping[str, Any] | None) -> tuple[int, int]:
-    """How many relay processes run and how many have failed. An endpoint of version 0.1.0 reports neither."""
-    inbound = (status or {}).get("inbound", {})
-    return len(inbound.get("relay_processes", ())), inbound.get("relay_failures", 0)
 
 
 def status(service: EndpointService) -> dict[str, Any]:

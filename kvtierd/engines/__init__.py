@@ -1,1 +1,1 @@
-"""Operations on engines: readiness by a generated token, draining, L3 attach and detach, and ordered restarts."""
+"""Looks after running engines: readiness, metrics, hangs, keys, draining, and their wait for the pool."""

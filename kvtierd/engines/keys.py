@@ -6,19 +6,20 @@ weights again while it starts, and while a partner runs with others. It is resta
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, key_notes
-from kvtierd.node.restart_queue import Restart
 from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
+from kvtierd.node.identities import Identities
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
 from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import engine_id
+from kvtierd.units.unit_state import UnitState
 
 LOADING_SECONDS = 10.0  # between two reads during a start
 TORN = "its weights changed during its start"
@@ -26,50 +27,59 @@ PARTNER = "another of its parts, or a prefill or decode engine of its model, has
 
 
 class KeyKeeper:
-    """``prepare`` is called before each start, and ``round`` in each round of the daemon."""
+    """``prepare`` is called before each start, and ``round`` in each round of the daemon.
 
-    def __init__(self, node: Node) -> None:
+    Attributes:
+        own: The keys of this node's engines, for its heartbeats.
+        notes: Which engines share no blocks, and whose keys may clash.
+    """
+
+    def __init__(self, node: Node, identities: Identities) -> None:
+        self.own: tuple[EngineKeys, ...] = ()
+        self.notes: list[str] = []
+        self._identities = identities
         self._node, self._here, self._check_at = node, "", 0.0
         self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
         self._loading: dict[str, float] = {}  # unit that is not ready yet -> when it is read again
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
-        self._checks: dict[str, asyncio.Task[None]] = {}
+        self._checks: dict[str, Job] = {}
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
         """The specification to start the unit with."""
         if spec.kv_keys is None or not spec.kv_keys.weights:
             return spec
-        own = await self._node.identities.read(spec.kv_keys, spec.user)
+        own = await self._identities.read(spec.kv_keys, spec.user)
         self._on_disk[spec.id] = own.weights
         self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
-        return self._node.identities.fill(spec, spec.kv_keys, own, self._shared(spec))
+        return self._identities.fill(spec, spec.kv_keys, own, self._shared(spec))
 
     def round(self, plan: NodePlan) -> None:
         node, engines, self._here = self._node, [u for u in plan.units if u.kind == "engine"], plan.node
-        before, node.mastership.engine_keys = node.mastership.engine_keys, tuple(map(self._own, engines))
+        before, self.own = self.own, tuple(map(self._own, engines))
         self._loading = {u: at for u, at in self._loading.items() if (v := node.view(u)) and not v.serving}
-        if before == node.mastership.engine_keys and time.monotonic() < self._check_at:
+        if before == self.own and time.monotonic() < self._check_at:
             return
         self._check_at = time.monotonic() + POLL_SECONDS
-        node.key_notes = key_notes(self._all())
-        for spec, keys in zip(engines, node.mastership.engine_keys, strict=True):
-            idle = spec.id not in self._checks or self._checks[spec.id].done()
+        self.notes = key_notes(self._all())
+        for spec, keys in zip(engines, self.own, strict=True):
             # An engine with old keys is read once, to tell later whether its weights have been replaced.
             watched = keys.running == OLD_KEYS and spec.id not in self._checks
             if self._loading.get(spec.id, math.inf) <= time.monotonic():
                 watched, self._loading[spec.id] = True, time.monotonic() + LOADING_SECONDS
-            if spec.kv_keys and keys.running and idle and (watched or self._disagrees(spec)):
-                self._checks[spec.id] = asyncio.create_task(self._check(spec, spec.kv_keys))
+            if spec.kv_keys and keys.running and (watched or self._disagrees(spec)):
+                self._checks.setdefault(spec.id, Job(f"keys of {spec.id}")).start(
+                    self._check, spec, spec.kv_keys
+                )
 
     async def _check(self, spec: UnitSpec, keys: KeyPlan) -> None:
         node, instance = self._node, self._node.supervisor.instance(spec.id)
-        own = await node.identities.read(keys, spec.user)
+        own = await self._identities.read(keys, spec.user)
         if instance != node.supervisor.instance(spec.id) or not own.weights:
             return
         changed = self._on_disk.get(spec.id, own.weights) not in {"", own.weights}
         self._on_disk[spec.id] = own.weights
-        if node.mastership.clustered:  # a heartbeat informs both sides
-            await node.mastership.network.send_heartbeats({name for name, _ in self._partner_units(spec)})
+        if node.membership.clustered:  # a heartbeat informs both sides
+            await node.membership.network.send_heartbeats({name for name, _ in self._partner_units(spec)})
         running, torn = self._own(spec).running, changed and spec.id in self._loading
         due = torn or (self._disagrees(spec) and running != self._shared(spec))
         if due and running and instance == node.supervisor.instance(spec.id) != self._restarted.get(spec.id):
@@ -91,11 +101,13 @@ class KeyKeeper:
 
     def _own(self, planned: UnitSpec) -> EngineKeys:
         view, spec = self._node.view(planned.id), self._node.supervisor.running_spec(planned)
-        if planned.kv_keys is None or view is None or view.state in {"stopped", "failed"}:
+        if planned.kv_keys is None or view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return EngineKeys(spec.id)
-        start = self._node.identities.started(spec)
+        start = self._identities.started(spec)
         on_disk = self._on_disk.get(spec.id, start.weights)
-        if view.pid is None or view.state == "stopping":  # partners that restart at once must still agree
+        if (
+            view.pid is None or view.state is UnitState.STOPPING
+        ):  # partners that restart at once must still agree
             return EngineKeys(spec.id, on_disk=on_disk)
         if not planned.kv_keys.weights:
             return EngineKeys(spec.id, unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
@@ -106,12 +118,10 @@ class KeyKeeper:
 
     def _all(self) -> list[tuple[str, EngineKeys]]:
         """The engines of this node and of those that were heard from lately, each with its node."""
-        mastership = self._node.mastership
-        found = [(self._here, keys) for keys in mastership.engine_keys]
-        for name, link in mastership.network.links.items() if mastership.clustered else ():
-            if link.facts and boottime_seconds() - (link.facts_at_seconds or 0.0) <= FRESH_SECONDS:
-                of_older_kvtierd = (EngineKeys(engine.unit, OLD_KEYS) for engine in link.facts.engines)
-                found += [(name, keys) for keys in link.facts.engine_keys or of_older_kvtierd]
+        found = [(self._here, keys) for keys in self.own]
+        for name, facts in self._node.membership.peer_facts(FRESH_SECONDS).items():
+            of_older_kvtierd = (EngineKeys(engine.unit, OLD_KEYS) for engine in facts.engines)
+            found += [(name, keys) for keys in facts.engine_keys or of_older_kvtierd]
         return found
 
     def _hosts(self, spec: UnitSpec) -> tuple[str, ...]:

@@ -4,28 +4,27 @@ from __future__ import annotations
 
 import asyncio
 
-from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.l3_switch import CALL_SECONDS, OPERATOR, Switched, calls_of, switch
+from kvtierd.engines.l3_switch import CALL_SECONDS, Switched, calls_of, switch
+from kvtierd.engines.scraper import EngineScraper
 from kvtierd.engines.talk import ask
 from kvtierd.errors import StateError, UnitError
-from kvtierd.pool.rank_release import release_before_attach
+from kvtierd.node.detached import OPERATOR
+from kvtierd.node.identities import Identities
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import HttpCall, UnitSpec
+from kvtierd.pool.link import PoolLink
+from kvtierd.pool.rank_release import release_before_attach
 
-RUNNING = frozenset({"ready", "degraded"})
 
-
-class L3Verbs:
+class L3Control:
     """Detaching and attaching, one at a time for each engine."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, node: Node, pool: PoolLink, scraper: EngineScraper, identities: Identities) -> None:
+        self._node, self._pool, self._scraper, self._identities = node, pool, scraper, identities
         self._locks: dict[str, asyncio.Lock] = {}
 
-    @verb("SwitchL3")
-    @shielded
     async def switch(
         self, unit: str, *, on: bool, wait_seconds: float, by: str = OPERATOR
     ) -> pb.SwitchL3Reply:
@@ -40,7 +39,7 @@ class L3Verbs:
         if spec is None:
             raise UnitError(f"{unit_id} is not in the plan", code="unit.unknown")
         spec = node.supervisor.running_spec(spec)
-        calls = tuple(node.identities.fill_call(spec, call) for call in calls_of(spec, on=on))
+        calls = tuple(self._identities.fill_call(spec, call) for call in calls_of(spec, on=on))
         lock = self._locks.setdefault(unit_id, asyncio.Lock())
         if lock.locked():
             raise UnitError(
@@ -66,11 +65,11 @@ class L3Verbs:
             return await ask(spec, call, timeout_seconds=CALL_SECONDS)
 
         async def sample() -> EngineObservation | None:
-            return await node.observer.observe_now(spec.id)
+            return await self._scraper.observe_now(spec.id)
 
         try:
-            if on and node.detached.is_off(spec.id, instance):
-                await release_before_attach(node, spec)
+            if on and node.plan is not None and node.detached.is_off(spec.id, instance):
+                await release_before_attach(self._pool, node.plan, spec)
             done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
         except UnitError as error:
             why = f" ({error.why})" if error.why else ""
@@ -93,7 +92,7 @@ class L3Verbs:
             UnitError: ``engine.not-running``.
         """
         view = self._node.view(unit_id)
-        if view is None or view.instance is None or view.state not in RUNNING:
+        if view is None or view.instance is None or not view.started:
             state = view.state if view is not None else "not there"
             raise UnitError(
                 f"{unit_id} is {state}: L3 can only be attached or detached while the engine runs",

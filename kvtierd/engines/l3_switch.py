@@ -1,4 +1,4 @@
-"""Attaches and detaches the L3 of a running engine, and records which engines are detached.
+"""Attaches and detaches the L3 of a running engine.
 
 Some engines (SGLang) must be idle for that. kvtierd cannot reject requests, so it waits for an idle moment; if a
 request arrives meanwhile and the engine refuses, it waits again, up to the deadline.
@@ -10,14 +10,11 @@ import asyncio
 import dataclasses
 import time
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 from kvtierd.engines.drain import Observe, drain
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import HttpCall, UnitSpec
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import L3_DETACHED
 
 CALL_SECONDS = 60.0  # an engine with many ranks joins the pool in this time, or something is wrong
 RETRY_SECONDS = 0.5
@@ -108,39 +105,3 @@ async def switch(
                     raise
             await asyncio.sleep(pause_seconds)
     return Switched(clock() - started, refusals)
-
-
-OPERATOR, POLICY = "an operator", "the policy"
-
-
-class DetachedEngines:
-    """The engines whose L3 is detached, saved to a file for the next daemon.
-
-    An entry applies to one instance: a restarted engine has its L3 again.
-    """
-
-    def __init__(self, path: Path, say: Callable[[str], object] = lambda _: None) -> None:
-        self._file = StateFile(path, L3_DETACHED, say)
-        self._detached: dict[str, tuple[str, str]] = self._file.load(
-            lambda saved: {unit: (str(instance), str(by)) for unit, (instance, by) in saved.items()}, {}
-        )
-
-    def is_off(self, unit_id: str, instance: str | None) -> bool:
-        """Whether the L3 of this instance is detached."""
-        return unit_id in self._detached and self._detached[unit_id][0] == instance
-
-    def by(self, unit_id: str) -> str:
-        """Who detached it: ``OPERATOR`` or ``POLICY``."""
-        return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
-
-    def mark(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:
-        """Records that this instance's L3 is detached; ``None``: that the engine's is attached.
-
-        Raises:
-            StateError: the change is recorded in memory but could not be saved.
-        """
-        before = self._detached.pop(unit_id, None)
-        if instance is not None:
-            self._detached[unit_id] = (instance, by)
-        if self._detached.get(unit_id) != before:
-            self._file.write(self._detached)

@@ -1,34 +1,54 @@
-"""Scrapes the engines' metrics every ``[observe] interval`` and follows their output."""
+"""Watches the running engines: scrapes their metrics, follows their output, and looks for hangs."""
 
 from __future__ import annotations
 
-import asyncio
+import functools
 import time
 
-from kvtierd.base.http import ConnectionPool, keep_connections
+from kvtierd.base.http import ConnectionPool, fetch_text, keep_connections
+from kvtierd.base.tasks import Job, next_tick
+from kvtierd.engines.benefit.watch import BenefitWatch
+from kvtierd.engines.hangs.watch import HangWatch
+from kvtierd.engines.output import LineObserver, watch_output
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.node.state import Node
-from kvtierd.engines.scraper import ScrapeTarget
-from kvtierd.engines.output import watch_output
+from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import NodePlan
-from kvtierd.base.tasks import next_tick
+from kvtierd.pool.link import PoolLink
 
 
 class EngineMonitor:
-    """Keeps ``node.observer`` and ``node.lines`` up to date.
+    """Builds and runs everything that watches the engines.
 
-    ``pool`` holds the scrapes' connections. Probes do not use it: they must show that an engine accepts new ones.
+    Attributes:
+        scraper: Has each engine's latest metrics.
+        lines: Has what the drivers have read in each engine's output.
+        hangs: Knows which engines hang.
+        benefits: Knows what each engine gains from the pool.
     """
 
-    def __init__(self, node: Node, pool: ConnectionPool) -> None:
-        self._pool = pool
+    def __init__(self, node: Node, pool: PoolLink) -> None:
         self._node = node
-        self._scraping: asyncio.Task[None] | None = None
+        # Only for scrapes. A probe must show that the engine accepts a new connection.
+        self._connections: ConnectionPool = {}
+        self.benefits = BenefitWatch(node, pool)
+        self.scraper = EngineScraper(
+            functools.partial(fetch_text, batched=True, pool=self._connections),
+            adjust=self._without_probes,
+            on_sample=self.benefits.take,
+        )
+        self.lines = LineObserver(node.backend.follow)
+        self.hangs = HangWatch(
+            node, self.scraper, lambda: pool.tier.state == "down" or not pool.recovery.meta.open
+        )
+        self._scraping = Job("scrape engines")
         self._next_seconds = 0.0
 
     def round(self, plan: NodePlan) -> None:
-        """Starts a scrape in the background when one is due."""
+        """Starts a scrape in the background when one is due, every ``[observe] interval``."""
         node = self._node
-        if time.monotonic() < self._next_seconds or (self._scraping and not self._scraping.done()):
+        self.hangs.round(plan)
+        if time.monotonic() < self._next_seconds or self._scraping.busy:
             return
         self._next_seconds = next_tick(time.monotonic(), node.settings.observe.interval)
         targets = {}
@@ -36,14 +56,22 @@ class EngineMonitor:
         for unit in units:
             view = node.view(unit.id)
             driver = node.plugins.drivers.get(unit.plugin or "")
-            if view and driver and unit.metrics_url and view.state in {"ready", "degraded"}:
+            if view and driver and unit.metrics_url and view.started:
                 targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
-        keep_connections(*(target.url for target in targets.values()), pool=self._pool)
-        self._scraping = asyncio.create_task(node.observer.scrape(targets))
-        watch_output(node.lines, node.supervisor, units, node.plugins.drivers.get)
+        keep_connections(*(target.url for target in targets.values()), pool=self._connections)
+        self._scraping.start(self.scraper.scrape, targets)
+        watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
+
+    def problems(self) -> list[str]:
+        """Says whose metrics or output cannot be read."""
+        found = (*sorted(self.scraper.problems.items()), *sorted(self.lines.problems.items()))
+        return [f"{unit}: {text}" for unit, text in found]
+
+    def _without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
+        return self.hangs.without_probes(unit_id, seen)
 
     async def close(self) -> None:
-        if self._scraping is not None:
-            self._scraping.cancel()
-        keep_connections(pool=self._pool)
-        await self._node.lines.close()
+        self.hangs.cancel()
+        self._scraping.cancel()
+        keep_connections(pool=self._connections)
+        await self.lines.close()

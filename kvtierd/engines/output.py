@@ -14,8 +14,8 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Protocol
 
-from kvtierd.errors import KvtierError, PluginError
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.supervisor import Supervisor

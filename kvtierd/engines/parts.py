@@ -13,29 +13,32 @@ FRESH_SECONDS = 15.0
 
 
 class EngineParts:
-    """A part polls the others unless it runs with a ready pool. A heartbeat informs both sides."""
+    """Asks the other parts regularly, unless this one runs with a ready pool.
+
+    Attributes:
+        own: This node's parts, for its heartbeats.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self.own: tuple[EnginePart, ...] = ()
         self._poll_at = 0.0
         self._poll: asyncio.Task[set[str]] | None = None
 
     def on(self, name: str, unit: str) -> EnginePart | None:
         """The part on another node; ``None`` if it is stopped, or that kvtierd is silent or too old to report it."""
-        link = self._node.mastership.network.links.get(name)
-        if not link or not link.facts or boottime_seconds() - (link.facts_at_seconds or 0.0) > FRESH_SECONDS:
-            return None
-        return next((part for part in link.facts.engine_parts if part.unit == unit), None)
+        facts = self._node.membership.peer_facts(FRESH_SECONDS).get(name)
+        return next((part for part in facts.engine_parts if part.unit == unit), None) if facts else None
 
     def publish(self, parts: dict[EnginePart, tuple[str, ...]]) -> None:
         """Takes this node's parts, each with the nodes of its engine."""
-        mastership = self._node.mastership
-        before, mastership.engine_parts = mastership.engine_parts, tuple(parts)
-        changed = before != mastership.engine_parts
+        network = self._node.membership.network
+        before, self.own = self.own, tuple(parts)
+        changed = before != self.own
         if changed or (
             any(part.state != "l3-on" or not part.pool_ready for part in parts)
             and boottime_seconds() >= self._poll_at
         ):
             self._poll_at = boottime_seconds() + POLL_SECONDS
-            if names := set().union(*parts.values()) & mastership.network.links.keys():
-                self._poll = asyncio.create_task(mastership.network.send_heartbeats(names))
+            if names := set().union(*parts.values()) & network.links.keys():
+                self._poll = asyncio.create_task(network.send_heartbeats(names))

@@ -5,12 +5,15 @@ The head of a multi-host engine decides for all parts. The others run with L3 on
 
 from __future__ import annotations
 
+import collections
+import dataclasses
+import enum
 import time
 from collections.abc import Callable, Mapping, Sequence
 
 from kvtierd.cluster.peers.facts import EnginePart
-from kvtierd.node.restart_queue import Restart
 from kvtierd.engines.parts import EngineParts
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -24,22 +27,71 @@ from kvtierd.plan.pool_wait import (
     without_pool,
 )
 from kvtierd.plan.units import ENDPOINT_ID
+from kvtierd.pool.link import PoolLink
 from kvtierd.quantities import format_duration
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import Gate, UnitView
 
 JOIN_SECONDS = 10.0  # two samples of the pool's clients
+PROBLEM_SOURCE = "pool"
+
+
+class PoolUse(enum.Enum):
+    """How an engine stands to the pool."""
+
+    USUAL = enum.auto()  # it uses the pool, or has not begun to wait for it
+    WAITING = enum.auto()  # the pool was missing at its start, and has not been ready since
+    UNJOINED = enum.auto()  # it serves and could join by itself, but has not
+    L3_OFF = enum.auto()  # it was started without the pool, and needs a restart to get it
+
+
+@dataclasses.dataclass(slots=True)
+class _Wait:
+    """What is remembered of one engine.
+
+    Attributes:
+        since: When it began to wait. That is kept until the pool is ready, so that a restart does not wait again.
+        unjoined_since: Since when it has served without joining.
+        restart: The last request to restart it with L3 on or off.
+    """
+
+    since: float | None = None
+    unjoined_since: float | None = None
+    restart: Restart | None = None
+
+    def begin(self, now: float) -> None:
+        if self.since is None:
+            self.since = now
+
+
+def _problem(use: PoolUse, why_no_pool: str | None, *, has_other_parts: bool) -> str:
+    """Why an engine that runs is without the pool, or "" if that is not so or is for its head to say."""
+    if use is PoolUse.L3_OFF:
+        if why_no_pool:
+            return f"{why_no_pool}; it is restarted when the pool is ready"
+        return "the pool is ready now; its restart is queued"
+    if has_other_parts:
+        return ""
+    unjoined = "it has not joined yet; if that lasts, see its log and restart it"
+    return why_no_pool or (unjoined if use is PoolUse.UNJOINED else "")
 
 
 class PoolWait:
-    """``why_no_pool`` gives the reason why a client cannot join the pool now."""
+    """Decides for each engine whether it waits, starts without the pool, or is restarted to get it.
 
-    def __init__(self, node: Node, why_no_pool: Gate, now: Callable[[], float] = time.monotonic) -> None:
-        self._node, self._why_no_pool, self._now = node, why_no_pool, now
-        # Kept until the pool is there, so that an engine that restarts meanwhile does not wait again.
-        self._waiting_since: dict[str, float] = {}
-        self._unjoined_since: dict[str, float] = {}
-        self._restarts: dict[str, Restart] = {}
-        self._parts = EngineParts(node)
+    Args:
+        why_no_pool: Returns why a client cannot join the pool now.
+
+    Attributes:
+        parts: The state of multi-host engines, here and on their other nodes.
+    """
+
+    def __init__(
+        self, node: Node, pool: PoolLink, why_no_pool: Gate, now: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._node, self._pool, self._why_no_pool, self._now = node, pool, why_no_pool, now
+        self._waits: collections.defaultdict[str, _Wait] = collections.defaultdict(_Wait)
+        self.parts = EngineParts(node)
 
     def why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """The start gate of an engine."""
@@ -52,7 +104,7 @@ class PoolWait:
         if after == "wait":
             needs = why_needs_pool(spec, self._node.settings, self._driver(spec))
             return f"{why}; cannot start without the pool: {needs}"
-        self._waiting_since.setdefault(spec.id, self._now())
+        self._waits[spec.id].begin(self._now())
         if after != "restart" and self._is_over(spec, plan):
             return None
         limit = format_duration(wait_seconds(self._node.settings, plan))
@@ -62,38 +114,38 @@ class PoolWait:
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
         """The units to run now. Call it in every round: it also updates the engines' problems and restarts."""
         wanted = [self._engine(spec, plan) if spec.kind == "engine" else spec for spec in plan.units]
-        if self._node.mastership.clustered:
-            self._parts.publish({part: self._nodes(s) for s in plan.units if (part := self._own_part(s))})
-        if self._waiting_since:
-            self._waiting_since = {unit: at for unit, at in self._waiting_since.items() if plan.unit(unit)}
+        if self._node.membership.clustered:
+            self.parts.publish({part: self._nodes(s) for s in plan.units if (part := self._own_part(s))})
+        for unit in self._waits.keys() - {spec.id for spec in plan.units}:
+            del self._waits[unit]
         return wanted if any(spec.awaits_pool for spec in wanted) else plan.units
 
+    def _use(self, spec: UnitSpec) -> PoolUse:
+        unjoined = self._is_unjoined(spec)
+        if spec.uses_pool and self._node.supervisor.running_spec(spec).awaits_pool:
+            return PoolUse.L3_OFF
+        if unjoined:
+            return PoolUse.UNJOINED
+        return PoolUse.USUAL if self._waits[spec.id].since is None else PoolUse.WAITING
+
     def _engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
-        node = self._node
-        l3_off = spec.uses_pool and node.supervisor.running_spec(spec).awaits_pool
-        unjoined, others = self._is_unjoined(spec), self._others(spec)
-        view = node.view(spec.id) if l3_off or unjoined or others or spec.id in self._waiting_since else None
+        """The specification with which the engine should run now."""
+        node, use, others = self._node, self._use(spec), self._others(spec)
+        l3_off = use is PoolUse.L3_OFF
+        view = node.view(spec.id) if others or use is not PoolUse.USUAL else None
         if view is None:
-            node.supervisor.set_problem(spec.id, "pool", None)
+            node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)
             return spec
         why = self._why_no_pool(spec, node.units()) or self._why_not_elsewhere(spec)
         if l3_off:
             why = why or self._silent(spec)  # a part that cannot follow would take the engine down
         if why is None:
-            self._waiting_since.pop(spec.id, None)
-        problem = None
-        if l3_off:
-            problem = (
-                f"{why}; it is restarted when the pool is ready"
-                if why
-                else "the pool is ready now; its restart is queued"
-            )
-        elif not others:
-            problem = why or (
-                "it has not joined yet; if that lasts, see its log and restart it" if unjoined else ""
-            )
+            self._waits[spec.id].since = None
+        problem = _problem(use, why, has_other_parts=bool(others))
         degraded = problem and spec.uses_pool and view.pid is not None
-        node.supervisor.set_problem(spec.id, "pool", f"{WITHOUT_POOL}: {problem}" if degraded else None)
+        node.supervisor.set_problem(
+            spec.id, PROBLEM_SOURCE, f"{WITHOUT_POOL}: {problem}" if degraded else None
+        )
         if head := self._head(spec):
             part = others[head]
             off = part.state == "l3-off" if part and part.state != "waiting" else l3_off
@@ -105,20 +157,20 @@ class PoolWait:
     def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
         """Whether the engine, or another part of it, has waited long enough to start with L3 off."""
         if any(part and part.state == "waiting" for part in self._others(spec).values()):
-            self._waiting_since.setdefault(spec.id, self._now())
+            self._waits[spec.id].begin(self._now())
         elif view.pid is not None:
             return False
         return self._is_over(spec, plan) and self._after_wait(spec) == "restart" and not self._silent(spec)
 
     def _nodes(self, spec: UnitSpec) -> tuple[str, ...]:
-        if not (spec.uses_pool and self._node.mastership.clustered):
+        if not (spec.uses_pool and self._node.membership.clustered):
             return ()
         return spanned_nodes(spec, self._node.settings, self._driver(spec))
 
     def _others(self, spec: UnitSpec) -> dict[str, EnginePart | None]:
         """The engine's parts on other nodes."""
         own = self._node.plan and self._node.plan.node
-        return {name: self._parts.on(name, spec.id) for name in self._nodes(spec) if name != own}
+        return {name: self.parts.on(name, spec.id) for name in self._nodes(spec) if name != own}
 
     def _head(self, spec: UnitSpec) -> str:
         """The other node that decides for this part, or ""."""
@@ -127,10 +179,10 @@ class PoolWait:
     def _own_part(self, spec: UnitSpec) -> EnginePart | None:
         node = self._node
         view = node.view(spec.id) if node.planned and self._nodes(spec) else None
-        if view is None or view.state in {"stopped", "failed"}:
+        if view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return None
         l3 = "l3-off" if node.supervisor.running_spec(spec).awaits_pool else "l3-on"
-        state = l3 if view.pid and view.state != "stopping" else "waiting"
+        state = l3 if view.pid and view.state is not UnitState.STOPPING else "waiting"
         return EnginePart(spec.id, state, self._why_no_pool(spec, node.units()) is None)
 
     def _why_not_elsewhere(self, spec: UnitSpec) -> str | None:
@@ -146,23 +198,23 @@ class PoolWait:
 
     def _is_unjoined(self, spec: UnitSpec) -> bool:
         """Whether it serves and has never passed the endpoint. Other engines join before they serve."""
-        node = self._node
-        client = node.recovery.clients.get(spec.id)
+        node, wait = self._node, self._waits[spec.id]
+        client = self._pool.recovery.clients.get(spec.id)
         if (
             client is None
             or client.linked is not None
             or client.instance != node.supervisor.instance(spec.id)
-            or node.endpoint_status is None
+            or self._pool.status is None
             or self._after_wait(node.supervisor.running_spec(spec)) != "join"
         ):
-            self._unjoined_since.pop(spec.id, None)
+            wait.unjoined_since = None
             return False
-        late = spec.id in self._waiting_since
-        since = self._unjoined_since.setdefault(spec.id, self._now() - (JOIN_SECONDS if late else 0.0))
-        return self._now() - since >= JOIN_SECONDS
+        if wait.unjoined_since is None:  # one that has waited for the pool is late already
+            wait.unjoined_since = self._now() - (0.0 if wait.since is None else JOIN_SECONDS)
+        return self._now() - wait.unjoined_since >= JOIN_SECONDS
 
     def _request_restart(self, view: UnitView, head: str, *, off: bool, wanted: bool) -> None:
-        asked = self._restarts.get(view.id)
+        asked = self._waits[view.id].restart
         if not wanted:
             if asked and asked.state == "waiting":
                 asked.end("dropped", "the pool's state has changed")
@@ -172,14 +224,14 @@ class PoolWait:
             else:
                 reason = "another part has no pool" if off else f"it {WITHOUT_POOL}, which is ready now"
             cause = "" if head or off else "pool-ready"
-            self._restarts[view.id] = self._node.queue_restart(
+            self._waits[view.id].restart = self._node.queue_restart(
                 Restart(
                     view.id, "recovery", reason, cause, drain=not head, force=bool(head), budgeted=not head
                 )
             )
 
     def _is_over(self, spec: UnitSpec, plan: NodePlan) -> bool:
-        since = self._waiting_since.get(spec.id)
+        since = self._waits[spec.id].since
         return since is not None and self._now() - since >= wait_seconds(self._node.settings, plan)
 
     def _after_wait(self, spec: UnitSpec) -> AfterWait:

@@ -10,9 +10,9 @@ import asyncio
 import functools
 from collections.abc import Callable
 
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.engines.talk import ask
 from kvtierd.errors import UnitError
-from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.errors import KvtierError
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 DRIVER_SECONDS = 1.0
@@ -33,12 +33,22 @@ class TimedObservation(NamedTuple):
 
 
 class EngineScraper:
-    """Holds each engine's latest observation (``samples``) and scrape error (``problems``)."""
+    """Holds each engine's latest observation (``samples``) and scrape error (``problems``).
 
-    def __init__(self, fetch: Fetch) -> None:
-        self._fetch = fetch
-        self.adjust: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen
-        self.on_sample: Callable[[str, TimedObservation], None] = lambda _unit_id, _sample: None
+    Args:
+        fetch: Returns the text at a URL.
+        adjust: Corrects a unit's observation before it is stored.
+        on_sample: Called with each stored observation.
+    """
+
+    def __init__(
+        self,
+        fetch: Fetch,
+        *,
+        adjust: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen,
+        on_sample: Callable[[str, TimedObservation], None] = lambda _unit_id, _sample: None,
+    ) -> None:
+        self._fetch, self._adjust, self._on_sample = fetch, adjust, on_sample
         self.samples: dict[str, TimedObservation] = {}
         self.problems: dict[str, str] = {}
         self._targets: dict[str, ScrapeTarget] = {}
@@ -76,10 +86,10 @@ class EngineScraper:
         except Exception as error:  # noqa: BLE001 - plugin code may raise anything
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {describe_exception(error)}"
         else:
-            observation = self.adjust(target.unit_id, observation)
+            observation = self._adjust(target.unit_id, observation)
             self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds())
             self.problems.pop(target.unit_id, None)
-            self.on_sample(target.unit_id, self.samples[target.unit_id])
+            self._on_sample(target.unit_id, self.samples[target.unit_id])
 
     async def _parse(self, target: ScrapeTarget, text: str) -> EngineObservation:
         """Runs the driver in its own thread, so that a hung driver blocks only this engine's metrics."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvtierd.errors import UnitError
 from kvtierd.base.http import HttpError, http_get
-from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 from kvtierd.base.secrets.files import MASK, read_secret
+from kvtierd.errors import UnitError
+from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 
 MAX_ANSWER_BYTES = 1024 * 1024
 

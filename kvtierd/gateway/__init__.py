@@ -1,1 +1,1 @@
-"""The gateway in front of the engines: its driver, its client and its list of workers."""
+"""The gateway in front of the engines: which engines it lists, its client, and the driver for SMG."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from kvtierd.errors import KvtierError
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import HttpError, TlsFiles, http_get
+from kvtierd.base.secrets.files import read_secret
+from kvtierd.errors import KvtierError
 from kvtierd.plan.gateway import GatewayDriver, GatewayObservation, GatewayPlan, WorkerState
 from kvtierd.plan.model import LOCAL_TLS, HttpCall
-from kvtierd.base.secrets.files import read_secret
 
 T = TypeVar("T")
 

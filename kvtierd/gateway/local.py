@@ -9,23 +9,23 @@ import itertools
 import math
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
-from kvtierd.errors import KvtierError, StateError
 from kvtierd.base.files import holds, write_atomic
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
-from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
-from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
-from kvtierd.plan.addresses import engine_hosts
-from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, WorkerState
 from kvtierd.base.readable import readable
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_WORKERS
-
-if TYPE_CHECKING:
-    from kvtierd.node.state import Node
+from kvtierd.base.tasks import Job
+from kvtierd.cluster.v1 import peers_pb2 as pb
+from kvtierd.errors import KvtierError, StateError
+from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
+from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
+from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
+from kvtierd.node.state import Node
+from kvtierd.plan.addresses import engine_hosts
+from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, WorkerState
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
 ASK_SECONDS = 1.5
@@ -60,13 +60,13 @@ class LocalGateway:
         self._write_problem = "its list of workers has not been written yet"
         self._writing = asyncio.Lock()
         self._calls = DeadlineCalls()
-        self._asking: asyncio.Task[None] | None = None
+        self._asking = Job("gateway workers")
         self._seen = Confirmation(running=False)
 
     @property
     def name(self) -> str:
         """This node's name."""
-        return self._node.plan.node if self._node.plan is not None else ""
+        return self._node.name
 
     @property
     def _plan(self) -> GatewayPlan | None:
@@ -82,6 +82,10 @@ class LocalGateway:
     def why_not_start(self) -> str | None:
         """The gateway's only start condition."""
         return self._write_problem or None
+
+    async def accept_from_peer(self, sender: str, request: pb.ReportWorkersRequest) -> pb.ReportWorkersReply:
+        """``accept`` for a call of another node. Raises ``ClusterError`` if the report is malformed."""
+        return confirmation_to_wire(await self.accept(sender, report_from_wire(request)))
 
     async def accept(self, sender: str, report: WorkerReport) -> Confirmation:
         """Replaces a node's report, and answers with what the gateway routes to now."""
@@ -106,9 +110,8 @@ class LocalGateway:
         await asyncio.shield(self._write())  # a cancelled write could overtake the next one
         if plan is None:
             return Confirmation(running=False)
-        if self._asking is None or self._asking.done():  # reports that arrive together share one call
-            self._asking = asyncio.create_task(self._ask(plan), name="gateway workers")
-        await asyncio.shield(self._asking)
+        self._asking.start(self._ask, plan)  # reports that arrive together share one call
+        await self._asking.wait()
         return self.confirmation(report)
 
     def _is_confirmed(self, sender: str, report: WorkerReport) -> bool:

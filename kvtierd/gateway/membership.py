@@ -6,25 +6,30 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Mapping
 
 import structlog
 
+from kvtierd.base.foreign import describe_exception
+from kvtierd.base.http import fetch_text
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, Drained, drain
-from kvtierd.errors import ClusterError
-from kvtierd.base.foreign import describe_exception
-from kvtierd.gateway.workers import Confirmation, EngineEntry, RestartClaim, WorkerReport, engine_entry
-from kvtierd.base.http import fetch_text
-from kvtierd.gateway.local import LocalGateway
-from kvtierd.daemon.report import worker_message
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
+from kvtierd.errors import ClusterError
+from kvtierd.gateway.local import LocalGateway
+from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
+from kvtierd.gateway.workers import (
+    Confirmation,
+    EngineEntry,
+    RestartClaim,
+    WorkerReport,
+    engine_entry,
+    worker_state,
+)
+from kvtierd.node.state import Node
+from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.units.views import UnitView, placeholder_spec
-
-if TYPE_CHECKING:
-    from kvtierd.node.state import Node
 
 log = structlog.get_logger(__name__)
 
@@ -49,15 +54,17 @@ class _Recipient:
 class GatewayMembership:
     """The engines' side of the gateways. Does nothing without ``[gateway]``.
 
+    Args:
+        hung: Returns why an engine counts as hung, else "".
+
     Attributes:
         local: The gateway's side on this node.
-        hung: Why an engine counts as hung, else "".
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, hung: Callable[[str], str]) -> None:
         self._node = node
         self.local = LocalGateway(node)
-        self.hung: Callable[[str], str] = lambda _: ""
+        self._hung = hung
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self._claim: RestartClaim = ""
@@ -112,7 +119,7 @@ class GatewayMembership:
                 before.get(view.id),
                 now_unix_seconds=time.time(),
                 draining=(view.id, view.instance) in self._withdrawn,
-                hung=bool(self.hung(view.id)),
+                hung=bool(self._hung(view.id)),
             )
             for view in self._node.supervisor.views()
             if view.kind == "engine"
@@ -162,11 +169,11 @@ class GatewayMembership:
         try:
             if name == self.local.name:
                 return await self.local.accept(name, report)
-            if (link := self._node.mastership.network.links.get(name)) is None:
+            if (link := self._node.membership.network.links.get(name)) is None:
                 return Confirmation(
                     problem="it is no peer of this kvtierd; restart kvtierd after changing [cluster]"
                 )
-            return await link.report_workers(report, CALL_SECONDS)
+            return await link.report_workers(report_to_wire(report), confirmation_from_wire, CALL_SECONDS)
         except ClusterError as error:
             return Confirmation(problem=error.why or error.message)
         except Exception as error:  # a bug must not end the reports
@@ -221,7 +228,7 @@ class GatewayMembership:
 
     def why_not_our_turn(self) -> str:
         """The first gateway's node that answers decides; when none does, the restart goes ahead."""
-        if not self._node.mastership.clustered:
+        if not self._node.membership.clustered:
             return ""
         for name, gateway in self._gateways().items():
             if not self._claim or gateway.asked_seconds < self._claimed_seconds:
@@ -261,7 +268,7 @@ class GatewayMembership:
                 " is out; it is drained all the same",
                 unit=unit,
             )
-        # Not node.observer, which follows only the ready engines of the plan.
+        # Not the engine monitor's scraper, which follows only the ready engines of the plan.
         scraper, spec = EngineScraper(fetch_text), node.supervisor.running_spec(placeholder_spec(unit))
         if spec.metrics_url and (driver := node.plugins.drivers.get(spec.plugin or "")):
             await scraper.scrape({unit: ScrapeTarget(unit, spec.metrics_url, driver)})
@@ -330,3 +337,13 @@ class GatewayMembership:
             if gateway.answer.problem and time.monotonic() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
         ]
         return [*found, self.local.save_problem] if self.local.save_problem else found
+
+
+def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
+    """One engine as the gateways see it; ``answers`` are theirs, by node."""
+    state, reason = worker_state(entry, answers)
+    message = pb.GatewayWorker(node=node, unit=entry.unit, state=state, reason=reason)
+    if (worker := entry.worker) is not None:
+        requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
+        message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))
+    return message

@@ -18,8 +18,8 @@ from kvtierd.gateway.workers import (
 from kvtierd.plan.gateway import Worker
 
 
-def report_to_wire(cluster: str, sender: str, report: WorkerReport) -> pb.ReportWorkersRequest:
-    request = pb.ReportWorkersRequest(cluster=cluster, sender=sender, restart=report.restart)
+def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
+    request = pb.ReportWorkersRequest(restart=report.restart)
     for entry in report.engines[:MAX_ENGINES]:
         wire = request.engines.add(
             unit=entry.unit, instance=entry.instance, listing=entry.listing, reason=one_line(entry.reason)

@@ -12,6 +12,7 @@ from typing import Literal
 
 from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 Listing = Literal["in", "fallback", "out"]
@@ -101,17 +102,17 @@ def engine_entry(
     worker = before.worker or planned
     if isinstance(worker, str):
         return entry("out", worker)
-    if view.pid is None or view.state == "stopping":
+    if view.pid is None or view.state is UnitState.STOPPING:
         return entry("out", f"it is {_STATES.get(view.state, view.state)}")
     if draining or hung:
         return entry("out", "it is hung" if hung else "it is being drained")
     if view.serving:
         return EngineEntry(view.id, before.instance, worker, "in")
-    if view.state in {"ready", "degraded"}:
+    if view.started:
         return entry("out" if before.listing == "out" else "fallback", "it fails its health checks")
     if before.listing == "out":
         return entry("out", "it has not generated a token yet")
-    if view.state == "starting" and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
+    if view.state is UnitState.STARTING and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
         return entry("fallback", "it has not generated a token since kvtierd started")
     return before
 

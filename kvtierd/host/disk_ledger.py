@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from kvtierd.errors import HostError, StateError
 from kvtierd.base.files import try_lock
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import DISKS
+from kvtierd.errors import HostError, StateError
 
 Entries = dict[str, dict[str, Any]]  # identity -> {"name": what it was prepared as}
 

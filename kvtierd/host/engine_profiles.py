@@ -13,12 +13,12 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.state_formats import ENGINE_PROFILES
 from kvtierd.errors import KvtierError
 from kvtierd.host.ask_engine import MARK
 from kvtierd.host.environments import Run, earlier_answers, failure_of
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY
-from kvtierd.base.state_formats import ENGINE_PROFILES
 
 QUERY_TIMEOUT_SECONDS = 120.0  # an engine imports thousands of files, perhaps for the first time
 ASK_AGAIN_SECONDS = 600.0  # after a failed query

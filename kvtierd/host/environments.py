@@ -17,6 +17,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from kvtierd.base.accounts import find_account, runs_as
+from kvtierd.base.secrets.redact import redact
+from kvtierd.base.state_file import StateFile, StateFormat, as_stored
+from kvtierd.base.state_formats import ENVIRONMENTS
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.containers import image_id
 from kvtierd.host.interpreters import PROBE, parse_probe
@@ -27,10 +30,7 @@ from kvtierd.plan.environment import CANN_VARIABLE, SEARCH_PATHS, UnitSettings, 
 from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY
 from kvtierd.plan.inventory import Inventory, StartEnvironment
 from kvtierd.plan.toolchain import Toolchain
-from kvtierd.base.secrets.redact import redact
 from kvtierd.settings import Settings
-from kvtierd.base.state_file import StateFile, StateFormat, as_stored
-from kvtierd.base.state_formats import ENVIRONMENTS
 
 Run = Callable[[Sequence[str], float], Awaitable[CommandResult]]
 """Runs a command within so many seconds."""

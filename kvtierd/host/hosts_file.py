@@ -14,8 +14,8 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from kvtierd.errors import HostError, StateError
 from kvtierd.base.files import write_atomic
+from kvtierd.errors import HostError, StateError
 from kvtierd.mmc_conf.urls import is_ip_address
 
 HOSTS_FILE: Final = Path("/etc/hosts")

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from pydantic import Field
 
-from kvtierd.errors import HugepageError, StateError
 from kvtierd.base.files import try_lock
-from kvtierd.plan.inventory import Record
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HUGEPAGES
+from kvtierd.errors import HugepageError, StateError
+from kvtierd.plan.inventory import Record
 
 
 class Intent(Record):

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from kvtierd.errors import HostError
 from kvtierd.base.files import holds, write_atomic
 from kvtierd.base.openat import make_directory, opener
+from kvtierd.errors import HostError
 from kvtierd.plan.model import MemcacheTls
 from kvtierd.plan.tls import CA, CERT, KEY, LIBRARIES, OPENSSL
 

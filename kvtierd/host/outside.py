@@ -15,9 +15,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.accounts import runs_as
+from kvtierd.base.memory_file import memory_file
 from kvtierd.errors import HostError
 from kvtierd.host.view import CommandResult, HostView
-from kvtierd.base.memory_file import memory_file
 
 DRIVER_TOOLS = ("npu-smi", "hccn_tool")
 _CAP_SYS_ADMIN = 21

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Protocol
 
 from kvtierd.base.accounts import runs_as
-from kvtierd.errors import HostError
 from kvtierd.base.openat import opener
+from kvtierd.errors import HostError
 
 READ_LIMIT_BYTES = 1024 * 1024
 OUTPUT_LIMIT_BYTES = 1024 * 1024

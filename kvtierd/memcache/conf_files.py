@@ -7,11 +7,11 @@ import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 
+from kvtierd.base.text_files import encoding_hint
 from kvtierd.errors import ConfError, KvtierError
 from kvtierd.mmc_conf.detect import detect_kind, kind_by_name
 from kvtierd.mmc_conf.files import check_content
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, PathLookup, check_conf_path
-from kvtierd.base.text_files import encoding_hint
 
 MAX_FILE_BYTES = 1024 * 1024
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from kvtierd.errors import MemcacheError
 from kvtierd.base.http import HttpError, TlsFiles, http_get, keep_connections
+from kvtierd.errors import MemcacheError
 from kvtierd.memcache.answers import (
     Capacity,
     ClusterStatus,

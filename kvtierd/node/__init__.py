@@ -1,1 +1,1 @@
-"""The running node: its state, the components of the daemon's loop, and the control verbs."""
+"""The node's settings, plan and units, and how a new plan is put in force on the host."""

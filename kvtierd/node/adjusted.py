@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import ADJUSTMENTS
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 
 
 def adjustments_file(state: Path, warn: Callable[[str], object] = lambda _: None) -> StateFile:

@@ -1,4 +1,4 @@
-"""Applies settings: makes and checks a plan, then sets up hugepages, directories, files and the tier keeper.
+"""Applies settings: makes and checks a plan, then sets up hugepages, directories and files.
 
 An error before ``_apply_plan`` leaves the host unchanged, apart from an early reservation of hugepages.
 """
@@ -9,31 +9,18 @@ import asyncio
 import contextlib
 import dataclasses
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 from kvtierd import __version__
 from kvtierd.base.accounts import file_owner
-from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
-from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.endpoint.control import EndpointControl
-from kvtierd.node.restart_queue import Restart
-from kvtierd.errors import KvtierError, PlanError
 from kvtierd.base.events import Severity
+from kvtierd.base.secrets.redact import redact
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import KvtierError, PlanError
 from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.memcache_tls import prepare_tls
-from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node.state import Node
-from kvtierd.plan.adjustments import Adjustments
-from kvtierd.plan.changes import compare_plans
-from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
-from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
-from kvtierd.plan.pool_wait import without_pool
-from kvtierd.plan.resize import pending_notes
-from kvtierd.plan.units import ENDPOINT_ID, META_ID, engine_id
-from kvtierd.plan.upgrade import accept_earlier_forms
-from kvtierd.plugins import PluginSet, load_plugins
-from kvtierd.node.assembly import make_toolchain, prepare_emulation, purge_script
+from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.node.assembly import prepare_emulation
 from kvtierd.node.carry_out import (
     make_directories,
     reserve_hugepages,
@@ -45,10 +32,19 @@ from kvtierd.node.carry_out import (
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
-from kvtierd.base.secrets.redact import redact
+from kvtierd.node.restart_queue import Restart
+from kvtierd.node.state import Node, PlanState
+from kvtierd.plan.adjustments import Adjustments
+from kvtierd.plan.changes import compare_plans
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan, PoolPlan
+from kvtierd.plan.pool_wait import without_pool
+from kvtierd.plan.resize import pending_notes
+from kvtierd.plan.units import META_ID, engine_id
+from kvtierd.plan.upgrade import accept_earlier_forms
+from kvtierd.plugins import PluginSet, load_plugins
 from kvtierd.settings import Settings, load_settings
-from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import TierMachine
+from kvtierd.units.unit_state import UnitState
 
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 
@@ -71,30 +67,35 @@ class _Candidate:
 class SettingsApplier:
     """Applies settings and policy adjustments to a node, one change at a time.
 
+    Args:
+        on_plan: Awaited when a plan has been put in force.
+
     Attributes:
-        accepted: A plan has been applied since the daemon started.
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, on_plan: Callable[[], Awaitable[None]]) -> None:
         self.node = node
+        self._on_plan = on_plan
         self._reload_lock = asyncio.Lock()
-        self._keeper_config: object = None
         self._adjustments = adjustments_file(
             node.state, lambda text: node.events.add("error", "policy.adjustments", text)
         )
         self._reported: set[str] = set()  # problems that already have an event
-        self.accepted = False
         self.seen_dies: int | None = None
         self._requested = node.settings  # as read at the start or by the last reload
         self._gaps = 0  # of the plan in force, see _Candidate
-        self._needs_apply = False
         self._reserved_early = False
+
+    @property
+    def accepted(self) -> bool:
+        """Whether a plan has been applied since the daemon started."""
+        return self.node.plan_state.accepted
 
     @property
     def incomplete(self) -> bool:
         """Whether ``retry`` may find a better plan."""
-        return self._gaps > 0 if self.accepted else not self._needs_apply
+        return self.node.plan_state not in {PlanState.COMPLETE, PlanState.NEEDS_APPLY}
 
     async def retry(self, *, restart_changed: bool) -> bool:
         """Plans again without reading the settings file, which may be half edited; returns whether it applied a plan.
@@ -118,7 +119,7 @@ class SettingsApplier:
                 await self._accept(new, restart_changed=restart_changed)
             if new.plan.dies > dies:
                 for view in node.supervisor.views():
-                    if view.state == "failed" and new.plan.unit(view.id) is not None:
+                    if view.state is UnitState.FAILED and new.plan.unit(view.id) is not None:
                         node.supervisor.request_start(view.id)
             return True
 
@@ -177,10 +178,15 @@ class SettingsApplier:
         try:
             yield
         except KvtierError as error:
-            self._needs_apply = error.stable_code == "plan.needs-apply"
-            self.node.problems = [error.message]
+            self.failed(error.message, needs_apply=error.stable_code == "plan.needs-apply")
             raise
-        self.node.problems = []
+        self.node.plan_problem = ""
+
+    def failed(self, problem: str, *, needs_apply: bool = False) -> None:
+        """Records that an attempt to plan has failed."""
+        self.node.plan_problem = problem
+        if not self.accepted:
+            self.node.plan_state = PlanState.NEEDS_APPLY if needs_apply else PlanState.REFUSED
 
     async def _accept(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
         try:
@@ -191,7 +197,7 @@ class SettingsApplier:
         finally:
             # Not sooner: units that wait for cards would start under the last plan.
             self.seen_dies = None if new.plan.emulated else new.plan.dies
-        self.accepted = True
+        self.node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
         return reply
 
     async def _reserve_early(self, new: _Candidate) -> None:
@@ -418,7 +424,9 @@ class SettingsApplier:
         self._handle_ssd_changes(new)
         node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
         self._gaps = new.gaps
-        await self.connect_tier(settings, plan)
+        if self.accepted:
+            node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
+        await self._on_plan()
         self._report_problems(plan, await asyncio.to_thread(writable_program_warnings, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:
@@ -458,61 +466,8 @@ class SettingsApplier:
             else:
                 self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")
 
-    async def connect_tier(self, settings: Settings, plan: NodePlan) -> None:
-        """Creates the tier keeper for the plan; the current one is kept if its configuration is unchanged."""
-        node, meta = self.node, plan.unit(META_ID)
-        relay = plan.unit(ENDPOINT_ID) is not None
-        expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
-        purge = settings.pool.purge_on_unclean
-        address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
-        config = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
-        if node.keeper is not None and config == self._keeper_config:
-            # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
-            node.keeper.expect(expected)
-            return
-        if node.keeper is not None:
-            await node.keeper.close()
-        node.keeper = node.endpoint = node.endpoint_status = None
-        self._keeper_config = config
-        if plan.meta is None or meta is None:
-            return
-        socket = node.runtime / "endpoint.sock"
-        # Two connections, since commands of one wait for each other and a quiesce takes seconds.
-        node.endpoint = EndpointControl(socket) if relay else None
-        machine = TierMachine(expected, purge_on_unclean=purge)
-        admin_conf = next(f.path for f in plan.files if f.path.endswith("mmc-local-admin.conf"))
-        node.keeper = TierKeeper(
-            plan,
-            machine,
-            state_file=node.state / "tier.json",
-            endpoint=EndpointControl(socket) if relay else None,
-            purge_argv=_purge_command(settings, meta),
-            purge_user=meta.user,
-            purge_env={**meta.env, "MMC_LOCAL_CONFIG_PATH": admin_conf},
-            events=node.events,
-            purge_ended=node.supervisor.wake,
-        )
-        node.keeper.restore()
-
 
 def _software(plugins: PluginSet) -> str:
     """Names the code that plans. The interpreter is a part of it, since units' command lines have its path."""
     versions = sorted(f"{plugin.distribution} {plugin.version}" for plugin in plugins.plugins)
     return ", ".join([f"kvtierd {__version__} in {sys.prefix}", *versions])
-
-
-def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
-    """The command that purges the pool, with the MetaService's interpreter and in its namespace or container.
-
-    A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
-    """
-    container = container_of(meta.argv)
-    if container is not None:
-        tools, python = make_toolchain(settings), settings.meta.python or IMAGE_PYTHON
-        inside = exec_argv(
-            tools, name=container[0], variables=("MMC_LOCAL_CONFIG_PATH",), command=(python, purge_script())
-        )
-        return (*tools.prefix, *inside)
-    if meta.argv[-1].endswith("run_meta.py"):
-        return (*meta.argv[:-1], purge_script())
-    return (settings.meta.python or sys.executable, purge_script())

@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any
 import platformdirs
 
 from kvtierd.base.accounts import find_account
+from kvtierd.base.extras import is_packaged
+from kvtierd.base.text_files import TextFileError, read_json
 from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare, shm_dir_for
 from kvtierd.errors import HostError, KvtierError
-from kvtierd.base.extras import is_packaged
+from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.environment import (
     SEARCH_PATHS,
@@ -34,7 +36,6 @@ from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import UNIT_PATH, Emulation, Toolchain
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import EngineSettings, MetaSettings, Settings
-from kvtierd.base.text_files import TextFileError, read_json
 
 if TYPE_CHECKING:
     from kvtierd.host.engine_profiles import Installation
@@ -199,11 +200,9 @@ def _hybrid_models(settings: Settings, host: HostView) -> dict[str, bool]:
     """Whether each model directory of the settings has hybrid attention, where its config.json tells."""
     found = {}
     for model in {engine.model for engine in settings.engine if engine.model.startswith("/")}:
-        if text := host.text(f"{model}/config.json"):
-            from kvtierd.workload.sizing.model_layers import is_hybrid  # imported late for startup time
-
-            if (hybrid := is_hybrid(text)) is not None:
-                found[model] = hybrid
+        text = host.text(f"{model}/config.json")
+        if text and (hybrid := is_hybrid(text)) is not None:
+            found[model] = hybrid
     return found
 
 

@@ -10,6 +10,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from kvtierd.base.tasks import Job
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import HostView
 from kvtierd.node.state import Node
@@ -20,6 +21,7 @@ from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.owned import owned_pids
 from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 FRESH_SECONDS = 5.0  # a reading serves starts for this long; a unit that waits gets a new one then
@@ -57,7 +59,7 @@ class Cards:
     ) -> None:
         self._node, self._view, self._now = node, view or HostView(), now
         self._reading: _Reading | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._job = Job("cards before starts")
         self._asked_at: dict[str, tuple[str | None, float]] = {}  # unit -> its last run, and when
         self._waiting: dict[str, str] = {}
         self._has_served: dict[str, str | None] = {}  # unit -> its last run that became ready
@@ -77,11 +79,15 @@ class Cards:
             or not (spec.devices and waits_for_cards(spec, settings))
         ):
             return None
-        if view.state == "failed" or (view.next_try_in_seconds or 0.0) > AHEAD_SECONDS:
+        if view.state is UnitState.FAILED or (view.next_try_in_seconds or 0.0) > AHEAD_SECONDS:
             return _READING  # counts only if an operator starts it in this very pass
         now, reading = self._now(), self._reading
         ended_at = view.last_exit.at_unix_seconds if view.last_exit else 0.0
-        if view.state not in {"planned", "backoff", "stopped"}:  # the view is from before its end
+        if view.state not in {
+            UnitState.PLANNED,
+            UnitState.BACKOFF,
+            UnitState.STOPPED,
+        }:  # the view is from before its end
             ended_at = now
         known = reading is not None and reading.began_unix_seconds >= ended_at
         fresh = known and reading is not None and reading.is_fresh(now)
@@ -89,7 +95,7 @@ class Cards:
         freeing = self._has_served.get(spec.id, "") == view.instance and now - ended_at < FREEING_SECONDS
         faults = self._faults(spec, reading, freeing=freeing or not known) if reading else []
         if not fresh and (due or faults or not known):
-            self._begin_reading(plan.units)
+            self._job.start(self._read, plan.units)
         if due and not fresh and not faults:
             return _READING if self._is_patient(view, now) else None
         self._asked_at.pop(spec.id, None)
@@ -123,9 +129,7 @@ class Cards:
 
     async def close(self) -> None:
         """Cancels a reading in progress."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._job.close()
 
     def _is_patient(self, view: UnitView, now: float) -> bool:
         if view.id not in self._asked_at or self._asked_at[view.id][0] != view.instance:
@@ -140,10 +144,6 @@ class Cards:
             npus = tuple(npu.model_copy(update={"hbm_used_bytes": None}) for npu in npus)
             ours |= reading.gone_pids
         return start_faults(spec, self._node.settings, npus, reading.processes, ours, own | reading.gone_pids)
-
-    def _begin_reading(self, units: Sequence[UnitSpec]) -> None:
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._read(units), name="cards before starts")
 
     async def _read(self, units: Sequence[UnitSpec]) -> None:
         began = self._now()

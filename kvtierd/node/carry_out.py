@@ -10,20 +10,20 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.base.accounts import Account, file_owner, who_can_change
-from kvtierd.errors import KvtierError
 from kvtierd.base.files import holds, write_atomic
+from kvtierd.base.openat import hand_over, make_directory, stat_components
+from kvtierd.base.secrets.files import existing_secret, new_secret
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import HUGEPAGES, PLAN
+from kvtierd.errors import KvtierError
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger
-from kvtierd.base.openat import hand_over, make_directory, stat_components
-from kvtierd.plan.model import SECRET_MARK, FileSpec, HugepagePlan, NodePlan
 from kvtierd.node.stored_plan import restore_plan
 from kvtierd.node.write_as import write_as
-from kvtierd.base.secrets.files import existing_secret, new_secret
+from kvtierd.plan.model import SECRET_MARK, FileSpec, HugepagePlan, NodePlan
 from kvtierd.settings import Settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY, drop_ins
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import HUGEPAGES, PLAN
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

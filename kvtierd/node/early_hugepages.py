@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from kvtierd.node.carry_out import last_plan, owned_pages
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.plan.pool import check_memory, plan_hugepages
 from kvtierd.plan.remarks import Remarks
-from kvtierd.node.carry_out import last_plan, owned_pages
 from kvtierd.settings import Settings
 
 

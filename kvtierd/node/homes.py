@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvtierd.base.accounts import file_owner
-from kvtierd.errors import HostError
 from kvtierd.base.openat import make_directory, open_directory
+from kvtierd.errors import HostError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.homes import HOME_KINDS, homes_directory
 from kvtierd.plan.model import UnitSpec

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.host.view import HostView
+from kvtierd.node.adjusted import adjustments_file, read_adjustments
+from kvtierd.node.assembly import inventory_of_this_host, plan_for
+from kvtierd.node.carry_out import last_plan, owned_pages
+from kvtierd.node.container_check import container_problems, with_container_problems
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.devices import accept_known_collisions
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plugins import PluginSet
-from kvtierd.node.assembly import inventory_of_this_host, plan_for
-from kvtierd.node.carry_out import last_plan, owned_pages
-from kvtierd.node.container_check import container_problems, with_container_problems
 from kvtierd.settings import Settings
 from kvtierd.units.owned import owned_pids
 

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.base.accounts import file_owner
+from kvtierd.base.openat import open_directory
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import IDENTITIES
 from kvtierd.errors import HostError, StateError, UnitError
 from kvtierd.host import weight_samples
-from kvtierd.base.openat import open_directory
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
 from kvtierd.plan.record import Record
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import IDENTITIES
 
 READ_SECONDS = 300.0
 MAX_FILES = 10_000

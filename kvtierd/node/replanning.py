@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import structlog
 
-from kvtierd.errors import KvtierError
 from kvtierd.base.events import NO_PLAN_EVENT
+from kvtierd.base.tasks import sleep_to_tick
+from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
-from kvtierd.base.tasks import sleep_to_tick
 
 log = structlog.get_logger(__name__)
 
@@ -108,8 +108,8 @@ class Replanner:
             self._report(error.stable_code, error.message)
         except Exception as error:
             log.exception("plan.failed")
-            node.problems = [f"internal error while planning: {type(error).__name__}: {error}"]
-            self._report(type(error).__name__, node.problems[0])
+            self._applier.failed(f"internal error while planning: {type(error).__name__}: {error}")
+            self._report(type(error).__name__, node.plan_problem)
         if self._applier.seen_dies is not None and not self._lacks_cards():
             self._wait_until = 0.0  # an npu-smi that fails later holds nothing back
         self._due_at = self._now() + self._delay_seconds

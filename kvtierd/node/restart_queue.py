@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Literal, Protocol
 
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 Units = Mapping[str, UnitView]
@@ -98,21 +99,27 @@ class RestartQueue:
     Args:
         units: The node's units as they are now, by id.
         connected: Whether a unit's instance is known to be registered with the MetaService.
-        routing: The gateways in front of the engines.
+        routing: Returns the gateways in front of the engines, or ``None``.
+        constraints: Returns what else holds restarts back now.
     """
 
     def __init__(
         self,
         units: Callable[[], Units],
         connected: Callable[[UnitView], bool | None],
-        routing: Routing | None = None,
+        routing: Callable[[], Routing | None],
+        constraints: Callable[[], Constraints],
     ) -> None:
-        self._routing = routing
+        self._get_routing = routing
+        self._constraints = constraints
         self._connected = connected
         self._units = units
         self.requests: list[Restart] = []
-        self.constraints = Constraints()
         self._unproven: list[Restart] = []  # begun, and not yet seen to have helped
+
+    @property
+    def _routing(self) -> Routing | None:
+        return self._get_routing()
 
     def ask(self, restart: Restart) -> Restart:
         """Queues it, in place of a request of the same requester that still waits."""
@@ -154,7 +161,7 @@ class RestartQueue:
         for restart in [r for r in self.requests if r.state == "waiting"]:
             unit = units[restart.unit]
             # A unit that is stopping needs no further stop, and one that an operator stops must not be started by this.
-            stopping = unit.state == "stopping" and restart.requester != "operator"
+            stopping = unit.state is UnitState.STOPPING and restart.requester != "operator"
             under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
             joins = not restart.force and (stopping or under_way)
             restart.detail = "" if joins else self.why_wait(restart)
@@ -172,7 +179,7 @@ class RestartQueue:
 
     def why_wait(self, restart: Restart) -> str:
         """Why it may not begin now; "" when it may."""
-        units, constraints = self._units(), self.constraints
+        units, constraints = self._units(), self._constraints()
         unit = units.get(restart.unit)
         if unit is None or restart.force:
             return ""
@@ -193,7 +200,7 @@ class RestartQueue:
         unit = units.get(restart.unit)
         if (
             unit is None
-            or unit.state == "stopping"
+            or unit.state is UnitState.STOPPING
             or not (restart.pending and _same_instance(restart, unit))
         ):
             return False
@@ -221,7 +228,7 @@ class RestartQueue:
         others = others_in_group(restart.unit, units)
         if any(r.state == "running" and r.unit in others for r in self.requests):
             return f"another engine of group {group} is being restarted"
-        if group in self.constraints.busy_groups:
+        if group in self._constraints().busy_groups:
             return f"another node restarts an engine of group {group}"
         return ""
 
@@ -238,13 +245,15 @@ class RestartQueue:
         for other in others:
             if any(r.state == "running" and r.unit == other.id for r in self.requests):
                 return f"{other.id}, behind the same gateway, is being restarted"
-            if last and (other.state in {"starting", "backoff"} or routing.is_joining(other.id)):
+            if last and (
+                other.state in {UnitState.STARTING, UnitState.BACKOFF} or routing.is_joining(other.id)
+            ):
                 return f"{other.id}, behind the same gateway, is starting"
         return ""
 
     def _resolved(self, restart: Restart, unit: UnitView | None) -> bool:
         """The restart has helped, or its unit does not count any more."""
-        if unit is None or unit.state == "stopped":
+        if unit is None or unit.state is UnitState.STOPPED:
             return True
         fixed = restart.cause != DISCONNECTED or bool(self._connected(unit))
         return fixed and unit.serving and not _same_instance(restart, unit)
@@ -255,19 +264,21 @@ class RestartQueue:
             return
         changed = unit.since_unix_seconds != restart.before.since_unix_seconds
         new_instance = unit.pid is not None and not _same_instance(restart, unit)
-        if unit.state == "stopped" and (changed or restart.requester != "operator"):
+        if unit.state is UnitState.STOPPED and (changed or restart.requester != "operator"):
             restart.end("dropped", "it is stopped")
         elif restart.state == "waiting":
             if new_instance:
                 restart.end("done", "it was restarted meanwhile")
             elif restart.cause == DISCONNECTED and self._connected(unit):
                 restart.end("dropped", "it has reconnected")
-        elif new_instance and unit.kind == "gateway" and unit.state == "degraded":
+        elif new_instance and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
             restart.end("failed", unit.reason)  # a restart in place: the old server still runs
         elif new_instance and unit.serving:
             if self._routing is None or not self._routing.is_joining(unit.id):
                 restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
-        elif (unit.state == "failed" and changed) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
+        elif (
+            unit.state is UnitState.FAILED and changed
+        ) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
             restart.end("failed", f"it is {unit.state}: {unit.reason}")
 
 

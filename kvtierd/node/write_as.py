@@ -13,8 +13,8 @@ from pathlib import Path
 
 import kvtierd
 from kvtierd.base.accounts import Account
-from kvtierd.errors import KvtierError, StateError
 from kvtierd.base.files import write_atomic
+from kvtierd.errors import KvtierError, StateError
 
 _IMPORT_ROOT = str(Path(kvtierd.__file__).parent.parent)
 _BOOT = "import sys; sys.path.append(sys.argv[1]); from kvtierd.node.write_as import main; main()"

@@ -10,44 +10,45 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.http import TlsFiles
+from kvtierd.base.tasks import next_tick
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
-from kvtierd.base.http import TlsFiles
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
-from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
-from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot, Snapshot
-from kvtierd.plan.model import SsdDisk
-from kvtierd.base.tasks import next_tick
-
-if TYPE_CHECKING:
-    from kvtierd.pool.ssd.wear import DiskWatch
+from kvtierd.observe.snapshot import DiskSnapshot, EngineIdentity, GatewaySnapshot, HostSnapshot, Snapshot
 
 log = structlog.get_logger(__name__)
 
 META_SECONDS: Final = 2.0
 META_TIMEOUT_SECONDS: Final = 2.0
 HOST_SECONDS: Final = 5.0
-GATEWAY_SECONDS: Final = 5.0
-DISK_SECONDS: Final = 10.0
 WAIT_SECONDS: Final = 0.25
 """How long a snapshot waits for the polls that its step started."""
 MAX_LOG_BLOCKS_PER_POLL: Final = 64
 POSITIONS_FILE: Final = "log-positions.json"
 _T = TypeVar("_T")
+
+
+class Poll(NamedTuple):
+    """Another package's poll, which the observer runs at this interval while ``wanted`` returns true."""
+
+    interval_seconds: float
+    wanted: Callable[[], bool]
+    run: Callable[[], Awaitable[None]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,6 +65,7 @@ class Sources:
         meta_tls: Client certificate for an ``https://`` metrics URL.
         gateway: ``None`` unless this node runs one.
         disks: This node's ``[pool] ssd``.
+        polls: What keeps ``gateway`` and ``disks`` up to date, by the name under which a fault is reported.
     """
 
     node: Callable[[], str]
@@ -76,9 +78,10 @@ class Sources:
     peers: Callable[[], Sequence[HostSnapshot]] = tuple
     engines_elsewhere: Callable[[], Sequence[EngineIdentity]] = tuple
     meta_tls: Callable[[], TlsFiles | None] = lambda: None
-    gateway: Callable[[], GatewayTarget | None] = lambda: None
-    disks: Callable[[], Sequence[SsdDisk]] = tuple
+    gateway: Callable[[], GatewaySnapshot | None] = lambda: None
+    disks: Callable[[], Sequence[DiskSnapshot]] = tuple
     curve: Callable[[], PoolCurve | None] = lambda: None
+    polls: Mapping[str, Poll] = dataclasses.field(default_factory=dict)
 
 
 class Observer:
@@ -110,17 +113,14 @@ class Observer:
         self._clock = clock
         self._builder = SnapshotBuilder()
         self._meta = _MetaScraper()
-        self._gateway = GatewayScraper()
         self._log = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
         self.npus = NpuWatch(self._view)
-        self._disks: DiskWatch | None = None
         self._host: HostSnapshot | None = None
         self._state: tuple[PoolState | None, float | None] = (None, None)
         self._polls = {
             "meta": _Poller(meta_seconds),
-            "gateway metrics": _Poller(GATEWAY_SECONDS),
             "log": _Poller(0.0),
-            "disk counters": _Poller(DISK_SECONDS),
+            **{name: _Poller(poll.interval_seconds) for name, poll in sources.polls.items()},
             "host": _Poller(host_seconds),
         }
 
@@ -135,19 +135,12 @@ class Observer:
             tls = self._read_source("tls", self._sources.meta_tls, None)
             client = MetaClient(url, timeout_seconds=META_TIMEOUT_SECONDS, tls=tls)
             started += self._polls["meta"].start_if_due(now, lambda: self._meta.poll(client, self._clock))
-        gateway = self._read_source("gateway", self._sources.gateway, None)
-        if gateway is not None and gateway.instance is not None:
-            started += self._polls["gateway metrics"].start_if_due(
-                now, lambda: self._gateway.poll(gateway, self._clock)
-            )
         log_file = Path(pool.log_file) if pool is not None and pool.log_file else None
         started += self._polls["log"].start_if_due(now, lambda: self._log.poll(log_file, now))
         started += self._polls["host"].start_if_due(now, lambda: self._poll_host(node))
-        disks: Sequence[SsdDisk] = self._read_source("disks", self._sources.disks, ())
-        if disks:
-            started += self._polls["disk counters"].start_if_due(
-                now, lambda: self._disk_watch().poll(disks, now)
-            )
+        for name, poll in self._sources.polls.items():
+            if self._read_source(f"{name} wanted", poll.wanted, False):
+                started += self._polls[name].start_if_due(now, poll.run)
         self.npus.step(now)
         if started:
             await asyncio.wait(started, timeout=WAIT_SECONDS)
@@ -159,8 +152,6 @@ class Observer:
         """A snapshot of the latest samples, without I/O. It works between steps and before the first."""
         now = self._clock()
         master, is_master = self._read_source("cluster", self._sources.cluster, ("", False))
-        gateway = self._read_source("gateway", self._sources.gateway, None)
-        disks: Sequence[SsdDisk] = self._read_source("disks", self._sources.disks, ())
         return self._builder.take(
             NodeSample(
                 now_seconds=now,
@@ -170,9 +161,9 @@ class Observer:
                 engines=tuple(self._read_source("engines", self._sources.engines, ())),
                 pool=self._pool_sample(now),
                 host=self._host_now(),
-                disks=tuple(self._disk_watch().snapshot(disk) for disk in disks),
+                disks=tuple(self._read_source("disks", self._sources.disks, ())),
                 curve=self._read_source("curve", self._sources.curve, None),
-                gateway=self._gateway.snapshot(gateway) if gateway is not None else None,
+                gateway=self._read_source("gateway", self._sources.gateway, None),
                 peers=tuple(self._read_source("peers", self._sources.peers, ())),
                 engines_elsewhere=tuple(
                     self._read_source("engines elsewhere", self._sources.engines_elsewhere, ())
@@ -197,13 +188,6 @@ class Observer:
             return default
         self.problems.pop(what, None)
         return answer
-
-    def _disk_watch(self) -> DiskWatch:
-        if self._disks is None:
-            from kvtierd.pool.ssd.wear import DiskWatch
-
-            self._disks = DiskWatch(self._view)
-        return self._disks
 
     def _collect_faults(self) -> None:
         for name, poll in self._polls.items():

@@ -373,19 +373,5 @@ class Snapshot:
         return TierWindow(query_tokens=sum_known(c.query_tokens for c in counts))
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ClusterState:
-    """This node's view of its cluster. ``role`` is "master", "follower", "unknown", or "" on a standalone node."""
-
-    role: str = ""
-    epoch: int = 0
-    master: str = ""
-    why: str = ""
-    view_age_seconds: float | None = None
-    paused: bool = False
-    relay_processes: int = 0
-    relay_failures: int = 0
-
-
 WINDOWS_SECONDS = (60, 300, 3600)
 """The windows of rates: a minute to see what happens now, five to decide by, an hour to compare with."""

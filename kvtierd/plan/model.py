@@ -11,8 +11,8 @@ from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
 
-from kvtierd.plan.inventory import Record
 from kvtierd.base.secrets.redact import redact
+from kvtierd.plan.inventory import Record
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
 UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway"]

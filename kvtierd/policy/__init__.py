@@ -1,1 +1,1 @@
-"""The policy: turns snapshots into proposed actions, within budgets. The whole package is pure: no I/O, no clock."""
+"""Automatic actions: rules propose them from snapshots, budgets limit them, and a journal records them."""

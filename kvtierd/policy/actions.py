@@ -7,16 +7,18 @@ import secrets
 import time
 from collections.abc import Callable
 
-from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
-from kvtierd.policy.proposals import Proposal, RestartUnit
-from kvtierd.engines.l3_switch import POLICY
-from kvtierd.node.restart_queue import Restart
+from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.detached import POLICY
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
-from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
+from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.proposals import Proposal, RestartUnit
+from kvtierd.pool.link import PoolLink
+from kvtierd.units.unit_state import UnitState
 
 STOP_SECONDS = 60.0
 L3_WAIT_SECONDS = 120.0  # for a moment without requests
@@ -33,24 +35,28 @@ def restart_of(proposal: Proposal) -> Restart:
 class NodeActions:
     """``kvtierd.policy.interface.ActionInterface`` over a running node.
 
-    Attributes:
-        newest: The newest snapshot.
+    Args:
+        newest: Returns the newest snapshot.
     """
 
-    def __init__(self, node: Node, applier: SettingsApplier, verbs: NodeVerbs) -> None:
-        self._node = node
-        self._applier = applier
-        self._verbs = verbs
-        self.newest: Snapshot | None = None
+    def __init__(
+        self,
+        node: Node,
+        applier: SettingsApplier,
+        pool: PoolLink,
+        l3: L3Control,
+        newest: Callable[[], Snapshot | None],
+    ) -> None:
+        self._node, self._applier, self._pool, self._l3, self._newest = node, applier, pool, l3, newest
         # Makes request tokens unique even if proposal numbers start again after a restart.
         self._nonce = secrets.token_hex(4)
 
     @property
     def node(self) -> str:
-        return self._node.plan.node if self._node.plan is not None else ""
+        return self._node.name
 
     def snapshot(self) -> Snapshot | None:
-        return self.newest
+        return self._newest()
 
     def adjustments(self) -> Adjustments:
         """The adjustments of the plan in force, which are also the saved ones."""
@@ -87,7 +93,7 @@ class NodeActions:
         """
         self._node.supervisor.request_stop(unit, persist=False)
         deadline = time.monotonic() + STOP_SECONDS
-        while (view := self._node.view(unit)) is not None and (view.pid or view.state == "stopping"):
+        while (view := self._node.view(unit)) is not None and (view.pid or view.state is UnitState.STOPPING):
             if time.monotonic() >= deadline:
                 raise UnitError(f"{unit} did not stop within {STOP_SECONDS:.0f} s", code="unit.stop-late")
             await asyncio.sleep(POLL_SECONDS)
@@ -108,12 +114,12 @@ class NodeActions:
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
         """Attaches or detaches an engine's L3, as kvtierctl l3 does."""
-        reply = await self._verbs.switch_l3(unit, on=on, wait_seconds=L3_WAIT_SECONDS, by=POLICY)
+        reply = await self._l3.switch(unit, on=on, wait_seconds=L3_WAIT_SECONDS, by=POLICY)
         return reply.note
 
     async def purge(self) -> float:
         """Empties the pool. Raises ``UnitError``: no MetaService runs here."""
-        return (await self._verbs.purge(by=POLICY)).seconds
+        return await self._pool.purge(POLICY)
 
     async def change_remote_holder(
         self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
@@ -123,13 +129,13 @@ class NodeActions:
         Raises:
             ClusterError: this is not the master, or the other one refuses or cannot be reached.
         """
-        mastership = self._node.mastership
-        if not mastership.is_master:
+        membership = self._node.membership
+        if not membership.is_master:
             raise ActionError("this node is not the master any more", code="act.not-master")
-        network = mastership.network
+        network = membership.network
         if node not in network.links:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
-        epoch = mastership.coordinator.leadership.epoch
+        epoch = membership.leadership.epoch
         return await network.change_holders(
             node, epoch, f"{epoch}-{self._nonce}-{token}", reason, REMOTE_SECONDS,
             add_bytes=add_bytes, remove_unit=remove_unit,

@@ -12,31 +12,32 @@ import contextlib
 import dataclasses
 import time
 import zlib
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import structlog
 
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.events import Severity
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import DECIDER
+from kvtierd.base.tasks import Job, next_tick
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.server import HolderChange
+from kvtierd.errors import ActionError, KvtierError
+from kvtierd.node.restart_queue import DISCONNECTED, Constraints, Restart
+from kvtierd.node.state import Node
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.plan.units import pool_id
+from kvtierd.policy.actions import NodeActions, restart_of
+from kvtierd.policy.decider import Decider
 from kvtierd.policy.executor import ActionOutcome, Executor
 from kvtierd.policy.holders import HolderRequests, Holders
 from kvtierd.policy.journal import ActionJournal
-from kvtierd.base.clock import boottime_seconds
-from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.cluster.peers.server import HolderChange
-from kvtierd.policy.decider import Decider
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.policy.recorded import snapshot_line
-from kvtierd.node.restart_queue import DISCONNECTED, Constraints, Restart
-from kvtierd.errors import ActionError, KvtierError
-from kvtierd.base.events import Severity
-from kvtierd.policy.actions import NodeActions, restart_of
-from kvtierd.daemon.sources import NodeSources
-from kvtierd.node.state import Node
-from kvtierd.plan.units import pool_id
 from kvtierd.quantities import format_size
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import DECIDER
-from kvtierd.base.tasks import next_tick
 from kvtierd.units.procfs import boot_id
 
 log = structlog.get_logger(__name__)
@@ -51,24 +52,25 @@ MAX_SNAPSHOTS = 240  # an hour
 class PolicyController:
     """Runs the policy of one node. A failing source, rule or action never makes ``step`` raise.
 
+    Args:
+        observe: Takes a new snapshot.
+
     Attributes:
         journal: The record of actions.
         decider: Evaluates the rules and holds their findings.
-        observer: Takes the snapshots and holds the newest.
         snapshots: Samples of the last hour, for simulating a policy: JSON lines, compressed with zlib.
         counts: Proposals by rule and outcome since the daemon started.
     """
 
-    def __init__(self, node: Node, sources: NodeSources, actions: NodeActions) -> None:
+    def __init__(self, node: Node, actions: NodeActions, observe: Callable[[], Awaitable[Snapshot]]) -> None:
         self._node = node
-        self._sources = sources
+        self._observe = observe
         self._actions = actions
         self._file = StateFile(
             node.state / DECIDER.name, DECIDER, lambda text: self._event("warning", "policy.memory", text)
         )
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
-        self.observer = sources.observer
         self.decider = Decider(node.settings.policy)
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
         self._holders = Holders(actions)
@@ -81,7 +83,7 @@ class PolicyController:
         self._save_lock = asyncio.Lock()
         self._written = b""
         self._fault = ""
-        self._stepping: asyncio.Task[None] | None = None
+        self._stepping = Job("policy")
         self._next_seconds = 0.0
         self._next_save_seconds = 0.0
         self.snapshots: collections.deque[bytes] = collections.deque(maxlen=MAX_SNAPSHOTS)
@@ -92,8 +94,6 @@ class PolicyController:
                 "warning", "policy.half-done",
                 f"kvtierd ended while trying to {entry.what}: {entry.step or 'its progress is unknown'}",
             )  # fmt: skip
-        node.mastership.extend_facts = self._extend_facts
-        node.mastership.network.handlers.change_holders = self._change_holders
 
     @property
     def acting(self) -> bool:
@@ -102,7 +102,8 @@ class PolicyController:
 
     # -- disruptive actions, shared between nodes
 
-    def _extend_facts(self, facts: NodeFacts) -> NodeFacts:
+    def add_facts(self, facts: NodeFacts) -> NodeFacts:
+        """Returns the heartbeat's facts with the groups added in which this node disturbs an engine."""
         pending = self.decider.limits.pending.values()
         # A restart of an engine counts once it has begun: two nodes whose requests wait would wait for each other.
         busy = self._node.restarts.busy_groups() | {
@@ -111,17 +112,11 @@ class PolicyController:
             if f.proposal.disruptive
             and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
         }
-        facts = self._sources.add_facts(facts, self.observer.snapshot)
         return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
 
     def _busy_peer_groups(self) -> frozenset[str]:
-        now = boottime_seconds()
-        return frozenset(
-            group
-            for link in self._node.mastership.network.links.values()
-            if link.facts is not None and now - (link.facts_at_seconds or 0.0) < FRESH_SECONDS
-            for group in link.facts.busy_groups
-        )
+        peers = self._node.membership.peer_facts(FRESH_SECONDS)
+        return frozenset(group for facts in peers.values() for group in facts.busy_groups)
 
     # -- for the queue of restarts
 
@@ -144,17 +139,17 @@ class PolicyController:
             self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
             self._next_save_seconds = 0.0
         if self._node.restarts.busy_groups():
-            self._node.mastership.remote_clients.send_heartbeats()
+            self._node.membership.send_heartbeats()
 
     # -- steps
 
     def round(self) -> None:
         """Begins a step when it is time and none is under way. Returns at once."""
         now = time.monotonic()
-        if now < self._next_seconds or (self._stepping is not None and not self._stepping.done()):
+        if now < self._next_seconds or self._stepping.busy:
             return
         self._next_seconds = next_tick(now, max(STEP_SECONDS, self._node.settings.observe.interval))
-        self._stepping = asyncio.create_task(self._guarded_step())
+        self._stepping.start(self._guarded_step)
 
     async def _guarded_step(self) -> None:
         try:
@@ -175,15 +170,13 @@ class PolicyController:
         policy = node.settings.policy
         if policy != self.decider.policy:
             self._apply_policy()
-        snapshot = await self.observer.step()
-        self._actions.newest = snapshot
-        self._sources.curve.poll(snapshot.pool)
+        snapshot = await self._observe()
         if snapshot.now_seconds - self._recorded_seconds >= SNAPSHOT_SECONDS:
             self._recorded_seconds = snapshot.now_seconds
             self.snapshots.append(zlib.compress(snapshot_line(snapshot).encode(), 1))
         circumstances = DecisionContext(
             paused=node.paused is not None,
-            no_master=not node.mastership.master,
+            no_master=not node.membership.master,
             busy_groups=self._busy_peer_groups(),
             under_way=frozenset(self._acting),
             restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
@@ -213,7 +206,7 @@ class PolicyController:
             return
         node.events.add(proposal.severity, "policy.acts", f"{reason}; {proposal.action.text}", unit=unit)
         if proposal.disruptive:
-            self._node.mastership.remote_clients.send_heartbeats()  # announces the busy group
+            self._node.membership.send_heartbeats()  # announces the busy group
         self._acting[proposal.id] = task = asyncio.create_task(self._act(proposal, unit))
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
@@ -255,11 +248,10 @@ class PolicyController:
 
     # -- requests from the master
 
-    async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
+    async def change_holders(self, change: HolderChange) -> tuple[str, int]:
         """Handles the master's request to add or remove a pool holder. Raises ``KvtierError`` if refused or failed."""
         node = self._node
-        view = node.mastership.leader_cache.newest
-        if view is None or (view.master, view.epoch) != (change.sender, change.epoch):
+        if not node.membership.knows_as_master(change.sender, change.epoch):
             raise ActionError(
                 f"{self._actions.node} does not know {change.sender} as the master (epoch {change.epoch})",
                 hint="try again in a moment", code="act.not-master",
@@ -329,12 +321,11 @@ class PolicyController:
     async def close(self) -> None:
         """Cancels the actions in progress, which the journal records, and saves the decider's state."""
         self._holders.closing = True
-        tasks = [*self._acting.values(), *([self._stepping] if self._stepping is not None else [])]
+        tasks = list(self._acting.values())
+        self._stepping.cancel()
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        await self.observer.close()
-        await self._sources.curve.close()
+        await asyncio.gather(*tasks, self._stepping.close(), return_exceptions=True)
         self._write(self._state_to_save())
         self.journal.close()
 

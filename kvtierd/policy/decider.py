@@ -12,6 +12,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from kvtierd.errors import StateError
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.finding import Finding, Rule, State
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.limits import Advised, DecisionContext, Limits
@@ -22,8 +24,6 @@ from kvtierd.policy.proposals import (
 )
 from kvtierd.policy.rules.readings import hit_rate, pool_of
 from kvtierd.policy.rules.registry import RULES
-from kvtierd.errors import StateError
-from kvtierd.observe.snapshot import Snapshot
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
 

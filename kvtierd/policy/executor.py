@@ -15,6 +15,10 @@ from typing import Literal, Protocol
 
 import structlog
 
+from kvtierd.errors import ActionError, KvtierError
+from kvtierd.node.restart_queue import RESTART_SECONDS
+from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
+from kvtierd.plan.adjustments import Adjustments
 from kvtierd.policy.holders import Holders
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
 from kvtierd.policy.proposals import (
@@ -28,10 +32,6 @@ from kvtierd.policy.proposals import (
     RestartUnit,
     SetThresholds,
 )
-from kvtierd.node.restart_queue import RESTART_SECONDS
-from kvtierd.errors import ActionError, KvtierError
-from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
-from kvtierd.plan.adjustments import Adjustments
 from kvtierd.quantities import format_size
 
 log = structlog.get_logger(__name__)

@@ -6,11 +6,11 @@ import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Literal
 
-from kvtierd.policy.history import ActionHistory
-from kvtierd.policy.proposals import Proposal
 from kvtierd.observe.snapshot import (
     Snapshot,
 )
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import Proposal
 from kvtierd.settings.policy import PolicySettings
 
 State = Literal["holds", "between", "clear", "unknown"]

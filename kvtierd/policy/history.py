@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from kvtierd.base.state_file import from_stored
 from kvtierd.policy.proposals import (
     AddHolder,
     AttachL3,
@@ -17,7 +18,6 @@ from kvtierd.policy.proposals import (
 )
 from kvtierd.quantities import HOUR_SECONDS
 from kvtierd.settings.policy import PolicySettings
-from kvtierd.base.state_file import from_stored
 
 MAX_FUTILE_IN_A_ROW = 2
 RETENTION_SECONDS = 86400.0

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, describe_error
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, AddedHolder, Adjustments
 from kvtierd.plan.units import pool_id
+from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, describe_error
 from kvtierd.quantities import format_size
 
 # Registering hundreds of GiB is slow on hardware; the unit's own deadline is 300 s.

@@ -6,10 +6,10 @@ import dataclasses
 from collections.abc import Callable
 from typing import Protocol
 
-from kvtierd.policy.proposals import Proposal
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
+from kvtierd.policy.proposals import Proposal
 
 
 class PartiallyAppliedError(ActionError):

@@ -23,8 +23,8 @@ from typing import Any, Literal
 
 import structlog
 
-from kvtierd.policy.proposals import Proposal, proposal_to_json
 from kvtierd.base.files import aside_name
+from kvtierd.policy.proposals import Proposal, proposal_to_json
 
 log = structlog.get_logger(__name__)
 

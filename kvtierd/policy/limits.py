@@ -10,6 +10,8 @@ import dataclasses
 from collections.abc import Callable, Mapping, Set
 from typing import Any
 
+from kvtierd.base.state_file import from_stored
+from kvtierd.errors import StateError
 from kvtierd.policy.finding import Rule
 from kvtierd.policy.proposals import (
     EVERYTHING,
@@ -22,10 +24,8 @@ from kvtierd.policy.proposals import (
     proposal_from_json,
     proposal_to_json,
 )
-from kvtierd.errors import StateError
 from kvtierd.quantities import HOUR_SECONDS, format_duration
 from kvtierd.settings.policy import PolicySettings
-from kvtierd.base.state_file import from_stored
 
 MAX_DOUBLINGS = 3
 

@@ -10,9 +10,9 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any, Literal
 
+from kvtierd.base.state_file import from_stored
 from kvtierd.errors import StateError
 from kvtierd.quantities import format_size
-from kvtierd.base.state_file import from_stored
 
 Severity = Literal["info", "warning", "error"]
 

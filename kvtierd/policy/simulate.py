@@ -10,11 +10,11 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, action_to_json
 from kvtierd.policy.recorded import read_line
-from kvtierd.observe.snapshot import Snapshot
 from kvtierd.settings.policy import PolicySettings
 
 

@@ -1,1 +1,1 @@
-"""The state of the pool as a whole: readiness, recovery after a MetaService restart, and admission of clients."""
+"""The pool as a whole: its state, its recovery after a fault, failover between masters, and the SSD tier."""

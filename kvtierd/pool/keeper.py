@@ -11,8 +11,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.base.events import EventLog, Severity
+from kvtierd.base.state_file import StateFile, as_stored
+from kvtierd.base.state_formats import TIER
+from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.host.outside import run_outside
 from kvtierd.host.view import HostView, SystemRunner
 from kvtierd.memcache.health import ExpectedPool, PoolState
@@ -20,8 +22,6 @@ from kvtierd.memcache.rest import MetaClient
 from kvtierd.memcache.run_purge import EXIT_CONFIG
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import NodePlan
-from kvtierd.base.state_file import StateFile, as_stored
-from kvtierd.base.state_formats import TIER
 from kvtierd.pool.machine import Action, TierInputs, TierMachine, TierView
 from kvtierd.pool.meta_check import tls_files
 

@@ -6,10 +6,12 @@ import asyncio
 import time
 from collections.abc import Mapping
 
+from kvtierd.base.tasks import Job
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.pool import FABRIC_PROTOCOL, total_bytes
+from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.quantities import format_size
 from kvtierd.units.views import UnitView
 
@@ -18,11 +20,17 @@ COMPACT_SECONDS = 60.0
 
 
 class PoolMemory:
-    """A start condition for pool holders, and a check after each start of the units that hold the pool."""
+    """A start condition for pool holders, and a check after each start of the units that hold the pool.
 
-    def __init__(self, node: Node, files: HugepageFiles | None = None) -> None:
+    Attributes:
+        note: Says that the running pool is not in its hugepages, or "".
+    """
+
+    def __init__(self, node: Node, recovery: ClientRecovery, files: HugepageFiles | None = None) -> None:
         self._node, self._files = node, files or HugepageFiles()
-        self._compaction: asyncio.Task[None] | None = None
+        self._recovery = recovery
+        self.note = ""
+        self._compaction = Job("compact memory")
         self._compacted_for: set[tuple[str, str | None]] = set()
         self._wait_until = 0.0
         self._others_bytes: int | None = None  # the least use of hugepages that was seen
@@ -38,13 +46,13 @@ class PoolMemory:
             return None
         if plan.series == "emulated":  # its fabric memory is ordinary pages
             return None
-        if self._compaction is None or self._compaction.done():
+        if not self._compaction.busy:
             run = spec.id, views[spec.id].instance
             if run in self._compacted_for:
                 return None
             self._compacted_for = {run, *((v.id, v.instance) for v in views.values() if not v.pid)}
             self._wait_until = time.monotonic() + COMPACT_SECONDS
-            self._compaction = asyncio.create_task(self._compact())
+            self._compaction.start(self._compact)
         return "waits until memory is compacted" if time.monotonic() < self._wait_until else None
 
     async def _compact(self) -> None:
@@ -58,21 +66,21 @@ class PoolMemory:
         instances = [view.instance if (view := node.view(unit)) and view.pid else None for unit in providers]
         if instances == self._checked:
             return
-        node.unused_hugepages, self._checked = "", []
+        self.note, self._checked = "", []
         if not plan.hugepages.pages:
             return
         used_bytes = sum(self._files.read(size, None).committed * size for size in self._files.sizes_bytes())
         if self._others_bytes is None:  # of a pool that runs already, all pages in use may be its own
             self._others_bytes = 0 if any(instances) else used_bytes
         self._others_bytes = min(self._others_bytes, used_bytes)
-        clients = node.recovery.clients.values()
+        clients = self._recovery.clients.values()
         if not {c.instance for c in clients if c.linked or c.ranks}.issuperset(instances):
             return
         self._checked = instances
         taken_bytes, pool_bytes = used_bytes - self._others_bytes, total_bytes(plan.pool)
         if taken_bytes < pool_bytes:
-            node.unused_hugepages = (
+            self.note = (
                 f"the pool of {format_size(pool_bytes)} took only {format_size(taken_bytes)} of hugepages: the rest is"
                 " in other memory, while the reserved pages stay idle; kvtierctl doctor checks their size and limits"
             )
-            node.events.add("warning", "hugepages.unused", node.unused_hugepages)
+            node.events.add("warning", "hugepages.unused", self.note)

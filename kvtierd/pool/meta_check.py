@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from kvtierd.base.http import TlsFiles
 from kvtierd.errors import MemcacheError
 from kvtierd.host.containers import container_pid
-from kvtierd.base.http import TlsFiles
 from kvtierd.memcache.health import Address, MetaObservation, meta_conditions
 from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient

@@ -6,8 +6,9 @@ import asyncio
 import urllib.parse
 from collections.abc import Collection, Mapping
 
-from kvtierd.errors import KvtierError, UnitError
 from kvtierd.base.http import TlsFiles, tls_context
+from kvtierd.base.tasks import Job
+from kvtierd.errors import KvtierError, UnitError
 from kvtierd.memcache.answers import ACTIVE, PROXY
 from kvtierd.memcache.health import PoolState, unknown_roles
 from kvtierd.memcache.release_ranks import release_free_ranks
@@ -15,7 +16,9 @@ from kvtierd.mmc_conf.keyspec import V1_3
 from kvtierd.mmc_conf.versions import resolve_version
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.link import PoolLink
 from kvtierd.units.views import UnitView
 
 RETRY_SECONDS = 1.0
@@ -27,29 +30,34 @@ STALE = (
 
 
 class RankRelease:
-    """A start condition. One release serves the units that were down when it began, until the pool changes."""
+    """Holds back the start of a provider until the pool's clients have released the unused ranks.
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._task: asyncio.Task[None] | None = None
-        self._pool: object = None
+    All units that are down when a release begins may start after it. Another release is needed once the pool's providers
+    have changed.
+    """
+
+    def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
+        self._node, self._pool, self._mastership = node, pool, mastership
+        self._job = Job("release ranks")
+        self._released_for: object = None
         self._runs: set[tuple[str, str | None]] = set()
         self._error = ""
 
     def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Why the unit may not start yet; begins a release if one is due."""
-        node, plan = self._node, self._node.plan
-        if plan is None or not _needs_release(node, plan, spec):
+        plan = self._node.plan
+        if plan is None or not _needs_release(self._pool, plan, spec):
             return None
-        if not (ranks := node.mastership.meta_service().ranks):
+        if not (ranks := self._mastership.meta_service().ranks):
             return None
-        if self._task is None or self._task.done():
-            pool = node.recovery.generation, {rank.rank for rank in ranks.values() if rank.memory_bytes}
+        if not self._job.busy:
+            pool = self._pool.recovery.generation, {rank.rank for rank in ranks.values() if rank.memory_bytes}
             run = spec.id, views[spec.id].instance
-            if pool == self._pool and run in self._runs and not self._error:
+            if pool == self._released_for and run in self._runs and not self._error:
                 return None
-            self._pool, self._runs = pool, {run, *((v.id, v.instance) for v in views.values() if not v.pid)}
-            self._task = asyncio.create_task(self._release(plan))
+            self._released_for = pool
+            self._runs = {run, *((v.id, v.instance) for v in views.values() if not v.pid)}
+            self._job.start(self._release, plan)
         return f"waits until the pool's clients have released unused ranks{self._error}"
 
     async def _release(self, plan: NodePlan) -> None:
@@ -63,8 +71,8 @@ class RankRelease:
 class RankWatch:
     """Follows the ranks on the master, for what the start condition cannot reach: foreign providers and absent clients."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, node: Node, pool: PoolLink) -> None:
+        self._node, self._pool = node, pool
         self._present: set[int] = set()
         self._unknown: set[int] = set()
         self._seen: set[int] = set()
@@ -72,12 +80,12 @@ class RankWatch:
         self._missed_a_provider: set[int] = set()
         self._unconnected_links = 0
         self._released_for: set[int] | None = None  # the ranks that were present
-        self._task: asyncio.Task[None] | None = None
+        self._job = Job("release vacant ranks")
         self._purging: asyncio.Task[None] | None = None
 
     def sample(self, plan: NodePlan, pool: PoolState, *, recovering: bool) -> None:
         """``recovering``: the survivors of a MetaService are coming back, and newcomers are not started."""
-        if not _is_direct(self._node, plan):
+        if not _is_direct(self._pool, plan):
             return
         cluster = pool.cluster
         providers = {s.rank for s in pool.segments if s.rank is not None and s.total_bytes}
@@ -96,14 +104,14 @@ class RankWatch:
         self._present, self._unconnected_links = present, cluster.unconnected_links
         self._seen |= present
         self._providers |= providers
-        if stale and (keeper := self._node.keeper) is not None:
+        if stale and (keeper := self._pool.keeper) is not None:
             self._node.events.add("error", "tier.stale-ranks", STALE.format(", ".join(map(str, stale))))
             self._purging = asyncio.create_task(self._purge(keeper))
         vacant = self._providers - {rank.rank for rank in cluster.ranks}
         if recovering:
             self._released_for = None
-        elif vacant and present != self._released_for and (self._task is None or self._task.done()):
-            self._task = asyncio.create_task(self._release(plan, vacant, present))
+        elif vacant and present != self._released_for:
+            self._job.start(self._release, plan, vacant, present)
 
     async def _release(self, plan: NodePlan, vacant: set[int], present: set[int]) -> None:
         self._released_for = None if await _try_release(plan, vacant) else present
@@ -116,10 +124,9 @@ class RankWatch:
             self._node.events.add("error", "tier.purge-failed", str(error))
 
 
-async def release_before_attach(node: Node, spec: UnitSpec) -> None:
+async def release_before_attach(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> None:
     """Releases unused ranks before a running engine joins the pool again. Raises ``UnitError``."""
-    plan = node.plan
-    if plan is not None and _needs_release(node, plan, spec) and (error := await _try_release(plan)):
+    if _needs_release(pool, plan, spec) and (error := await _try_release(plan)):
         raise UnitError(
             f"the pool's clients could not be told to release the former memory of {spec.id}",
             why=error,
@@ -128,15 +135,15 @@ async def release_before_attach(node: Node, spec: UnitSpec) -> None:
         )
 
 
-def _needs_release(node: Node, plan: NodePlan, spec: UnitSpec) -> bool:
+def _needs_release(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> bool:
     provider = spec.kind == "pool" or (spec.uses_pool and plan.pool.placement == "engine")
-    return provider and _is_direct(node, plan)
+    return provider and _is_direct(pool, plan)
 
 
-def _is_direct(node: Node, plan: NodePlan) -> bool:
+def _is_direct(pool: PoolLink, plan: NodePlan) -> bool:
     # Before 1.3 the config store has another protocol, and no message that releases a rank.
     known_store = resolve_version(plan.memcache_version, assume=str(V1_3)) >= V1_3
-    return known_store and node.endpoint is None and plan.meta is not None
+    return known_store and pool.endpoint is None and plan.meta is not None
 
 
 async def _try_release(plan: NodePlan, only: Collection[int] = ()) -> str:

@@ -18,8 +18,9 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
-from kvtierd.errors import SettingsError
 from kvtierd.base.secrets.text import mask_named_values
+from kvtierd.base.text_files import TextFileError, read_text
+from kvtierd.errors import SettingsError
 from kvtierd.settings.draft import Draft, SyntaxFault
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
@@ -33,7 +34,6 @@ from kvtierd.settings.sources import (
     has_overrides,
     main_file_of,
 )
-from kvtierd.base.text_files import TextFileError, read_text
 
 _SECTIONS = frozenset(Settings.model_fields)
 _FILE_CODES = {"missing": "missing-file", "too-large": "too-large", "encoding": "not-utf8"}

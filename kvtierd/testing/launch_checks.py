@@ -12,11 +12,11 @@ import warnings
 from collections.abc import Iterable
 from unittest import mock
 
+from kvtierd.base.secrets.redact import redact
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineContext, EngineLaunch, ProfileSource
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import IDENTITY_MARK, Note, Refusal
 from kvtierd.plugins import members_of, warnings_about
-from kvtierd.base.secrets.redact import redact
 from kvtierd.testing.contexts import engine_context
 from kvtierd.testing.guard import watched
 from kvtierd.testing.subject import (

@@ -8,11 +8,11 @@ from importlib.metadata import EntryPoint
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvtierd.base.text_files import TextFileError, read_lines, read_text
 from kvtierd.errors import PluginError
 from kvtierd.hookspecs import ENTRY_POINT_GROUP
 from kvtierd.plugins import load_plugins
 from kvtierd.testing.subject import Subject
-from kvtierd.base.text_files import TextFileError, read_lines, read_text
 
 if TYPE_CHECKING:
     import pytest

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from importlib.resources.abc import Traversable
 from pathlib import Path
 
-from kvtierd.errors import StateError, UsageError
 from kvtierd.base.files import write_atomic
+from kvtierd.errors import StateError, UsageError
 from kvtierd.plugins import load_plugins
 from kvtierd.testing.launch_checks import NAME
 

@@ -13,13 +13,13 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import CONTAINER_PROCESS
 from kvtierd.errors import HostError, StateError
 from kvtierd.host import containers
 from kvtierd.host.docker_client import CHANGE_SECONDS, ContainerState
 from kvtierd.plan.docker import container_of, wrapper_options
 from kvtierd.plan.model import UnitSpec
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import CONTAINER_PROCESS
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 

@@ -7,9 +7,9 @@ import signal
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvtierd.base.readable import readable
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
-from kvtierd.base.readable import readable
 from kvtierd.units.backend import ProcessExit
 from kvtierd.units.progress import informative_line
 

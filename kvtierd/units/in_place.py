@@ -14,9 +14,9 @@ import socket
 import struct
 from pathlib import Path
 
+from kvtierd.base.readable import readable
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
-from kvtierd.base.readable import readable
 
 MAX_ANSWER_BYTES = 2048
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kvtierd.errors import StateError
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import STOPPED
+from kvtierd.errors import StateError
 
 
 class StopIntents:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from kvtierd.base.events import Severity
 from kvtierd.plan.model import Readiness, RestartPolicy, UnitSpec
 from kvtierd.quantities import format_duration
 from kvtierd.units.backend import ProcessExit, UnitProcess
@@ -24,7 +25,6 @@ from kvtierd.units.unit_state import (
     Cause,
     KillTree,
     LifecycleEvent,
-    Severity,
     StartProcess,
     StopProcess,
     Transition,

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from kvtierd.errors import KvtierError
 from kvtierd.base.http import BATCH_SECONDS
-from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.base.tasks import next_tick
+from kvtierd.errors import KvtierError
+from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.managed import Managed
 from kvtierd.units.port_owner import RunningUnits

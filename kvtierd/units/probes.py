@@ -7,8 +7,8 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvtierd.base.http import HttpError, TlsFiles, http_get
-from kvtierd.plan.model import HttpProbe, LogProbe, Probe, TcpProbe
 from kvtierd.base.tcp import connect
+from kvtierd.plan.model import HttpProbe, LogProbe, Probe, TcpProbe
 
 MAX_BODY_BYTES = 256 * 1024
 NO_STATUS = 0  # no answer has it: then no body is read

@@ -6,10 +6,10 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.errors import StateError
-from kvtierd.plan.model import UnitSpec
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import STARTED_SPEC
+from kvtierd.errors import StateError
+from kvtierd.plan.model import UnitSpec
 
 
 class StartedSpecs:

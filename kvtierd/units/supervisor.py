@@ -16,11 +16,11 @@ from pathlib import Path
 
 import structlog
 
+from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.tasks import next_tick
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitKind, UnitSpec
-from kvtierd.base.secrets.redact import Redactor, secrets_in
-from kvtierd.base.tasks import next_tick
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.container_watch import ContainerWatch
 from kvtierd.units.diagnosis import START_LINES
@@ -70,8 +70,6 @@ class Supervisor:
         on_event: Called with each event; must not block.
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
-
-    Attributes:
         stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
     """
@@ -84,6 +82,8 @@ class Supervisor:
         rng: random.Random | None = None,
         gate: Gate = after_units_ready,
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
+        stop_gate: Callable[[str], str | None] = lambda _unit_id: None,
+        prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
         on_event: Callable[[UnitEvent], None] | None = None,
         state_dir: Path | None = None,
         wall_clock: Callable[[], float] = time.time,
@@ -93,8 +93,8 @@ class Supervisor:
         self._wall_clock = wall_clock
         self._rng = rng or random.Random()
         self._gate = gate
-        self.stop_gate: Callable[[str], str | None] = lambda _unit_id: None
-        self.prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None
+        self._stop_gate = stop_gate
+        self._prepare = prepare
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -279,6 +279,10 @@ class Supervisor:
         if sign != managed.fatal_sign:
             managed.fatal_sign = sign
             self._wake.set()
+
+    def has_problem(self, unit_id: str, source: str) -> bool:
+        """Whether ``set_problem`` has degraded the unit for this source."""
+        return source in self._problems.get(unit_id, ())
 
     def set_problem(self, unit_id: str, source: str, text: str | None, *, outage: bool = False) -> None:
         """Degrades the unit for an external problem until ``None`` clears it. ``outage``: it cannot serve requests."""
@@ -482,7 +486,7 @@ class Supervisor:
             run_spec=managed.spec_to_probe(),
             stop_gate=None
             if desired_run and managed.status.cause is not Cause.WANTED
-            else self.stop_gate(spec.id) or self._still_used_by(spec.id),
+            else self._stop_gate(spec.id) or self._still_used_by(spec.id),
             problems=tuple(self._problems.get(spec.id, {}).values()),
             fatal_sign=managed.fatal_sign[1]
             if managed.fatal_sign is not None
@@ -516,8 +520,8 @@ class Supervisor:
             match action:
                 case StartProcess():
                     self._set_started_spec(managed, spec)
-                    if self.prepare is not None:
-                        spec = await self.prepare(spec)
+                    if self._prepare is not None:
+                        spec = await self._prepare(spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
                     managed.in_place_restarts, managed.in_place_declined = 0, False

@@ -6,11 +6,10 @@ import dataclasses
 from enum import StrEnum
 from typing import Literal
 
+from kvtierd.base.events import Severity
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.probes import ProbeResult
-
-Severity = Literal["info", "warning", "error"]
 
 
 class UnitState(StrEnum):

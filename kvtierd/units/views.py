@@ -6,9 +6,10 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from kvtierd.base.events import Severity
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.unit_state import Severity, UnitState
+from kvtierd.units.unit_state import UnitState
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,6 +42,11 @@ class UnitView:
     @property
     def ready(self) -> bool:
         return self.state is UnitState.READY
+
+    @property
+    def started(self) -> bool:
+        """Whether it has become ready and still runs; it may be degraded by now."""
+        return self.state in {UnitState.READY, UnitState.DEGRADED}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

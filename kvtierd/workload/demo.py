@@ -20,11 +20,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Literal, Self
 
+from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.launch import cleanup
 from kvtierd.errors import KvtierError
-from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend

@@ -6,8 +6,8 @@ import importlib
 import importlib.util
 from typing import Any
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.extras import install_hint
+from kvtierd.errors import WorkloadError
 
 
 def need(module: str, purpose: str) -> Any:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from ..unit.workload.load.fake_openai import FakeOpenAi, serving
+from tests.support.fake_openai import FakeOpenAi, serving
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "engines"
 AISBENCH = Path(os.environ.get("AISBENCH") or CACHE / "aisbench" / "bin" / "ais_bench")

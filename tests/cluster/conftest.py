@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import pytest
 
-# The test directories are no packages; this lets the tests of this directory say ``from cluster_lab import cluster``.
-sys.path.insert(0, str(Path(__file__).parent.parent / "e2e"))  # netns_lab
-sys.path.insert(0, str(Path(__file__).parent.parent / "etcd"))  # etcd_lab
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fault_table import FAULTS, table
+from tests.cluster.fault_table import FAULTS, table
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from cluster_lab import Cluster, wait_until
-from fault_table import FAULTS, Fault
-from watch import Watch
+from tests.cluster.fault_table import FAULTS, Fault
+from tests.support.cluster_lab import Cluster
+from tests.support.waiting import wait_until
+from tests.support.watch import Watch
 
 
 class FaultRun:

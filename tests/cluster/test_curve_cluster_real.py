@@ -3,8 +3,10 @@
 import functools
 
 import pytest
-from cluster_lab import Cluster, wait_until
-from netns_lab import NetLab, why_not
+
+from tests.support.cluster_lab import Cluster
+from tests.support.netns_lab import NetLab, why_not
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(400)]
 

@@ -13,10 +13,11 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster_lab import Cluster, hits, wait_until
 
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.pool.machine import LOST_ROLE_REMEDY
+from tests.support.cluster_lab import Cluster, hits
+from tests.support.waiting import seconds_until, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(700)]
 
@@ -51,7 +52,7 @@ def wait_well(lab: Cluster, master: str, seconds: float = 240.0, *, but: tuple[s
             for s in (n.status() for n in nodes)
         )
 
-    return wait_until(well, seconds, lab.told)
+    return seconds_until(well, seconds, lab.told)
 
 
 def kinds(lab: Cluster, name: str) -> list[str]:

@@ -4,8 +4,10 @@ import time
 
 import psutil
 import pytest
-from cluster_lab import Cluster, hits, wait_until
-from lab import install_plugin
+
+from tests.support.cluster_lab import Cluster, hits
+from tests.support.real_tier import install_plugin
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
 MODULE = """

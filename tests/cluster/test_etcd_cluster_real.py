@@ -10,16 +10,18 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from cluster_lab import Cluster, wait_until
-from etcd_lab import Etcd, found
-from faults import (
+
+from tests.cluster.faults import (
     FaultRun,
     freeze_the_masters_daemon,
     lose_the_masters_host,
     restart_the_masters_daemon_in_time,
     switch_over,
 )
-from watch import accepts
+from tests.support.cluster_lab import Cluster
+from tests.support.etcd_lab import Etcd, found
+from tests.support.waiting import seconds_until
+from tests.support.watch import accepts
 
 LEASE_SECONDS = 6.0
 KILL_SECONDS = 1.0  # the guard's margin
@@ -29,7 +31,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.skipif(
-        not FOUND, reason="no etcd on this machine: python tests/etcd/etcd_lab.py gets Debian's"
+        not FOUND, reason="no etcd on this machine: python tests/support/etcd_lab.py gets Debian's"
     ),
 ]
 
@@ -110,7 +112,7 @@ def test_all_of_etcd_is_lost_and_comes_back(lab: Cluster, etcd: Etcd, how: str) 
                 member.freeze()
             else:
                 member.kill()
-        ended = wait_until(lambda: not accepts(port), 2 * LEASE_SECONDS, lab.told)
+        ended = seconds_until(lambda: not accepts(port), 2 * LEASE_SECONDS, lab.told)
         assert ended < LEASE_SECONDS + KILL_SECONDS + 1.0, f"ended only after {ended:.1f} s"
         time.sleep(20.0 - ended)
         assert not lab.masters()

@@ -5,9 +5,11 @@ import signal
 
 import psutil
 import pytest
-from cluster_lab import Cluster, wait_until
-from lab import install_plugin
-from test_engine_parts_real import MODULE
+
+from tests.cluster.test_engine_parts_real import MODULE
+from tests.support.cluster_lab import Cluster
+from tests.support.real_tier import install_plugin
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -11,15 +11,17 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from cluster_lab import Cluster, wait_until
-from faults import (
+
+from tests.cluster.faults import (
     FaultRun,
     freeze_the_masters_daemon,
     lose_the_masters_host,
     restart_the_masters_daemon_in_time,
     switch_over,
 )
-from switching import raw_clients, switch_under_load
+from tests.support.cluster_lab import Cluster
+from tests.support.switching import raw_clients, switch_under_load
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -7,9 +7,10 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from cluster_lab import Cluster
-from faults import FaultRun
-from netns_lab import NetLab, why_no_filter, why_not
+
+from tests.cluster.faults import FaultRun
+from tests.support.cluster_lab import Cluster
+from tests.support.netns_lab import NetLab, why_no_filter, why_not
 
 pytestmark = [
     pytest.mark.real,

@@ -17,12 +17,13 @@ from typing import Any
 
 import psutil
 import pytest
-from cluster_lab import ENGINE, Cluster, wait_until
-from netns_lab import NetLab, why_not
 
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import Completion, complete
+from tests.support.cluster_lab import ENGINE, Cluster
+from tests.support.netns_lab import NetLab, why_not
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(900)]
 

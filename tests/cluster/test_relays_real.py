@@ -8,9 +8,11 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster_lab import Cluster, wait_until
-from faults import FaultRun, switch_over
-from watch import TEXT
+
+from tests.cluster.faults import FaultRun, switch_over
+from tests.support.cluster_lab import Cluster
+from tests.support.waiting import wait_until
+from tests.support.watch import TEXT
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -7,8 +7,9 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from cluster_lab import Cluster
-from faults import FaultRun, lose_the_masters_host
+
+from tests.cluster.faults import FaultRun, lose_the_masters_host
+from tests.support.cluster_lab import Cluster
 
 pytestmark = [
     pytest.mark.real,

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from cluster_lab import Cluster, wait_until
-from faults import FaultRun, lose_the_masters_host
+
+from tests.cluster.faults import FaultRun, lose_the_masters_host
+from tests.support.cluster_lab import Cluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -14,8 +14,7 @@ from unittest import mock
 import typer
 
 from kvtierd.cli.app import app
-
-from .words import hints, plain, type_words
+from tests.compat.words import hints, plain, type_words
 
 
 def every_verb() -> Iterator[tuple[str, Any]]:

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 
-from .grpc_names import files
+from tests.compat.grpc_names import files
 
 SERVICE = "Control"
 

@@ -20,14 +20,14 @@ import typer
 from kvtierd.cli import main
 from kvtierd.cli.workload.demo import HitTokens, Pass, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.policy.recorded import snapshot_line
 from kvtierd.doctor.bundle import Bundle, Part
 from kvtierd.host.view import HostView
+from kvtierd.node.assembly import read_inventory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
 from kvtierd.plan.model import HugepagePlan
-from kvtierd.node.assembly import read_inventory
+from kvtierd.policy.recorded import snapshot_line
 from kvtierd.settings import Settings
 from kvtierd.workload.compare.sequence import ComparisonResult
 from kvtierd.workload.report.plots import RenderedPlot
@@ -35,13 +35,12 @@ from kvtierd.workload.report.write import Report
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
 from kvtierd.workload.verify.verdict import Fault, VerifyStep
-
-from ..unit.decide import scenes
-from ..unit.host.fake_kernel import FakeKernel
-from ..unit.workload.load.fake_openai import FakeOpenAi, serving
-from .fake_daemon import fake_daemon, filled
-from .json_fields import json_fields
-from .settings_keys import LEAST
+from tests.compat.fake_daemon import fake_daemon, filled
+from tests.compat.json_fields import json_fields
+from tests.compat.settings_keys import LEAST
+from tests.support import scenes
+from tests.support.fake_kernel import FakeKernel
+from tests.support.fake_openai import FakeOpenAi, serving
 
 ROOT = Path(__file__).parents[2]
 FIXTURES = ROOT / "tests" / "fixtures"

@@ -12,7 +12,7 @@ import typing
 from pathlib import Path
 from typing import Any
 
-from .words import MODULES, hints, parameters, plain, type_words
+from tests.compat.words import MODULES, hints, parameters, plain, type_words
 
 RELEASED = sorted((Path(__file__).parent / "released").glob("*.json"))
 PAGES = sorted((Path(__file__).parents[2] / "docs").glob("plugin*.md"))

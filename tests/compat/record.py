@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION
-
-from .commands import kvtierctl_options, kvtierd_options
-from .grpc_names import grpc_names
-from .matched_words import codes_and_variables, entry_points, pytest_options
-from .printed import doctor_checks, exit_codes, printed
-from .python_api import promised, python_api
-from .served import exporter, reference_engine
-from .settings_keys import settings_keys
+from tests.compat.commands import kvtierctl_options, kvtierd_options
+from tests.compat.grpc_names import grpc_names
+from tests.compat.matched_words import codes_and_variables, entry_points, pytest_options
+from tests.compat.printed import doctor_checks, exit_codes, printed
+from tests.compat.python_api import promised, python_api
+from tests.compat.served import exporter, reference_engine
+from tests.compat.settings_keys import settings_keys
 
 LINE = 118
 

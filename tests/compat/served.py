@@ -13,9 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.base.http import http_get
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
-
-from ..unit.observe.full import full
-from .json_fields import json_fields
+from tests.compat.json_fields import json_fields
+from tests.support.full_snapshot import full
 
 PAGES = ("/", "/metrics", "/status.json")
 WORDS = {"bound", "state", "tier", "window"}  # labels whose values are kvtierd's own words

@@ -24,27 +24,23 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
-import time
 import zipfile
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
-sys.path.insert(0, str(Path(__file__).parents[1] / "e2e"))
-
-from cluster_lab import Cluster
-from test_policy_real import POLICY, Traffic, change, ctl, policy_events
-
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.host.ledger import Intent, Ledger, LedgerEntry
+from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.failover import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.procfs import boot_id
 from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
+from tests.cluster.test_policy_real import POLICY, Traffic, change, ctl, policy_events
+from tests.support.cluster_lab import Cluster
+from tests.support.waiting import wait_until
 
 CODE = Path(__file__).parents[2]
 ENGINE = 'plugin = "refengine"\nl3_switch = true\nargs = { preset = "tiny", l1 = "640KiB" }\n'
@@ -98,16 +94,7 @@ def make_node(to: Path) -> None:
 
 def wait_for(node: DemoNode, event: str) -> None:
     """Until the policy has said so."""
-    until(lambda: any(event in e for e in policy_events(node)), 400, event)
-
-
-def until(condition: Callable[[], Any], seconds: float, what: str) -> None:
-    """Waits for something."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.1)
+    wait_until(lambda: any(event in e for e in policy_events(node)), 400, event)
 
 
 def make_cluster(to: Path) -> None:
@@ -115,7 +102,9 @@ def make_cluster(to: Path) -> None:
     with Cluster(3, net=77) as lab:
         lab.wait_well(150)
         master = lab[lab.master()]
-        until(lambda: (master.directory / "state" / "returned.json").exists(), 30, "its clients are back")
+        wait_until(
+            lambda: (master.directory / "state" / "returned.json").exists(), 30, "its clients are back"
+        )
         for name in (
             "state/cluster/*.json",
             "state/returned.json",
@@ -130,11 +119,15 @@ def make_cluster(to: Path) -> None:
             direct=SimpleNamespace(addresses={"b": "127.0.0.2"}, alias="", clients=())
         )
         node: Any = SimpleNamespace(
-            state=Path(state), plan=plan, settings=None, events=SimpleNamespace(add=print, damaged=print)
+            state=Path(state),
+            plan=plan,
+            settings=None,
+            put_plan=lambda _: None,
+            events=SimpleNamespace(add=print, damaged=print),
         )
         node.plan.for_master = lambda _: SimpleNamespace(files=())
         direct.save_plan = lambda *_: None
-        asyncio.run(direct.DirectClients(node).point(3, "b"))
+        asyncio.run(direct.DirectClients(node, ClientRecovery()).point(3, "b"))
         keep(Path(state) / "direct.json", to / "direct.json")
 
 

@@ -8,11 +8,11 @@ from typing import Literal
 import pytest
 from pydantic import AliasChoices, BaseModel, Field
 
-from .compare import breaks
-from .json_fields import json_fields
-from .record import as_text
-from .settings_keys import settings_keys
-from .words import parameters
+from tests.compat.compare import breaks
+from tests.compat.json_fields import json_fields
+from tests.compat.record import as_text
+from tests.compat.settings_keys import settings_keys
+from tests.compat.words import parameters
 
 
 def old(a: int, b: str = "x", *, c: Literal["p", "q"] = "p"): ...

@@ -12,11 +12,10 @@ from pydantic import BaseModel
 
 from kvtierd.plan import model
 from kvtierd.settings import load_settings
-
-from .commands import every_verb
-from .compare import breaks
-from .python_api import RELEASED
-from .record import surface
+from tests.compat.commands import every_verb
+from tests.compat.compare import breaks
+from tests.compat.python_api import RELEASED
+from tests.compat.record import surface
 
 HERE = Path(__file__).parent
 WHAT_TO_DO = """

@@ -10,41 +10,40 @@ from typing import Any
 
 import pytest
 
-from kvtierd.pool.clients.recovery import ClientRecovery, MetaServiceState, PoolClient
+from kvtierd.base.events import EventLog
+from kvtierd.cluster import coordination
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
-from kvtierd.pool.failover.reconcile import ClientsTarget
-from kvtierd.policy.limits import ChargedAction
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import target_dict
-from kvtierd.base.events import EventLog
+from kvtierd.gateway.local import LocalGateway
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.cluster import coordination
-from kvtierd.pool.failover.direct import DirectClients
-from kvtierd.gateway.local import LocalGateway
-from kvtierd.policy import controller
-from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.node.carry_out import last_plan
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.plan.engine_profile import EngineProfile
-from kvtierd.node.carry_out import last_plan
-from kvtierd.settings import load_settings
+from kvtierd.policy import controller
+from kvtierd.policy.limits import ChargedAction
+from kvtierd.pool.client_recovery import ClientRecovery, MetaServiceState, PoolClient
+from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.pool.failover.direct import DirectClients
+from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
+from kvtierd.settings import load_settings
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.systemd.record import UnitRecords
-
-from ..unit.act.act_lab import FakeActions
-from .stored_sample import open_sample
+from tests.compat.stored_sample import open_sample
+from tests.support.act_lab import FakeActions
 
 
 @pytest.fixture

@@ -21,8 +21,7 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
 from kvtierd.workload.demo import DemoNode
-
-from .stored_sample import STORED, open_sample
+from tests.compat.stored_sample import STORED, open_sample
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 
-from conf_cases import BASE, LOCAL_BASE, PROTOCOL
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
 from kvtierd.mmc_conf.keyspec import V1_3, KeySpec, ValueType
 from kvtierd.mmc_conf.lookup import keys_of
+from tests.e2e.conf_cases import BASE, LOCAL_BASE, PROTOCOL
 
 LEFT_ALONE = ("ubsio.", "ha.enable", "storage.enabled", "log_path", "url_domain")
 ADDRESSES = {**BASE, **LOCAL_BASE, "ock.mmc.local_service.hcom_url": "tcp://127.0.0.1:22020"}

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conf_cases import FINE, HARM, MISREAD, REFUSED, Case, text
 
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.emulator.launch import cleanup
 from kvtierd.mmc_conf.files import check_content
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo
+from tests.e2e.conf_cases import FINE, HARM, MISREAD, REFUSED, Case, text
 
 VERSION = "1.3.0"
 ANSWER_SECONDS = 60.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,11 +10,7 @@ import pytest
 from kvtierd.emulator.build import EmulatedDriver, ensure_driver
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
-
-# The test directories are no packages; this lets the tests of this directory say ``from lab import RealTier``.
-sys.path.insert(0, str(Path(__file__).parent))
-
-from lab import RealTier
+from tests.support.real_tier import RealTier
 
 MAX_EVENTS = 40
 

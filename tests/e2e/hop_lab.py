@@ -16,17 +16,15 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "endpoint"))
-
-from endpoint_lab import CLUSTER, Authority
-from lab import RawClient, RealTier, Unit, wait_until
-from netns_lab import NetLab
-
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError, MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
+from tests.support.endpoint_lab import CLUSTER, Authority
+from tests.support.netns_lab import NetLab
+from tests.support.real_tier import RawClient, RealTier, Unit
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 SIZE = 1024

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import structlog
 
-from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore

@@ -13,10 +13,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from conf_cases import ALL_CASES, FINE, GB, HTTP, META, STORE, Case, text
-from conf_generated import generate
-from conf_lab import RECORDS, VERSION, Oracle, assert_as_listed, corrected, differences, real_outcome
-from conf_lab import oracle as oracle  # noqa: PLC0414 - a fixture
 
 from kvtierd.memcache.conf_files import path_info
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
@@ -28,6 +24,18 @@ from kvtierd.mmc_conf.sglang import (
     render_sglang_meta,
     render_sglang_storage,
 )
+from tests.e2e.conf_cases import ALL_CASES, FINE, GB, HTTP, META, STORE, Case, text
+from tests.e2e.conf_generated import generate
+from tests.e2e.conf_lab import (
+    RECORDS,
+    VERSION,
+    Oracle,
+    assert_as_listed,
+    corrected,
+    differences,
+    real_outcome,
+)
+from tests.e2e.conf_lab import oracle as oracle  # noqa: PLC0414 - a fixture
 
 pytestmark = pytest.mark.real
 

@@ -6,9 +6,10 @@ import importlib.metadata
 import json
 
 import pytest
-from conf_cases import ALL_CASES, FINE, REFUSED
-from conf_lab import RECORDS, VERSION, Oracle, assert_as_listed, differences, real_outcome
-from conf_lab import oracle as oracle  # noqa: PLC0414 - a fixture
+
+from tests.e2e.conf_cases import ALL_CASES, FINE, REFUSED
+from tests.e2e.conf_lab import RECORDS, VERSION, Oracle, assert_as_listed, differences, real_outcome
+from tests.e2e.conf_lab import oracle as oracle  # noqa: PLC0414 - a fixture
 
 
 def recorded(*, generated: bool) -> dict[tuple[str, bytes], str]:

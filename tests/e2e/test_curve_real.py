@@ -5,9 +5,10 @@ import re
 import urllib.request
 
 import pytest
-from test_daemon_real import ask, kvtierctl, quiet, wait_until
 
 from kvtierd.workload.demo import DemoNode
+from tests.e2e.test_daemon_real import ask, kvtierctl, quiet
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 
@@ -24,7 +25,7 @@ def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
                 ask(node, prompt, 1)
             return (points := node.status().curve.points) and not points[-1].lower_bound
 
-        wait_until(predicted, 150, every=0)
+        wait_until(predicted, 150, max_poll_seconds=0)
         curve = json.loads(kvtierctl(node, "status", "--json"))["curve"]
         rates = {point["factor"]: point["hit_rate"] for point in curve["points"]}
         assert [rates[factor] for factor in (0.5, 1, 2, 4)] == pytest.approx([0, 1, 1, 1], abs=0.025)

@@ -10,9 +10,9 @@ import random
 import time
 
 import pytest
-from lab import RealTier
 
 from kvtierd.workload.demo import DemoNode
+from tests.support.real_tier import RealTier
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 

@@ -15,13 +15,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from lab import RealTier
 
 from kvtierd.control.client import ControlClient
 from kvtierd.emulator.launch import shm_dir_for
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
+from tests.support.real_tier import RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 TEXT = "The quick brown fox jumps over the lazy dog and thinks about caches. " * 12  # about 800 tokens
@@ -43,19 +44,6 @@ def ask(node: DemoNode, prompt: str = TEXT, tokens: int = 4):
 
 def units(node: DemoNode):
     return {u.id.removeprefix("kvtier-"): u for u in node.status().units}
-
-
-def wait_until(condition, seconds: float = 30.0, every: float = 0.1):
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        try:
-            result = condition()
-        except KvtierError:
-            result = None
-        if result:
-            return result
-        time.sleep(every)
-    raise AssertionError(f"not within {seconds} s: {condition}")
 
 
 def told(node: DemoNode) -> list[str]:

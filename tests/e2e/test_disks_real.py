@@ -7,14 +7,9 @@ import json
 import os
 import shlex
 import stat
-import sys
 from pathlib import Path
 
 import pytest
-
-sys.path.append(str(Path(__file__).parents[1]))
-
-from private_dev import private_dev, run
 
 from kvtierd.cli import main
 from kvtierd.doctor.context import build_context
@@ -24,6 +19,7 @@ from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.view import HostView
 from kvtierd.plan.disks import refusal
 from kvtierd.plugins import load_plugins
+from tests.support.private_dev import private_dev, run
 
 pytestmark = pytest.mark.root
 VIEW = HostView()

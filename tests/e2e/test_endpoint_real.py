@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab import Lookups, RawClient, RealTier, Unit, wait_until
 
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError, MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
+from tests.support.real_tier import Lookups, RawClient, RealTier, Unit
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

@@ -13,11 +13,11 @@ import types
 
 import psutil
 import pytest
-from lab import wait_until
 
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

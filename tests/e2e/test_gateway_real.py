@@ -7,9 +7,10 @@ import urllib.request
 from collections.abc import Iterator
 
 import pytest
-from gateway_clients import Load, errors, reference_texts
-from gateway_lab import GatewayNode, kvtierctl, replace_gateway
-from lab import wait_until
+
+from tests.support.gateway_clients import Load, errors, reference_texts
+from tests.support.gateway_lab import GatewayNode, kvtierctl, replace_gateway
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -7,9 +7,9 @@ import urllib.request
 
 import pytest
 from kvtierd_refengine.plugin import RefengineDriver
-from lab import wait_until
 
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -13,14 +13,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import netns_lab
 import pytest
-from hop_lab import SIZE, HopCluster, HopNode
-from lab import Lookups, RawClient, Unit, wait_until
 
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.errors import EndpointError
 from kvtierd.memcache.rest import MetaClient
+from tests.e2e.hop_lab import SIZE, HopCluster, HopNode
+from tests.support import netns_lab
+from tests.support.real_tier import Lookups, RawClient, Unit
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

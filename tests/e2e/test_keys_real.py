@@ -5,10 +5,10 @@ import shutil
 import pytest
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.weights import write_tensors
-from lab import wait_until
 
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -3,7 +3,8 @@
 import sys
 
 import pytest
-from lab import wait_until
+
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

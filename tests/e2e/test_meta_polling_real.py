@@ -5,12 +5,13 @@ import signal
 
 import psutil
 import pytest
-from lab import RealTier, wait_until
 
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpProbe
 from kvtierd.units.probes import run_probe
+from tests.support.real_tier import RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

@@ -9,12 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from lab import RealTier, Unit, wait_until
 
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.health import ExpectedPool, MetaObservation, Verdict, meta_conditions, pool_ready
 from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
+from tests.support.real_tier import RealTier, Unit
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from lab import install_plugin
 
 from kvtierd.workload.demo import DemoNode, free_ports
+from tests.support.real_tier import install_plugin
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -7,17 +7,18 @@ import signal
 from pathlib import Path
 
 import pytest
-from lab import RawClient, RealTier, wait_until
 
+from kvtierd.daemon.export.exporter import Exporter
+from kvtierd.daemon.export.families import ExporterState
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.derive import PoolSample
-from kvtierd.daemon.export.exporter import Exporter
-from kvtierd.daemon.export.families import ExporterState
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import Snapshot
+from tests.support.real_tier import RawClient, RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

@@ -11,10 +11,10 @@ import time
 
 import pytest
 from kvtierd_vllm.pool_faults import RECONNECT_KEYS
-from lab import wait_until
-from test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
 
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
+from tests.e2e.test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 # Between a client's calls. Without pauses, a stop of the endpoint is sure to meet a call.

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from lab import install_plugin
 
 from kvtierd.workload.demo import DemoNode
+from tests.support.real_tier import install_plugin
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 Ask = Callable[..., str]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 
 import pytest
-from lab import install_plugin
 
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.support.real_tier import install_plugin
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -10,12 +10,13 @@ import time
 from importlib import metadata
 
 import pytest
-from lab import RealTier, wait_until
 
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.memcache.answers import PROVIDER, PROXY
 from kvtierd.memcache.health import joinable
 from kvtierd.memcache.rest import MetaClient
+from tests.support.real_tier import RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

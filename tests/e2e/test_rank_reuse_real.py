@@ -11,12 +11,13 @@ import time
 from pathlib import Path
 
 import pytest
-from lab import RawClient, RealTier, Unit, wait_until
-from test_endpoint_real import SIZE, Endpoint, await_roles
 
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
+from tests.e2e.test_endpoint_real import SIZE, Endpoint, await_roles
+from tests.support.real_tier import RawClient, RealTier, Unit
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -10,10 +10,11 @@ import sys
 import time
 
 import pytest
-from lab import SCRIPTS, wait_until
 
 from kvtierd.plan.units import FATAL_EXITS
 from kvtierd.workload.demo import DemoNode, free_ports
+from tests.support.real_tier import SCRIPTS
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 ME = f"(pid {os.getpid()})"

@@ -5,10 +5,10 @@ import socket
 
 import psutil
 import pytest
-from hop_lab import HopCluster
-from lab import wait_until
 
 from kvtierd.memcache.framing import ANONYMOUS_HANDSHAKE, HANDSHAKE_ACCEPTED
+from tests.e2e.hop_lab import HopCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

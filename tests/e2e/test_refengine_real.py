@@ -13,13 +13,14 @@ from typing import Any
 
 import pytest
 from kvtierd_refengine.plugin import RefengineDriver
-from lab import RawClient, RealTier, Unit, wait_until
 
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.engine import EngineContext
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HttpProbe
 from kvtierd.workload.demo import free_ports
+from tests.support.real_tier import RawClient, RealTier, Unit
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

@@ -6,9 +6,10 @@ import re
 import signal
 
 import pytest
-from test_daemon_real import ask, kvtierctl, quiet, units, wait_until
 
 from kvtierd.workload.demo import DemoNode, free_ports
+from tests.e2e.test_daemon_real import ask, kvtierctl, quiet, units
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

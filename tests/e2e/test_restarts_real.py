@@ -9,6 +9,7 @@ import time
 import pytest
 
 from kvtierd.workload.demo import DemoNode, free_ports
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -25,10 +26,7 @@ def unit(node, name):
 
 
 def until(node, condition):
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline, node.status()
-        time.sleep(0.2)
+    wait_until(condition, 90, node.status, 0.2)
 
 
 def kvtierctl(node, *words):

@@ -16,7 +16,14 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from backend_lab import (
+
+from kvtierd.errors import UnitError
+from kvtierd.plan.model import StopPolicy, UnitSpec
+from kvtierd.units import procfs
+from kvtierd.units.backend import UnitBackend
+from kvtierd.units.shim import record as shim_record
+from kvtierd.units.shim.backend import ShimBackend
+from tests.support.backend_lab import (
     SESSION_TREE,
     SLEEPER,
     is_alive,
@@ -26,13 +33,6 @@ from backend_lab import (
     wait_ended,
     wait_lines,
 )
-
-from kvtierd.errors import UnitError
-from kvtierd.plan.model import StopPolicy, UnitSpec
-from kvtierd.units import procfs
-from kvtierd.units.backend import UnitBackend
-from kvtierd.units.shim import record as shim_record
-from kvtierd.units.shim.backend import ShimBackend
 
 
 @pytest.fixture

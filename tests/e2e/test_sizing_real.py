@@ -10,12 +10,12 @@ from importlib import resources
 from pathlib import Path
 
 import pytest
-from lab import RealTier
-from test_refengine_real import BLOCK, OBJECT_BYTES, Engine
 
 from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.sizing.hit_rates import hit_rates
 from kvtierd.workload.sizing.trace import read_trace
+from tests.e2e.test_refengine_real import BLOCK, OBJECT_BYTES, Engine
+from tests.support.real_tier import RealTier
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

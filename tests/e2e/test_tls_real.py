@@ -14,16 +14,17 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from lab import RealTier, wait_until
 
+from kvtierd.base.http import TlsFiles, tls_context
 from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.errors import MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
-from kvtierd.base.http import TlsFiles, tls_context
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpTls, MemcacheTls
 from kvtierd.plan.tls import tls_keys
+from tests.support.real_tier import RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(420)]
 

@@ -4,13 +4,14 @@ import os
 import shlex
 import sys
 
-import netns_lab
 import pytest
-from lab import RawClient, RealTier, wait_until
 
 from kvtierd.emulator import DEVICE_MEMORY_START
 from kvtierd.emulator.launch import shm_dir_for
 from kvtierd.memcache.rest import MetaClient
+from tests.support import netns_lab
+from tests.support.real_tier import RawClient, RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

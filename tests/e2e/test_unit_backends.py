@@ -21,7 +21,15 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from backend_lab import (
+
+from kvtierd.errors import UnitError
+from kvtierd.plan.model import LogProbe, Readiness, Resources, TcpProbe, UnitSpec
+from kvtierd.units import procfs
+from kvtierd.units.backend import UnitBackend, UnitProcess
+from kvtierd.units.guard import EXIT_NO_LEASE
+from kvtierd.units.guard_file import now_seconds, write_deadline
+from kvtierd.units.supervisor import Supervisor
+from tests.support.backend_lab import (
     IN_GUEST,
     SLEEPER,
     STUBBORN_TREE,
@@ -34,14 +42,6 @@ from backend_lab import (
     wait_ended,
     wait_lines,
 )
-
-from kvtierd.errors import UnitError
-from kvtierd.plan.model import LogProbe, Readiness, Resources, TcpProbe, UnitSpec
-from kvtierd.units import procfs
-from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.guard import EXIT_NO_LEASE
-from kvtierd.units.guard_file import now_seconds, write_deadline
-from kvtierd.units.supervisor import Supervisor
 
 only_in_guest = pytest.mark.skipif(
     not IN_GUEST, reason="needs a systemd as process 1: make test-systemd boots one"

@@ -11,11 +11,12 @@ from collections.abc import Callable
 from functools import partial
 
 import psutil
-from cluster_lab import ClusterNode
-from sampling import processes
-from traffic import Traffic
-from week import SPARED
-from week_cluster import DEADLINE_SECONDS, GATEWAYS, WeekCluster, wait_for
+
+from tests.endurance.sampling import processes
+from tests.endurance.traffic import Traffic
+from tests.endurance.week import SPARED
+from tests.endurance.week_cluster import DEADLINE_SECONDS, GATEWAYS, WeekCluster, wait_for
+from tests.support.cluster_lab import ClusterNode
 
 OUTAGE_SECONDS = 12.0  # two leases
 LONG_OUTAGE_SECONDS = 35.0  # endpoints give up their connections after 30

@@ -18,20 +18,16 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("cluster", "e2e")]
-
-import summary
-import week
-from fault_kinds import KINDS, ON_MASTER, OTHERS, SWITCHOVER, Target
-from netns_lab import NetLab, why_no_filter, why_not
-from sampling import sample
-from traffic import Traffic
-from verdicts import timed_out_in_partition, under_way_at_kill
-from watch import Watch
-from week import SPARED
-from week_cluster import DEADLINE_SECONDS, GATEWAYS, WeekCluster, wait_for
-
 from kvtierd.errors import KvtierError
+from tests.endurance import summary, week
+from tests.endurance.fault_kinds import KINDS, ON_MASTER, OTHERS, SWITCHOVER, Target
+from tests.endurance.sampling import sample
+from tests.endurance.traffic import Traffic
+from tests.endurance.verdicts import timed_out_in_partition, under_way_at_kill
+from tests.endurance.week import SPARED
+from tests.endurance.week_cluster import DEADLINE_SECONDS, GATEWAYS, WeekCluster, wait_for
+from tests.support.netns_lab import NetLab, why_no_filter, why_not
+from tests.support.watch import Watch
 
 SAMPLE_SECONDS = 10.0
 OVERTIME_SECONDS = 1200.0  # faults that are later than this are left out, which fails the run

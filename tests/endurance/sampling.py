@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from cluster_lab import ClusterNode
-from week import SPARED
-from week_cluster import WeekCluster
 
-from kvtierd.policy.journal import FILE_NAME
 from kvtierd.emulator.launch import shm_dir_for
 from kvtierd.errors import KvtierError
+from kvtierd.policy.journal import FILE_NAME
+from tests.endurance.week import SPARED
+from tests.endurance.week_cluster import WeekCluster
+from tests.support.cluster_lab import ClusterNode
 
 
 def sample(lab: WeekCluster) -> dict[str, Any]:

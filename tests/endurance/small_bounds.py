@@ -33,16 +33,18 @@ def _replace(namespace: dict[str, Any], **values: float) -> None:
 
 
 def main() -> None:
-    from kvtierd.base import events
     from kvtierd import daemon
-    from kvtierd.policy import journal
-    from kvtierd.memcache import traces
-    from kvtierd.policy import controller  # noqa: F401
-    from kvtierd.pool.curve import feed as curve_feed  # noqa: F401
-    from kvtierd.observe import counters
-    from kvtierd.engines.benefit import tracker
-    from kvtierd.pool.curve import model
+    from kvtierd.base import events
     from kvtierd.daemon.export import status
+    from kvtierd.engines.benefit import tracker
+    from kvtierd.memcache import traces
+    from kvtierd.observe import counters
+    from kvtierd.policy import (
+        controller,
+        journal,
+    )
+    from kvtierd.pool.curve import feed as curve_feed  # noqa: F401
+    from kvtierd.pool.curve import model
     from kvtierd.units.shim.backend import ShimBackend
 
     _replace(ShimBackend.__init__.__kwdefaults__, log_max_bytes=LOG_BYTES, log_keep=LOGS_KEPT)

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import small_bounds as bounds
-from verdicts import Trend, trend
-from week import DAY_SECONDS, SPARED, SPEED
+from tests.endurance import small_bounds as bounds
+from tests.endurance.verdicts import Trend, trend
+from tests.endurance.week import DAY_SECONDS, SPARED, SPEED
 
 KIB, MIB = 1024, 1024 * 1024
 FULL_RUN_SECONDS = (

@@ -3,9 +3,9 @@
 import random
 
 import pytest
-import summary
-import week
-from verdicts import Kill, Request, timed_out_in_partition, trend, under_way_at_kill
+
+from tests.endurance import summary, week
+from tests.endurance.verdicts import Kill, Request, timed_out_in_partition, trend, under_way_at_kill
 
 HOUR = range(360)
 

@@ -13,14 +13,13 @@ import time
 import tomllib
 from collections.abc import Iterator
 
-from cluster_lab import ClusterNode
-from verdicts import Kill, Request
-from watch import TEXT
-from week import SPARED, SPEED, load_share
-from week_cluster import DEADLINE_SECONDS, GATEWAY_PORT, WeekCluster, wait_for
-
 from kvtierd.errors import KvtierError
 from kvtierd.workload.stream import complete
+from tests.endurance.verdicts import Kill, Request
+from tests.endurance.week import SPARED, SPEED, load_share
+from tests.endurance.week_cluster import DEADLINE_SECONDS, GATEWAY_PORT, WeekCluster, wait_for
+from tests.support.cluster_lab import ClusterNode
+from tests.support.watch import TEXT
 
 PEAK_REQUESTS_PER_SECOND = 1.5  # of each client
 NEW_PROMPT_SHARE = 0.25

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
 import time
 from collections.abc import Callable, Collection
 from typing import Any
 
-import small_bounds
-from cluster_lab import LEASE, Cluster
-from gateway_lab import edit_settings
-from netns_lab import NetLab
-from week import SPARED, SPEED
-
-from kvtierd.errors import KvtierError
+from tests.endurance import small_bounds
+from tests.endurance.week import SPARED, SPEED
+from tests.support.cluster_lab import LEASE, Cluster
+from tests.support.gateway_lab import edit_settings
+from tests.support.netns_lab import NetLab
+from tests.support.waiting import wait_until
 
 GATEWAYS = [SPARED, "b"]
 GATEWAY_PORT = 8080
@@ -51,13 +49,7 @@ grow_holders = 0
 
 def wait_for(what: str, condition: Callable[[], object]) -> None:
     """Polls slowly: an hour of it must leave the processor to the cluster."""
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while True:
-        with contextlib.suppress(KvtierError):
-            if condition():
-                return
-        assert time.monotonic() < deadline, f"not within {DEADLINE_SECONDS:.0f} s: {what}"
-        time.sleep(0.5)
+    wait_until(condition, DEADLINE_SECONDS, what, 0.5)
 
 
 class _SmallBoundsHosts:

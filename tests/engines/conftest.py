@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-# The test directories are no packages; this makes their helper modules importable.
-for directory in ("e2e", "cluster", "engines"):
-    sys.path.insert(0, str(Path(__file__).parent.parent / directory))
-
-from connector_faults import ROWS, table  # noqa: E402
-from environments import VLLM_CPU, python_of  # noqa: E402
-from reference_model import Reference  # noqa: E402
+from tests.engines.connector_faults import ROWS, table
+from tests.engines.reference_model import Reference
+from tests.support.environments import VLLM_CPU, python_of
 
 
 @pytest.fixture(scope="session")

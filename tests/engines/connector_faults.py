@@ -10,11 +10,11 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from cluster_lab import ClusterNode
-from connector_lab import CONNECTORS, ConnectorLab, Engine
-from connector_load import Conversation, Load, Request
-from lab import wait_until
-from reference_model import Reference
+from tests.engines.connector_lab import CONNECTORS, ConnectorLab, Engine
+from tests.engines.connector_load import Conversation, Load, Request
+from tests.engines.reference_model import Reference
+from tests.support.cluster_lab import ClusterNode
+from tests.support.waiting import wait_until
 
 STOPPED_SECONDS = 6.0  # longer than a request may stall
 HELD_SECONDS = 2.0  # of an engine between two calls, from the fault on

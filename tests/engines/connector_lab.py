@@ -19,7 +19,6 @@ import http.client
 import json
 import random
 import signal
-import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -27,11 +26,11 @@ from typing import Any
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.workload.demo import free_ports
+from tests.support.cluster_lab import Cluster, ClusterNode
+from tests.support.environments import CACHE, SGLANG, VLLM_ASCEND, environment, make_model
+from tests.support.waiting import wait_until
 
 HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE), str(HERE.parent / "cluster")]
-from cluster_lab import Cluster, ClusterNode, wait_until  # noqa: E402
-from environments import CACHE, SGLANG, VLLM_ASCEND, environment, make_model  # noqa: E402
 
 BLOCK_TOKENS = 128
 ANSWER_TOKENS = 4

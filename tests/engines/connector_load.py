@@ -8,8 +8,8 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 
-from connector_lab import Answer, Engine, RequestError, prompt
-from reference_model import Reference
+from tests.engines.connector_lab import Answer, Engine, RequestError, prompt
+from tests.engines.reference_model import Reference
 
 SAVE_SECONDS = 0.25  # saves go on behind the answer
 

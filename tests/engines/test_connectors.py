@@ -10,11 +10,12 @@ import os
 from collections.abc import Iterator
 
 import pytest
-from connector_faults import ACTIONS, PLANNED, ROWS, Cost, Routes, Trial
-from connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
-from connector_load import Load
-from lab import wait_until
-from reference_model import Reference
+
+from tests.engines.connector_faults import ACTIONS, PLANNED, ROWS, Cost, Routes, Trial
+from tests.engines.connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
+from tests.engines.connector_load import Load
+from tests.engines.reference_model import Reference
+from tests.support.waiting import wait_until
 
 ROUNDS = int(os.environ.get("ROUNDS") or 2)
 MAX_STALL_SECONDS = 5.0

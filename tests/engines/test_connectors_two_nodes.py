@@ -6,10 +6,11 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
-from connector_load import Load
-from lab import wait_until
-from reference_model import Reference
+
+from tests.engines.connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
+from tests.engines.connector_load import Load
+from tests.engines.reference_model import Reference
+from tests.support.waiting import wait_until
 
 ORIGINAL = {"node": "a", "model": "legal/checkpoint-500"}
 COPY = {"node": "b", "model": "copies/legal-v1"}

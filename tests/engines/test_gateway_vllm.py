@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
-from gateway_clients import Load, errors, reference_texts
-from gateway_lab import GatewayNode, kvtierctl, replace_gateway
+
+from tests.support.environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
+from tests.support.gateway_clients import Load, errors, reference_texts
+from tests.support.gateway_lab import GatewayNode, kvtierctl, replace_gateway
 
 MODEL = "tiny"
 ENGINE = f"""plugin = "vllm-cpu"

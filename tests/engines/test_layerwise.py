@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted
-from lab import wait_until
+
+from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
 

@@ -19,18 +19,18 @@ from pathlib import Path
 
 import psutil
 import pytest
-from connector_lab import BLOCK_TOKENS, ConnectorLab, Engine, RequestError, Wanted, prompt
-from environments import SGLANG, make_model, python_of
 from kvtierd_sglang.lines import LISTENS, PORT_TAKEN, host_pools, is_ready
 from kvtierd_sglang.plugin import SglangDriver
-from lab import wait_until
 
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.base.secrets.files import read_secret
 from kvtierd.workload.demo import free_ports
+from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Engine, RequestError, Wanted, prompt
+from tests.support.environments import SGLANG, make_model, python_of
+from tests.support.waiting import wait_until
 
 DRIVER = SglangDriver()
 L1_TOKENS = 12800  # of the environment's engine.toml

@@ -21,9 +21,10 @@ from typing import Any
 
 import psutil
 import pytest
-from environments import VLLM_CPU, python_of
-from lab import wait_until
-from vllm_cpu_client import (
+
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.workload.demo import ENGINE, DemoNode, hub_environment
+from tests.engines.vllm_cpu_client import (
     ARGS,
     BLOCK,
     ENV,
@@ -36,9 +37,8 @@ from vllm_cpu_client import (
     Client,
     until_the_pool_has,
 )
-
-from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.workload.demo import ENGINE, DemoNode, hub_environment
+from tests.support.environments import VLLM_CPU, python_of
+from tests.support.waiting import wait_until
 
 DOCUMENTS = 6
 WORDS = 700  # about 1,000 tokens

@@ -10,9 +10,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from environments import CACHE, python_of
-from lab import RealTier, Unit, wait_until
-from vllm_cpu_client import (
+
+from kvtierd.emulator.build import ensure_driver
+from kvtierd.plan.engine import EngineContext
+from kvtierd.plan.inventory import Inventory
+from kvtierd.workload.demo import free_ports
+from tests.engines.vllm_cpu_client import (
     ARGS,
     BLOCK,
     DRIVER,
@@ -24,11 +27,9 @@ from vllm_cpu_client import (
     Client,
     until_the_pool_has,
 )
-
-from kvtierd.emulator.build import ensure_driver
-from kvtierd.plan.engine import EngineContext
-from kvtierd.plan.inventory import Inventory
-from kvtierd.workload.demo import free_ports
+from tests.support.environments import CACHE, python_of
+from tests.support.real_tier import RealTier, Unit
+from tests.support.waiting import wait_until
 
 OLDEST, NEWEST = "0.32.0", "0.35.0"
 POOL = "1GB"  # a block is 6 MB

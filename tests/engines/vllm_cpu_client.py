@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from environments import VLLM_CACHE
 from kvtierd_vllm.cpu import VllmCpuDriver
-from lab import wait_until
 
 import kvtierd
+from tests.support.environments import VLLM_CACHE
+from tests.support.waiting import wait_until
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEXT = (Path(kvtierd.__file__).parent / "data" / "alice_in_wonderland.txt").read_text(encoding="utf-8")

@@ -1,16 +1,10 @@
 """Mode etcd over real etcds: a part of ``make test-cluster``. What needs none is with the cluster's unit tests, and so is
 the suite that all ways of naming a master have to pass."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "cluster"))
-sys.path.insert(0, str(Path(__file__).parent))
-
-from etcd_drivers import EtcdDriver
-from etcd_lab import found
+from tests.etcd.etcd_drivers import EtcdDriver
+from tests.support.etcd_lab import found
 
 VERSIONS = found() or {"none": None}
 
@@ -19,7 +13,7 @@ VERSIONS = found() or {"none": None}
 def program(request):
     """Each version that is here, one after another."""
     if VERSIONS[request.param] is None:
-        pytest.skip("no etcd on this machine: python tests/etcd/etcd_lab.py gets Debian's")
+        pytest.skip("no etcd on this machine: python tests/support/etcd_lab.py gets Debian's")
     return VERSIONS[request.param]
 
 

@@ -2,11 +2,10 @@
 
 import asyncio
 
-from coordinator_suite import NODES, Cluster
-from etcd_lab import Etcd, Wire
-
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
+from tests.support.coordinator_suite import NODES, Cluster
+from tests.support.etcd_lab import Etcd, Wire
 
 LEASE_SECONDS = 3.0
 

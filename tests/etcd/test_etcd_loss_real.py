@@ -11,9 +11,6 @@ import urllib.request
 
 import pytest
 import trustme
-from coordinator_suite import NODES, Cluster
-from etcd_drivers import LEASE_SECONDS, serving
-from etcd_lab import Etcd
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
@@ -21,6 +18,9 @@ from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.cluster.etcd.keys import Keys
 from kvtierd.settings.cluster import EtcdTlsSettings
+from tests.etcd.etcd_drivers import LEASE_SECONDS, serving
+from tests.support.coordinator_suite import NODES, Cluster
+from tests.support.etcd_lab import Etcd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 import trustme
-from coordinator_suite import NODES, Cluster, CoordinatorSuite
-from etcd_drivers import LEASE_SECONDS, serving
-from etcd_lab import Etcd
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.errors import ClusterError
 from kvtierd.settings.cluster import EtcdTlsSettings
+from tests.etcd.etcd_drivers import LEASE_SECONDS, serving
+from tests.support.coordinator_suite import NODES, Cluster, CoordinatorSuite
+from tests.support.etcd_lab import Etcd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

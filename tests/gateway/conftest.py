@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
-
-# The test directories are no packages; this makes their helper modules importable.
-for directory in ("e2e", "cluster", "gateway"):
-    sys.path.insert(0, str(Path(__file__).parent.parent / directory))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -5,12 +5,12 @@ import json
 import threading
 
 import pytest
-from cluster_lab import ENGINE
 
 from kvtierd.cli import main
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.support.cluster_lab import ENGINE
 
 WAIT = [
     "--wait",

@@ -8,9 +8,10 @@ import venv
 
 import psutil
 import pytest
-from gateway_clients import Load, ask, errors, reference_texts
-from gateway_lab import GATEWAY, GatewayNode, edit_settings, kvtierctl, unused_ports
-from lab import wait_until
+
+from tests.support.gateway_clients import Load, ask, errors, reference_texts
+from tests.support.gateway_lab import GATEWAY, GatewayNode, edit_settings, kvtierctl, unused_ports
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

@@ -6,11 +6,12 @@ import time
 import urllib.request
 
 import pytest
-from gateway_lab import GatewayNode, edit_settings, wait_for_workers
-from test_daemon_real import ask, kvtierctl, units, wait_until
 
 from kvtierd.plan.pool_wait import WITHOUT_POOL
 from kvtierd.workload.stream import complete
+from tests.e2e.test_daemon_real import ask, kvtierctl, units
+from tests.support.gateway_lab import GatewayNode, edit_settings, wait_for_workers
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(240)]
 ENGINE = 'plugin = "refengine"\nargs = { preset = "tiny", l3-init-deadline = "1s" }\n'

@@ -10,10 +10,19 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster_lab import Cluster, Loopback
-from gateway_clients import Load, ask, errors, reference_texts
-from gateway_lab import GATEWAY, TINY, GatewayNode, edit_settings, kvtierctl, unused_ports, wait_for_workers
-from lab import wait_until
+
+from tests.support.cluster_lab import Cluster, Loopback
+from tests.support.gateway_clients import Load, ask, errors, reference_texts
+from tests.support.gateway_lab import (
+    GATEWAY,
+    TINY,
+    GatewayNode,
+    edit_settings,
+    kvtierctl,
+    unused_ports,
+    wait_for_workers,
+)
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
 

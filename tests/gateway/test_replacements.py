@@ -11,11 +11,18 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cluster_lab import Cluster, ClusterNode, Loopback, wait_until
-from gateway_clients import REFUSED, Answer, Load, errors, reference_texts
-from gateway_lab import edit_settings, kvtierctl, replace_gateway, unused_ports, wait_for_workers
 
 import kvtierd
+from tests.support.cluster_lab import Cluster, ClusterNode, Loopback
+from tests.support.gateway_clients import REFUSED, Answer, Load, errors, reference_texts
+from tests.support.gateway_lab import (
+    edit_settings,
+    kvtierctl,
+    replace_gateway,
+    unused_ports,
+    wait_for_workers,
+)
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1200)]
 

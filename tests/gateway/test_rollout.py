@@ -11,10 +11,10 @@ import threading
 from pathlib import Path
 
 import pytest
-from cluster_lab import Cluster
-from netns_lab import NetLab, why_not
 
 from kvtierd.errors import KvtierError
+from tests.support.cluster_lab import Cluster
+from tests.support.netns_lab import NetLab, why_not
 
 PLAYBOOK = Path(__file__).parents[2] / "examples/ansible/rollout.yml"
 ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK", "")

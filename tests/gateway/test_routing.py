@@ -9,8 +9,9 @@ import string
 from collections.abc import Callable
 
 import pytest
-from gateway_clients import Answer, ask, errors, session, stream
-from gateway_lab import GatewayNode
+
+from tests.support.gateway_clients import Answer, ask, errors, session, stream
+from tests.support.gateway_lab import GatewayNode
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
 

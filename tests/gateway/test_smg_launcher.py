@@ -21,19 +21,19 @@ from pathlib import Path
 
 import psutil
 import pytest
-from lab import wait_until
 
-from kvtierd.errors import UnitError
 from kvtierd.base.files import write_atomic
+from kvtierd.base.secrets.files import new_secret
+from kvtierd.errors import UnitError
 from kvtierd.gateway import client
 from kvtierd.gateway.smg import SmgDriver
+from kvtierd.node.carry_out import sync_files
 from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
 from kvtierd.plan.model import UnitSpec
-from kvtierd.node.carry_out import sync_files
-from kvtierd.base.secrets.files import new_secret
 from kvtierd.settings import GatewaySettings
 from kvtierd.units.in_place import restart_in_place
 from kvtierd.workload.demo import free_ports
+from tests.support.waiting import wait_until
 
 DRIVER = SmgDriver()
 END = b'data: {"choices":[{"text":"b","finish_reason":"stop"}]}\n\ndata: [DONE]\n\n'

@@ -12,9 +12,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from gateway_clients import Answer, ask, errors, session, stream
-from gateway_lab import GatewayNode, kvtierctl, smg_process, wait_for_workers
-from lab import install_plugin, wait_until
+
+from tests.support.gateway_clients import Answer, ask, errors, session, stream
+from tests.support.gateway_lab import GatewayNode, kvtierctl, smg_process, wait_for_workers
+from tests.support.real_tier import install_plugin
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -18,14 +18,15 @@ import tempfile
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
-sys.path += [str(TESTS / "systemd"), str(TESTS.parent / "packaging")]
+sys.path.append(str(TESTS.parent / "packaging"))  # for kvpack
 
-from checkout_packages import SOURCES, repack  # noqa: E402
-from engine_image import write  # noqa: E402
 from kvpack.contents import SYSTEM  # noqa: E402
 from kvpack.stage import SITE  # noqa: E402
-from npu_host import SETTINGS, npu_host  # noqa: E402
-from packages import RELEASED_COMMITS, released  # noqa: E402
+
+from tests.host.checkout_packages import SOURCES, repack  # noqa: E402
+from tests.host.engine_image import write  # noqa: E402
+from tests.host.npu_host import SETTINGS, npu_host  # noqa: E402
+from tests.support.packages import RELEASED_COMMITS, released  # noqa: E402
 
 
 def main() -> None:

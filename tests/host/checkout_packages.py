@@ -11,12 +11,13 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from engine_image import write
-from installed import debs
 from kvpack.contents import SYSTEM, project_version
 from kvpack.stage import SITE
-from lab import ROOT, cached
-from packages import RELEASED_COMMITS, released
+
+from tests.host.engine_image import write
+from tests.support.guest import ROOT, cached
+from tests.support.installed import debs
+from tests.support.packages import RELEASED_COMMITS, released
 
 SOURCES = {
     "kvtierd": ROOT / "kvtierd",

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-# The test directories are no packages; this lets their files import each other, and those of tests/systemd.
-sys.path.insert(0, str(Path(__file__).parents[1] / "systemd"))
-sys.path.insert(0, str(Path(__file__).parent))
-
-from checkout_packages import repack
-from lab import CannotBootError, image
-from npu_host import GUEST, NpuHost, can_lock_memory, npu_host
-from packages import build
+from tests.host.checkout_packages import repack
+from tests.host.npu_host import GUEST, NpuHost, can_lock_memory, npu_host
+from tests.support.guest import CannotBootError, image
+from tests.support.packages import build
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from kvpack.closure import closure
 from kvpack.stage import X_Y
-from lab import ROOT, cached, debian, suite
 
 from kvtierd.emulator.build import LIBRARY_NAMES
+from tests.support.guest import ROOT, cached, debian, suite
 
 STAND_INS = Path(__file__).with_name("stand_ins")
 IMAGE = "localhost/vllm-ascend:v0.23.0"  # a pull of this name stays in the guest

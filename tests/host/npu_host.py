@@ -18,13 +18,12 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-import engine_image
-from engine_image import IMAGE, STAND_INS, write
-from installed import debs
-from lab import Guest, image
-from stand_ins.driver import ascend_hal
-
 from kvtierd.emulator.build import VERSION_INFO
+from tests.host import engine_image
+from tests.host.engine_image import IMAGE, STAND_INS, write
+from tests.host.stand_ins.driver import ascend_hal
+from tests.support.guest import Guest, image
+from tests.support.installed import debs
 
 GUEST = ("containers", "python3,curl,docker.io,podman,runc,libstdc++6")
 MODEL = "/data/weights/Qwen3-8B"

@@ -1,7 +1,7 @@
 """The driver's rules on the test host: who claims a card, and what a start waits for."""
 
-from engine_image import IMAGE, PYTHON
-from npu_host import META, POOL, engine
+from tests.host.engine_image import IMAGE, PYTHON
+from tests.host.npu_host import META, POOL, engine
 
 ENGINE = "kvtier-engine-qwen3"
 ALONE = engine(more=f'python = "{PYTHON}"')

@@ -8,10 +8,10 @@ import re
 import subprocess
 
 import pytest
-from engine_image import IMAGE, JEMALLOC, PYTHON
-from npu_host import META, POOL, SETTINGS, engine
 
 from kvtierd.emulator.build import ensure_driver
+from tests.host.engine_image import IMAGE, JEMALLOC, PYTHON
+from tests.host.npu_host import META, POOL, SETTINGS, engine
 
 ENGINE, META_UNIT = "kvtier-engine-qwen3", "kvtier-meta-main"
 

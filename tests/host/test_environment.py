@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import tarfile
 
-from engine_image import CANN, IMAGE, INSTRUCTIONS, PYTHON
-from npu_host import MODEL, POOL
+from tests.host.engine_image import CANN, IMAGE, INSTRUCTIONS, PYTHON
+from tests.host.npu_host import MODEL, POOL
 
 ENGINE = "kvtier-engine-e"
 HOME = f"/var/lib/kvtierd/homes/{ENGINE}"

@@ -7,9 +7,10 @@ import re
 import shutil
 
 import pytest
-from engine_image import IMAGE
-from installed import debs
-from lab import ROOT
+
+from tests.host.engine_image import IMAGE
+from tests.support.guest import ROOT
+from tests.support.installed import debs
 
 PAGE = (ROOT / "docs/quickstart.md").read_text().partition("\n## Without an NPU")[0]
 # All that differs from the page. Memlock needs no change here: see stand_ins/runc.

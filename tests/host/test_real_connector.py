@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
-from engine_image import IMAGE
-from npu_host import META
 
 from kvtierd.emulator.build import ensure_driver
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "engines"))
-from environments import CACHE, VLLM_ASCEND, environment, make_model, python_of
+from tests.host.engine_image import IMAGE
+from tests.host.npu_host import META
+from tests.support.environments import CACHE, VLLM_ASCEND, environment, make_model, python_of
 
 PLAIN = 'docker_args = ["--entrypoint="]\n'  # the image's would put its own CANN first
 ENGINE = "kvtier-engine-tiny"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from engine_image import IMAGE, PYTHON
-from packages import released
+
+from tests.host.engine_image import IMAGE, PYTHON
+from tests.support.packages import released
 
 IN_USE = "because the device is used. ret is -8020"
 DRIVER = [

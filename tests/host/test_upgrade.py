@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from engine_image import PYTHON
-from npu_host import META, MODEL, POOL, engine
-from packages import RELEASED_COMMITS, released
+
+from tests.host.engine_image import PYTHON
+from tests.host.npu_host import META, MODEL, POOL, engine
+from tests.support.packages import RELEASED_COMMITS, released
 
 ENGINE, METASERVICE = "kvtier-engine-qwen3", "kvtier-meta-main"
 # The first release neither mounts the model nor takes the engine's interpreter from [meta].

@@ -20,9 +20,8 @@ from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports
 from kvtierd.workload.report.write import write_report
-
-from ..unit.observe.full import NOW, UNIX, full, pool, snapshot, unit
-from ..unit.workload.report.test_report import COLD, WARM, result, run_directory
+from tests.support.full_snapshot import NOW, UNIX, full, pool, snapshot, unit
+from tests.unit.workload.report.test_report import COLD, WARM, result, run_directory
 
 needs_chromium = pytest.mark.skipif(
     shutil.which("chromedriver") is None or shutil.which("chromium") is None,

@@ -23,8 +23,7 @@ from kvtierd.daemon.export.families import ExporterState
 from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports
-
-from ..unit.observe.full import crowded, engine, full, pool, snapshot, unit
+from tests.support.full_snapshot import crowded, engine, full, pool, snapshot, unit
 
 DASHBOARDS = Path(__file__).parents[2] / "docs" / "dashboards"
 DOCS = Path(__file__).parents[2] / "docs" / "observability.md"

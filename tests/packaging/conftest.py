@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import pytest
 
-# The test directories are no packages; this lets the tests of this directory say ``from debian import Debian``.
-sys.path.insert(0, str(Path(__file__).parent))
-
-from debian import BUILD_SECONDS, CannotHaveError, Debian, build_packages, debian_image
+from tests.support.debian import BUILD_SECONDS, CannotHaveError, Debian, build_packages, debian_image
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from debian import CONTAINER_CAPABILITIES, CannotHaveError
+from tests.support.debian import CONTAINER_CAPABILITIES, CannotHaveError
 
 MIB = 1024 * 1024
 INIT = ("/usr/bin/tini", "--")
@@ -107,7 +107,7 @@ class Container:
     def __init__(self, root: Path, directory: Path, run: Run) -> None:
         self._bundle = directory
         self._name = (
-            f"kvtierd-container-{os.getpid()}"  # tests/systemd/lab.py knows by it whose control group it is
+            f"kvtierd-container-{os.getpid()}"  # tests/support/guest.py knows by it whose control group it is
         )
         self._runc = ("runc", "--root", str(directory / "runc"))
         directory.mkdir()

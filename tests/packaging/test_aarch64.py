@@ -9,8 +9,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from debian import SUITE, CannotHaveError, Debian, build_packages, debian_image
-from test_build import deb, needs
+
+from tests.packaging.test_build import deb, needs
+from tests.support.debian import SUITE, CannotHaveError, Debian, build_packages, debian_image
 
 PACKAGES = "linux-image-arm64,dash,coreutils,mount,iproute2,gcc,libc6-dev,libstdc++6,zlib1g"
 RESULT_MARK = "the demo ended with"

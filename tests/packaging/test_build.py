@@ -9,9 +9,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from debian import ROOT, build_packages
 from kvpack.nfpm import Package, Release, make
 from kvpack.stage import X_Y
+
+from tests.support.debian import ROOT, build_packages
 
 SITE = f"/usr/lib/kvtierd/lib/python{X_Y}/site-packages"
 PLUGINS = ("kvtierd-plugin-vllm", "kvtierd-plugin-sglang")

@@ -11,11 +11,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from container import MIB, Container, Run, check_runc, parse, running
-from debian import CONTAINER_IMAGE, CONTAINER_PACKAGES, CannotHaveError, Debian, commands, debian_image
-from test_build import deb
 
 from kvtierd.emulator.build import ensure_driver
+from tests.packaging.container import MIB, Container, Run, check_runc, parse, running
+from tests.packaging.test_build import deb
+from tests.support.debian import (
+    CONTAINER_IMAGE,
+    CONTAINER_PACKAGES,
+    CannotHaveError,
+    Debian,
+    commands,
+    debian_image,
+)
 
 SETTINGS = """
 [node]

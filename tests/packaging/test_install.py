@@ -9,10 +9,10 @@ import shutil
 from pathlib import Path
 
 import pytest
-from debian import CONTAINER_CAPABILITIES, ROOT, Debian, commands
-from test_build import deb
 
 from kvtierd.emulator.build import ensure_driver
+from tests.packaging.test_build import deb
+from tests.support.debian import CONTAINER_CAPABILITIES, ROOT, Debian, commands
 
 PLUGIN_PROJECT = """
 [build-system]

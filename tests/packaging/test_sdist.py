@@ -11,7 +11,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from debian import ROOT
+
+from tests.support.debian import ROOT
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0) -> str:

@@ -10,8 +10,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from debian import ROOT
 from kvpack.nfpm import Package, Release, make
+
+from tests.support.debian import ROOT
 
 PACKAGE = Package("kvtierd-signed", "noarch", "A package to sign", "Only for a test.")
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 import trustme
-from debian import CannotHaveError, Debian, debian_image
-from test_build import deb, needs, rpm
+
+from tests.packaging.test_build import deb, needs, rpm
+from tests.support.debian import CannotHaveError, Debian, debian_image
 
 PYTHON = "/usr/lib/kvtierd/bin/python"
 PACKAGES = "passwd,gcc,libc6-dev,ca-certificates,rpm"  # the demo compiles the emulated driver

@@ -23,9 +23,8 @@ from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_recovery import EpochRecovery
 from kvtierd.cluster.election.messages import EpochState, LeaseLost, Persist, Send
 from kvtierd.cluster.election.voter import Voter
-
-from .scenario import Scenario
-from .world import Node, make_config
+from tests.sim.scenario import Scenario
+from tests.sim.world import Node, make_config
 
 MAX_ELECTIONS = 50_000
 ELECTIONS_A_RUN = 100

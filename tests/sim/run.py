@@ -9,7 +9,7 @@ import os
 import sys
 import time
 
-from .scenario import Result, Scenario
+from tests.sim.scenario import Result, Scenario
 
 ELECTIONS_A_RUN = 400
 KEYS = (

@@ -9,8 +9,7 @@ from typing import Literal
 
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.messages import EpochState
-
-from .world import Node, World, make_config
+from tests.sim.world import Node, World, make_config
 
 Profile = Literal["calm", "rough"]
 NAMES = ("a", "b", "c", "d", "e")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .mutants import MUTANTS, hunt
+from tests.sim.mutants import MUTANTS, hunt
 
 # Where to begin, to save time: earlier runs do not catch these. ``python -m tests.sim.mutants --how`` counts them.
 FIRST_RUN = {

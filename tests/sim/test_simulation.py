@@ -6,10 +6,10 @@ import dataclasses
 import os
 
 import pytest
-from mentions import Mentions
 
-from .run import line, simulate
-from .scenario import Scenario
+from tests.sim.run import line, simulate
+from tests.sim.scenario import Scenario
+from tests.support.mentions import Mentions
 
 A_TEST = 2200
 DRAWN_SEED = int.from_bytes(os.urandom(4))

@@ -14,15 +14,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from lab import RealTier
-from private_dev import private_dev, run
-from test_daemon_real import ask, kvtierctl, quiet, units, wait_until
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB, MIB
 from kvtierd.workload.demo import DemoNode
+from tests.e2e.test_daemon_real import ask, kvtierctl, quiet, units
+from tests.support.private_dev import private_dev, run
+from tests.support.real_tier import RealTier
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.timeout(600)]
 DRAM_BYTES = 64 * MIB

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import pytest
 
-# The test directories are no packages; this lets their files import each other, and those of tests/packaging.
-sys.path.insert(0, str(Path(__file__).parents[1] / "packaging"))
-sys.path.insert(0, str(Path(__file__).parent))
-
-from packages import NEXT_VERSION, build
+from tests.support.packages import NEXT_VERSION, build
 
 
 @pytest.fixture(scope="session")

@@ -12,10 +12,8 @@ from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1]))
-
-from lab import ROOT, CannotBootError, booted, runs_the_checkout
-from private_dev import private_dev, run
+from tests.support.guest import ROOT, CannotBootError, booted, runs_the_checkout
+from tests.support.private_dev import private_dev, run
 
 PROBE = """
 import asyncio, json, sys

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from installed import APT_GET, PACKAGES, SETTINGS, Host, debs
-from lab import INSTALLING, CannotBootError, booted
-from packages import NEXT_VERSION
+
+from tests.support.guest import INSTALLING, CannotBootError, booted
+from tests.support.installed import APT_GET, PACKAGES, SETTINGS, Host, debs
+from tests.support.packages import NEXT_VERSION
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 UNIT, PORT = "kvtier-gateway-main", 8100

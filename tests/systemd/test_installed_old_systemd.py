@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from installed import APT_GET, Host
-from lab import CannotBootError, booted
+
+from tests.support.guest import CannotBootError, booted
+from tests.support.installed import APT_GET, Host
 
 pytestmark = [
     pytest.mark.root,

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from installed import ENGINE_PORT, Host
-from lab import INSTALLING, CannotBootError, booted
-from packages import RELEASED_COMMITS, released
+
+from tests.support.guest import INSTALLING, CannotBootError, booted
+from tests.support.installed import ENGINE_PORT, Host
+from tests.support.packages import RELEASED_COMMITS, released
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -12,11 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from debian import commands
-from installed import PAGES, Host, debs
 from kvpack.nfpm import HOST_PYTHON, LIBRARIES, program
-from lab import INSTALLING, CannotBootError, Guest, booted
-from packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, with_other_settings
+
+from tests.support.debian import commands
+from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
+from tests.support.installed import PAGES, Host, debs
+from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, with_other_settings
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 NAMES = ("kvtierd-[0-9]", "kvtierd-plugin-vllm-", "kvtierd-plugin-refengine-")

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from installed import APT_GET, SETTINGS, Host
-from lab import INSTALLING, CannotBootError, booted
-from packages import released
+
+from tests.support.guest import INSTALLING, CannotBootError, booted
+from tests.support.installed import APT_GET, SETTINGS, Host
+from tests.support.packages import released
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 # Prints a line at the first token, and the stream's last line at its end.

@@ -14,10 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from lab import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.node.assembly import cache_directory
+from tests.support.guest import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(600)]
 LATE_SECONDS = 90

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from installed import PAGES, SETTINGS, Host
-from lab import INSTALLING, OPEN_HUGEPAGES, CannotBootError, booted
+from tests.support.guest import INSTALLING, OPEN_HUGEPAGES, CannotBootError, booted
+from tests.support.installed import PAGES, SETTINGS, Host
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 HOST_PAGES = Path("/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages")

@@ -6,11 +6,8 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parent))
-
-from lab import CannotBootError, booted
-from private_dev import private_dev
+from tests.support.guest import CannotBootError, booted
+from tests.support.private_dev import private_dev
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 WRITE_AS_UNIT = """

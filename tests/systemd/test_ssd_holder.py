@@ -8,13 +8,10 @@ from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1]))
-
-from lab import ROOT, CannotBootError, booted, runs_the_checkout
-from private_dev import private_dev
-
 from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB
+from tests.support.guest import ROOT, CannotBootError, booted, runs_the_checkout
+from tests.support.private_dev import private_dev
 
 pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 USER = "kvtier-engine"

@@ -10,9 +10,7 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from lab import OPEN_HUGEPAGES, ROOT, CannotBootError, Guest, booted, image
+from tests.support.guest import OPEN_HUGEPAGES, ROOT, CannotBootError, Guest, booted, image
 
 SUITE = "tests/e2e/test_unit_backends.py"
 BACKEND = "tests/systemd/guest/test_systemd_backend.py"

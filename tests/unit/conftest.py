@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 from hypothesis import HealthCheck, settings
-from virtual_time import virtual_clocks
+
+from tests.support.virtual_time import virtual_clocks
 
 # The same examples in every run, however slow the machine is. --hypothesis-profile default tries new ones.
 settings.register_profile(

@@ -2,12 +2,8 @@
 
 import math
 import random
-import sys
-from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from bench.intervals import Estimate, mean_of, ratio_of
 

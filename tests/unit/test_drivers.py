@@ -2,9 +2,9 @@ import threading
 
 import pytest
 
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
-from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plugins import DRIVER_MEMBERS, load_plugins
 from kvtierd.testing import engine_context

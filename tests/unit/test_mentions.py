@@ -1,7 +1,7 @@
 import pytest
-from mentions import InOrder, raises_code
 
 from kvtierd.errors import UnitError
+from tests.support.mentions import InOrder, raises_code
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ FOLDERS = [ROOT / "tests/unit", ROOT / "tests/sim", *ROOT.glob("plugins/*/tests"
 # Helpers that unit tests use on virtual time only.
 VIRTUAL_HELPERS = {"coordinator_suite.py", "fake_etcd.py", "fake_network.py"}
 VIRTUAL_MODULE = re.compile(
-    r"^(pytestmark = .*virtual_time|from virtual_time import .*run_virtually)", re.MULTILINE
+    r"^(pytestmark = .*virtual_time|from tests.support.virtual_time import .*run_virtually)", re.MULTILINE
 )
 
 

@@ -4,7 +4,6 @@ import threading
 import types
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.checks import Check, ok
 from kvtierd.doctor.registry import all_checks, built_in
@@ -12,6 +11,7 @@ from kvtierd.errors import PluginError
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.hookspecs import ENTRY_POINT_GROUP, hookimpl
 from kvtierd.plugins import DRIVER_MEMBERS, load_plugins
+from tests.support.mentions import Mentions
 
 
 class Driver:

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 import kvtierd
+from kvtierd.node.assembly import inventory_of_this_host, plan_for, purge_script
 from kvtierd.plan.homes import without_working_directory
 from kvtierd.plugins import load_plugins
-from kvtierd.node.assembly import inventory_of_this_host, plan_for, purge_script
 from kvtierd.settings import Settings
 
 SAFE = {"-I", "-P"}

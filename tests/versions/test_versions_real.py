@@ -13,12 +13,13 @@ import venv
 from pathlib import Path
 
 import pytest
-from test_daemon_real import TEXT, ask, kvtierctl, quiet, units, wait_until
-from wheels import RELEASES, directory_of
 
 from kvtierd.base.http import http_get
 from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+from tests.e2e.test_daemon_real import TEXT, ask, kvtierctl, quiet, units
+from tests.support.waiting import wait_until
+from tests.versions.wheels import RELEASES, directory_of
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "memcache"

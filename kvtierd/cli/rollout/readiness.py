@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.cli.rollout.verdict import RolloutCheck
+from kvtierd.control.v1 import control_pb2 as pb
 
 MAX_STARTS: Final = 3
 

@@ -9,16 +9,7 @@ import json
 import time
 from collections.abc import Callable
 
-from kvtierd.control.client import ControlClient
-from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.errors import DaemonUnreachableError, KvtierError
-from kvtierd.gateway.client import GatewayError, observe
 from kvtierd.base.http import fetch_text
-from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
-from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.plan.model import NodePlan
-from kvtierd.plugins import load_plugins
 from kvtierd.cli.rollout.readiness import (
     changed_units,
     check_routing,
@@ -38,6 +29,15 @@ from kvtierd.cli.rollout.verdict import (
     traffic_between,
     verdict_of,
 )
+from kvtierd.control.client import ControlClient
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
+from kvtierd.errors import DaemonUnreachableError, KvtierError
+from kvtierd.gateway.client import GatewayError, observe
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.plan.model import NodePlan
+from kvtierd.plugins import load_plugins
 
 POLL_SECONDS = 0.5
 SCRAPE_SECONDS = 10.0

@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvtierd.base.files import write_atomic
 from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError
-from kvtierd.base.files import write_atomic
 
 KEY_BITS = 3072
 NODE_DAYS = 825

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from kvtierd.cluster.election.epoch_store import read_verified
-from kvtierd.errors import ClusterError
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import MASTER
+from kvtierd.cluster.election.epoch_store import read_verified
+from kvtierd.errors import ClusterError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -20,11 +20,11 @@ import secrets
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import SEEN_EPOCH, VOTER_EPOCH
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.messages import EpochState
 from kvtierd.errors import ClusterError, StateError
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import SEEN_EPOCH, VOTER_EPOCH
 
 
 class EpochStore:

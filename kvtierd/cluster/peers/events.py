@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS, malformed, seconds, text
-from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.base.events import Event, Severity
 from kvtierd.base.readable import readable
+from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS, malformed, seconds, text
+from kvtierd.cluster.v1 import peers_pb2 as pb
 
 MAX_EVENTS = 200  # of one node in one answer
 _MAX_PAYLOAD_BYTES = MAX_MESSAGE_BYTES - 1024

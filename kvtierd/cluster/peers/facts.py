@@ -108,8 +108,11 @@ class NodeFacts:
     engine_keys: tuple[EngineKeys, ...] = ()
 
 
-def differences(mine: NodeFacts, theirs: NodeFacts) -> tuple[str, ...]:
-    """Describes the mismatches between two nodes, worst first. Unknown values are not compared."""
+def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
+    """Describes the mismatches between two nodes, worst first. Unknown values are not compared.
+
+    ``in_version``: whether different versions of kvtierd count as one.
+    """
     found = []
     for name, mine_is, theirs_is, matters in (
         ("hash_seed", mine.hash_seed, theirs.hash_seed, "no hit of the one's KV by the other"),
@@ -117,7 +120,7 @@ def differences(mine: NodeFacts, theirs: NodeFacts) -> tuple[str, ...]:
         ("protocol", mine.protocol, theirs.protocol, "ranks do not find each other"),
         ("memcache_version", mine.memcache_version, theirs.memcache_version, "not known to work together"),
         ("settings_digest", mine.settings_digest, theirs.settings_digest, "the settings files are not the same"),
-        ("version", mine.version, theirs.version, "fine during an upgrade, not for long"),
+        ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
     ):  # fmt: skip
         if mine_is and theirs_is and mine_is != theirs_is:
             found.append(f"{name} is {theirs_is} there and {mine_is} here: {matters}")

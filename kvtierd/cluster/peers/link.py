@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.events import Event
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
@@ -32,12 +33,9 @@ from kvtierd.cluster.peers.wire import (
     text,
     view_from_wire,
 )
-from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
-from kvtierd.base.events import Event
-from kvtierd.gateway.workers import Confirmation, WorkerReport
 
 MAX_ANSWERS = 16  # to one election message
 Reply = TypeVar("Reply")
@@ -203,16 +201,22 @@ class PeerLink:
         reply = await self._call("Events", request, pb.PeerEventsReply, timeout_seconds)
         return self._read(events_from_wire, reply)
 
-    async def report_workers(self, report: WorkerReport, timeout_seconds: float) -> Confirmation:
-        """Reports this node's engines to the peer's gateway. A kvtierd that lacks the call runs no gateway."""
-        request, no_gateway = (
-            report_to_wire(self._cluster, self._node, report),
-            pb.ReportWorkersReply(running=False),
-        )
+    async def report_workers(
+        self,
+        request: pb.ReportWorkersRequest,
+        read: Callable[[pb.ReportWorkersReply], Reply],
+        timeout_seconds: float,
+    ) -> Reply:
+        """Reports this node's engines, and returns what ``read`` makes of the reply.
+
+        A kvtierd that lacks the call runs no gateway.
+        """
+        request.cluster, request.sender = self._cluster, self._node
+        no_gateway = pb.ReportWorkersReply(running=False)
         reply = await self._call(
             "ReportWorkers", request, pb.ReportWorkersReply, timeout_seconds, if_unimplemented=no_gateway
         )
-        return self._read(confirmation_from_wire, reply)
+        return self._read(read, reply)
 
     async def report_accesses(self, request: pb.ReportAccessesRequest, timeout_seconds: float) -> int:
         """Delivers a sample to the master; the level for the next. A kvtierd that lacks the call wants no keys."""

@@ -40,6 +40,7 @@ class PeerNetwork:
     Args:
         settings: ``[cluster]``; its peers contain this node.
         facts: This node's facts; role, epoch and master are filled in from ``leadership``.
+        handlers: What answers the calls of peers. The coordinator adds its own.
         host: Where to listen; default: this node's address in the settings.
         heartbeat_seconds: Between two heartbeat rounds.
 
@@ -55,6 +56,7 @@ class PeerNetwork:
         security: PeerSecurity,
         *,
         facts: Callable[[], NodeFacts] | None = None,
+        handlers: RpcHandlers | None = None,
         host: str | None = None,
         heartbeat_seconds: float | None = None,
         now: Callable[[], float] = boottime_seconds,
@@ -91,7 +93,7 @@ class PeerNetwork:
         self.leader_cache = LeaderCache(
             node, {peer.name for peer in settings.peers if not peer.witness}, self.refusals, now=now
         )
-        self.handlers = RpcHandlers(self.facts)
+        self.handlers = dataclasses.replace(handlers or RpcHandlers(), facts=self.facts)
         self.stream = ViewStream(
             node, self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now
         )

@@ -20,6 +20,7 @@ from grpc_health.v1 import _async as health_async
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.events import Event
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -44,12 +45,9 @@ from kvtierd.cluster.peers.wire import (
     view_from_wire,
     view_to_wire,
 )
-from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError, KvtierError
-from kvtierd.base.events import Event
-from kvtierd.gateway.workers import Confirmation, WorkerReport
 
 SLOW_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped
 STREAMS_PER_PEER = (
@@ -88,14 +86,14 @@ class HolderChange:
 class RpcHandlers:
     """The callbacks behind the RPCs. An RPC whose handler is ``None`` in this mode is refused."""
 
-    facts: Callable[[], NodeFacts]
+    facts: Callable[[], NodeFacts] = lambda: NodeFacts("")
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
     take_over: Callable[[str, int], Awaitable[int]] | None = None
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     switchover_step: Callable[[str, int, str, str], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
-    report_workers: Callable[[str, WorkerReport], Awaitable[Confirmation]] | None = None
+    report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
     report_accesses: Callable[[pb.ReportAccessesRequest], int] = lambda request: request.level
 
 
@@ -269,10 +267,9 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         if self._handlers.report_workers is None:
             return pb.ReportWorkersReply(running=False)
         try:
-            report = report_from_wire(request)
+            return await self._handlers.report_workers(peer, request)
         except ClusterError as error:
             await self._abort(context, peer, error)
-        return confirmation_to_wire(await self._handlers.report_workers(peer, report))
 
     async def ReportAccesses(  # noqa: N802
         self, request: pb.ReportAccessesRequest, context: Context

@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, Self
 
-from kvtierd.errors import KvtierError
 from kvtierd.daemon.export.encode import encode
 from kvtierd.daemon.export.families import ExporterState, metric_families
 from kvtierd.daemon.export.http_server import HttpRequest, HttpResponse, HttpServer
 from kvtierd.daemon.export.page import load_page
 from kvtierd.daemon.export.status import History, status_json
 from kvtierd.daemon.export.tls import ServerFiles, ServerTls
+from kvtierd.errors import KvtierError
 from kvtierd.observe.snapshot import Snapshot
 
 OFF: Final = "off"

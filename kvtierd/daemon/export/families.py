@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from kvtierd.base.events import Event
-from kvtierd.observe.benefit import VERDICTS
+from kvtierd.cluster.membership import ClusterState
 from kvtierd.daemon.export.declared import DECLARED, WINDOW_NAMES
 from kvtierd.daemon.export.encode import MetricFamily, MetricSample
+from kvtierd.observe.benefit import VERDICTS
 from kvtierd.observe.snapshot import (
-    ClusterState,
     DiskSnapshot,
     EngineSnapshot,
     GatewaySnapshot,

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import structlog
 
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.errors import KvtierError
-from kvtierd.policy.controller import PolicyController
-from kvtierd.node.state import Node
+from kvtierd.base.tasks import Job, next_tick
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from kvtierd.daemon.export.families import ExporterState
 from kvtierd.daemon.export.tls import ServerFiles
-from kvtierd.base.tasks import next_tick
+from kvtierd.daemon.report import NodeState
+from kvtierd.errors import KvtierError
+from kvtierd.node.state import Node
+from kvtierd.observe.snapshot import Snapshot
 
 log = structlog.get_logger(__name__)
 
@@ -26,14 +27,29 @@ HISTORY_SECONDS = 5.0  # the history has a point every 15 s
 
 
 class MetricsServer:
-    """Listens at the address in ``[observe]``, and rebinds when that changes."""
+    """Listens at the address in ``[observe]``, and rebinds when that changes.
 
-    def __init__(self, node: Node, controller: PolicyController) -> None:
-        self._node = node
-        self._controller = controller
+    Args:
+        status: Returns the node's status.
+        snapshot: Returns the newest snapshot.
+        actions: Returns how many actions the policy has taken, by rule and outcome.
+
+    Attributes:
+        problem: Why it does not listen, or "".
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        status: Callable[[], NodeState],
+        snapshot: Callable[[], Snapshot | None],
+        actions: Callable[[], Mapping[tuple[str, str], int]],
+    ) -> None:
+        self._node, self._status, self._snapshot, self._actions = node, status, snapshot, actions
+        self.problem = ""
         self._exporter: Exporter | None = None
         self._wanted: Any = None
-        self._changing: asyncio.Task[None] | None = None
+        self._changing = Job("metrics server")
         self._next_try_seconds = 0.0
         self._next_history_seconds = 0.0
 
@@ -41,15 +57,15 @@ class MetricsServer:
         """Applies changed settings in the background and records a history point when one is due."""
         if self._exporter is not None and time.monotonic() >= self._next_history_seconds:
             self._next_history_seconds = next_tick(time.monotonic(), HISTORY_SECONDS)
-            self._exporter.note(self._controller.observer.snapshot)
-            self._node.exporter_problem = self._exporter.tls_problem
+            self._exporter.note(self._snapshot())
+            self.problem = self._exporter.tls_problem
         observe = self._node.settings.observe
         wanted = (observe.exporter, observe.tls)
         retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds
-        if (wanted != self._wanted or retry_due) and (self._changing is None or self._changing.done()):
+        if (wanted != self._wanted or retry_due) and not self._changing.busy:
             again, self._wanted = wanted == self._wanted, wanted
             self._next_try_seconds = time.monotonic() + RETRY_SECONDS
-            self._changing = asyncio.create_task(self._rebind(again=again))
+            self._changing.start(self._rebind, again=again)
 
     async def _rebind(self, *, again: bool) -> None:
         node, observe = self._node, self._node.settings.observe
@@ -61,7 +77,7 @@ class MetricsServer:
         try:
             address = ListenAddress.parse(observe.exporter, tls=tls is not None)
             if address is None:
-                node.exporter_problem = ""
+                self.problem = ""
                 self._next_try_seconds = float("inf")
                 return
             exporter = Exporter(self.collect, tls=files)
@@ -71,11 +87,11 @@ class MetricsServer:
             if not expected:
                 log.exception("exporter.failed")
             text = str(error) if expected else f"internal error: {type(error).__name__}: {error}"
-            node.exporter_problem = text.splitlines()[0]
+            self.problem = text.splitlines()[0]
             if not again:
                 node.events.add("error", "exporter.failed", text)
             return
-        self._exporter, node.exporter_problem = exporter, ""
+        self._exporter, self.problem = exporter, ""
         scheme = "https" if files is not None else "http"
         node.events.add(
             "info", "exporter.listens", f"metrics and status page at {scheme}://{observe.exporter}/"
@@ -84,23 +100,21 @@ class MetricsServer:
     def collect(self) -> ExporterState:
         """Collects the values for the metrics and the status page."""
         node = self._node
-        state = node.snapshot()
+        state = self._status()
         return ExporterState(
             now_seconds=boottime_seconds(),
             now_unix_seconds=time.time(),
             version=__version__,
-            snapshot=self._controller.observer.snapshot,
+            snapshot=self._snapshot(),
             units=state.views,
             tier=state.tier,
             cluster=state.cluster,
             problems=state.problems,
             events=node.events.last(SHOWN_EVENTS),
-            actions=dict(self._controller.counts),
+            actions=dict(self._actions()),
         )
 
     async def close(self) -> None:
-        if self._changing is not None:
-            self._changing.cancel()
-            await asyncio.gather(self._changing, return_exceptions=True)
+        await self._changing.close()
         if self._exporter is not None:
             await self._exporter.close()

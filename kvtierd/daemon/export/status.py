@@ -7,11 +7,11 @@ import dataclasses
 import json
 from typing import Any, Final
 
-from kvtierd.engines.benefit.report import benefit_reports
+from kvtierd.base.readable import readable
 from kvtierd.daemon.export.declared import WINDOW_NAMES
 from kvtierd.daemon.export.families import ExporterState
+from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.observe.snapshot import TIERS, EngineSnapshot, GatewaySnapshot, PoolSnapshot, Snapshot
-from kvtierd.base.readable import readable
 
 HISTORY_SECONDS: Final = 3600.0
 HISTORY_POINTS: Final = 240

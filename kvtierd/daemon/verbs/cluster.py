@@ -3,31 +3,30 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import wait_until
+from kvtierd.cluster.events import ClusterEvents
+from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import differences
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.errors import ClusterError, StateError
-from kvtierd.base.files import write_atomic
-from kvtierd.cluster.events import ClusterEvents
-from kvtierd.pool.failover.mastership import Mastership
-from kvtierd.pool.failover.switchover import Switchover, wait_until
+from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
-from kvtierd.units.guard_file import now_seconds
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
+from kvtierd.pool.link import PoolLink
 
 CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
 POLL_SECONDS = 0.01
 PERMIT_SECONDS = 40.0  # how long the target of a switchover may run its MetaService before it is the master
-PAUSE_FILE = "paused"
 
 
 class ClusterVerbs:
     """The cluster's verbs over a running node."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        node.paused = self._read_pause()
+    def __init__(self, node: Node, pool: PoolLink, mastership: Mastership, steps: SwitchoverSteps) -> None:
+        self._node, self._pool, self._mastership, self._steps = node, pool, mastership, steps
 
     # -- peers
 
@@ -36,20 +35,20 @@ class ClusterVerbs:
         """The nodes of the cluster as this one sees them."""
         node, cluster = self._node, self._node.settings.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
-        if not self._node.mastership.clustered:
+        if not self._node.membership.clustered:
             if cluster.mode != "standalone":
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
-        network, leadership = self._node.mastership.network, self._node.mastership.coordinator.leadership
+        network, leadership = self._node.membership.network, self._node.membership.leadership
         leader_cache, view = network.leader_cache, network.leader_cache.newest
-        reply.role, reply.master = leadership.role, self._node.mastership.master
+        reply.role, reply.master = leadership.role, self._node.membership.master
         reply.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
         reply.why = leadership.why
         if view is not None and view.master == reply.master and view.since_unix_seconds:
             reply.since = view.since_unix_seconds
             reply.view_age_seconds = leader_cache.age_seconds()
         if leadership.role == "master" and leadership.until_seconds != float("inf"):
-            reply.lease_left_seconds = max(0.0, leadership.until_seconds - now_seconds())
+            reply.lease_left_seconds = max(0.0, leadership.until_seconds - boottime_seconds())
         if network.problem:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
@@ -71,7 +70,7 @@ class ClusterVerbs:
         return reply
 
     def _peer(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
-        network = self._node.mastership.network
+        network = self._node.membership.network
         shown = pb.Peer(
             name=name, address=address, voter=voter, witness=witness, this_node=name == network.node
         )
@@ -94,8 +93,8 @@ class ClusterVerbs:
 
     def events(self) -> ClusterEvents:
         """What happens on all nodes. Raises ``ClusterError``: this node has no cluster."""
-        mastership = self._taking_part()
-        return ClusterEvents(mastership.network, self._node.events)
+        membership = self._taking_part()
+        return ClusterEvents(membership.network, self._node.events)
 
     # -- switchover, promote
 
@@ -110,26 +109,20 @@ class ClusterVerbs:
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
         """
-        mastership = self._taking_part()
+        membership = self._taking_part()
         await self._check_target(to)
         began = time.monotonic()
         node = self._node
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
-        await mastership.network.prepare(
-            to, mastership.coordinator.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS
-        )
-        await Switchover(node, to).run()
+        await membership.network.prepare(to, membership.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS)
+        await Switchover(node, self._pool, self._mastership, self._steps, to).run()
         node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
         served = await wait_until(
-            lambda: (
-                (v := mastership.network.leader_cache.newest) is not None
-                and v.master == to
-                and bool(v.served_life)
-            ),
+            lambda: (v := membership.view) is not None and v.master == to and bool(v.served_life),
             max(1.0, wait_seconds - (time.monotonic() - began)),
             POLL_SECONDS,
         )
-        view = mastership.network.leader_cache.newest
+        view = membership.view
         return pb.SwitchoverReply(
             epoch=view.epoch if view is not None else 0,
             seconds=time.monotonic() - began,
@@ -137,37 +130,36 @@ class ClusterVerbs:
         )
 
     async def _check_target(self, to: str) -> None:
-        mastership = self._taking_part()
+        membership = self._taking_part()
         peers = {p.name: p for p in self._node.settings.cluster.peers}
-        if not mastership.is_master:
+        if not membership.is_master:
             raise ClusterError(
-                f"this node is not the master; {mastership.master or 'nobody that is known'} is",
+                f"this node is not the master; {membership.master or 'nobody that is known'} is",
                 hint="run kvtierctl switchover there; if that node is lost: kvtierctl promote --force (mode static)",
                 code="cluster.not-master",
             )
-        if to not in peers or peers[to].witness or to == mastership.network.node:
-            fit = [n for n, p in peers.items() if not p.witness and n != mastership.network.node]
+        if to not in peers or peers[to].witness or to == membership.network.node:
+            fit = [n for n, p in peers.items() if not p.witness and n != membership.network.node]
             raise ClusterError(
                 f"{to!r} cannot become the master",
                 hint=f"choose one of: {', '.join(fit)}",
                 code="cluster.no-such-node",
             )
-        if mastership.coordinator.mode == "lease" and not peers[to].voter:
+        if membership.coordinator.mode == "lease" and not peers[to].voter:
             raise ClusterError(
                 f"{to} is no voter, so it cannot become the master", code="cluster.not-fit",
                 hint="the voters are: " + ", ".join(self._node.settings.cluster.voters),
             )  # fmt: skip
-        if to not in await mastership.network.send_heartbeats([to]):
+        if to not in await membership.network.send_heartbeats([to]):
             raise ClusterError(
-                f"{to} does not answer: {mastership.network.contact(to).problem}", code="cluster.unreachable"
+                f"{to} does not answer: {membership.network.contact(to).problem}", code="cluster.unreachable"
             )
-        facts = mastership.network.links[to].facts
+        facts = membership.network.links[to].facts
         wrong = (
-            differences(mastership.network.facts(), facts)
+            differences(membership.network.facts(), facts, in_version=False)
             if facts is not None
             else ("it says nothing of itself",)
         )
-        wrong = tuple(text for text in wrong if not text.startswith("version "))
         if wrong:
             raise ClusterError(
                 f"{to} is not fit to become the master: {'; '.join(wrong)}", code="cluster.not-fit"
@@ -177,10 +169,10 @@ class ClusterVerbs:
     @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
         """Makes this node the master by an operator's word."""
-        mastership = self._taking_part()
+        membership = self._taking_part()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")
-        await mastership.coordinator.promote()
+        await membership.coordinator.promote()
         self._node.events.add("warning", "cluster.promoted", "an operator made this node the master")
         return self.peers()
 
@@ -193,28 +185,14 @@ class ClusterVerbs:
         Raises:
             StateError: the pause file cannot be written.
         """
-        file = self._node.state / PAUSE_FILE
-        try:
-            if on:
-                write_atomic(file, reason.encode())
-            else:
-                file.unlink(missing_ok=True)
-        except OSError as error:
-            raise StateError(f"{file} cannot be written: {error.strerror}") from None
-        self._node.paused = reason if on else None
-        self._node.mastership.update_fitness()
+        self._node.set_paused(reason if on else None)
+        self._mastership.update_fitness()
         told = f"paused by an operator{f': {reason}' if reason else ''}" if on else "resumed by an operator"
         self._node.events.add("info", "node.paused" if on else "node.resumed", told)
         return self.peers()
 
-    def _read_pause(self) -> str | None:
-        try:
-            return Path(self._node.state / PAUSE_FILE).read_text(encoding="utf-8")
-        except OSError:
-            return None
-
-    def _taking_part(self) -> Mastership:
-        if not self._node.mastership.clustered:
+    def _taking_part(self) -> Membership:
+        if not self._node.membership.clustered:
             standalone = self._node.settings.cluster.mode == "standalone"
             raise ClusterError(
                 "there is no cluster: mode is standalone"
@@ -223,4 +201,4 @@ class ClusterVerbs:
                 hint="[cluster] in the settings" if standalone else "kvtierctl status says why",
                 code="cluster.none",
             )
-        return self._node.mastership
+        return self._node.membership

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Callable
 
-from kvtierd.control.handlers import verb
-from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.base.events import Event
 from kvtierd.cluster.events import ClusterEvents
+from kvtierd.control.handlers import verb
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.state import Node
 
 DEFAULT_LINES = 20

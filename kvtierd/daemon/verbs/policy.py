@@ -6,20 +6,21 @@ import asyncio
 import json
 import re
 import zlib
-from collections.abc import AsyncIterator, Iterable
-from typing import Protocol
+from collections.abc import AsyncIterator, Callable
 
-from kvtierd.node.adjusted import adjustments_file, read_adjustments
-from kvtierd.policy.journal import ActionJournal, JournaledAction
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.policy.decider import Decider, Explanation
-from kvtierd.policy.proposals import POOL
-from kvtierd.errors import ActionError, UnitError
-from kvtierd.node.state import Node
 from kvtierd.daemon.verbs.logs import event_message
+from kvtierd.errors import ActionError, UnitError
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.adjusted import adjustments_file, read_adjustments
+from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID, pool_id
+from kvtierd.policy.controller import PolicyController
+from kvtierd.policy.decider import Explanation
+from kvtierd.policy.journal import JournaledAction
+from kvtierd.policy.proposals import POOL
 
 MAX_ENTRIES = 500
 MAX_EVENTS = 20
@@ -39,36 +40,17 @@ _POOL_RULES = frozenset(
 _ORDER = {"holds": 0, "between": 1, "unknown": 2, "clear": 3, "off": 4}
 
 
-class RunningController(Protocol):
-    """What the verbs need from the policy controller."""
-
-    decider: Decider
-    journal: ActionJournal
-
-    @property
-    def snapshots(self) -> Iterable[bytes]:
-        """The snapshots of the last hour."""
-        ...
-
-    @property
-    def acting(self) -> bool:
-        """Whether an action is in progress."""
-        ...
-
-    async def undo_all(self) -> list[str]:
-        """Reverts all adjustments and returns a description of each."""
-        ...
-
-
 class PolicyVerbs:
-    """The policy's verbs. ``attach`` is called when the policy controller has started."""
+    """The policy's verbs. ``controller`` returns ``None`` until the first attempt to plan is over."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._controller: RunningController | None = None
+    def __init__(
+        self, node: Node, gateway: GatewayMembership, controller: Callable[[], PolicyController | None]
+    ) -> None:
+        self._node, self._gateway, self._get_controller = node, gateway, controller
 
-    def attach(self, controller: RunningController) -> None:
-        self._controller = controller
+    @property
+    def _controller(self) -> PolicyController | None:
+        return self._get_controller()
 
     @verb("Why")
     async def why(self, unit: str, last: int) -> pb.WhyReply:
@@ -84,7 +66,7 @@ class PolicyVerbs:
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
-        reply.workers.extend(node.gateway.explain(reply.unit))
+        reply.workers.extend(self._gateway.explain(reply.unit))
         now = boottime_seconds()
         about = _targets(reply.unit)
         explained = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]
@@ -157,7 +139,7 @@ class PolicyVerbs:
                 )
             )
 
-    def _attached(self) -> RunningController:
+    def _attached(self) -> PolicyController:
         if self._controller is None:
             raise ActionError(
                 "this kvtierd has not started its policy controller yet",

@@ -1,4 +1,4 @@
-"""Assembles the control service, and implements its verbs for the node and its units.
+"""The verbs for the node, its pool and its units.
 
 Verbs that start or stop units only record the desired state; the daemon's loop acts on it.
 """
@@ -6,31 +6,28 @@ Verbs that start or stop units only record the desired state; the daemon's loop 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import time
 from collections.abc import Awaitable, Callable
 
 from kvtierd import __version__
-from kvtierd.control.handlers import handlers_of, shielded, verb
+from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.emulator.launch import cleanup as cleanup_emulation
-from kvtierd.endpoint.control import EndpointControl
-from kvtierd.engines.drain import Drained, drain
-from kvtierd.engines.l3_switch import OPERATOR
-from kvtierd.node.restart_queue import Restart
-from kvtierd.errors import KvtierError, PlanError, UnitError
-from kvtierd.node.apply import STOP_ORDER
+from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.report import status_message, unit_message
-from kvtierd.node.state import Node
-from kvtierd.daemon.verbs.cluster import ClusterVerbs
-from kvtierd.engines.l3 import L3Verbs
-from kvtierd.daemon.verbs.logs import LogVerbs
+from kvtierd.daemon.status import NodeStatus
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.engines.benefit.report import benefit_reports
-from kvtierd.plan.engine import API_VERSION, EngineObservation
-from kvtierd.plan.pool_wait import WITHOUT_POOL
-from kvtierd.node.assembly import emulation_root
+from kvtierd.engines.l3 import L3Control
+from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
+from kvtierd.errors import KvtierError, PlanError, UnitError
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.detached import OPERATOR
+from kvtierd.node.restart_queue import Restart
+from kvtierd.node.state import Node
+from kvtierd.plan.engine import API_VERSION
+from kvtierd.pool.link import PoolLink
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 POLL_SECONDS = 0.05
@@ -47,36 +44,43 @@ def _is_outcome(action: str, before: UnitView | None, view: UnitView) -> bool:
     """Whether the unit reached its state after the request. An older state says nothing about the outcome."""
     if before is None or action == "stop":
         return True
-    if view.state in {"failed", "stopped"}:
+    if view.state in {UnitState.FAILED, UnitState.STOPPED}:
         return view.since_unix_seconds != before.since_unix_seconds
     return action == "start" or view.instance != before.instance
 
 
 class NodeVerbs:
-    """The control service of a running node. ``handlers`` has the verbs of all modules of this package."""
+    """Translates requests into calls of the daemon's components, and their results into replies."""
 
-    def __init__(self, node: Node, reload: Reload, preview: Callable[[], Awaitable[pb.ReloadReply]]) -> None:
-        self._node = node
-        self._reload = reload
-        self._preview = preview
-        l3 = L3Verbs(node)
-        self.switch_l3 = l3.switch
-        self.cluster = ClusterVerbs(node)
-        self.policy = PolicyVerbs(node)
-        self.handlers = handlers_of(self, l3, self.cluster, self.policy, LogVerbs(node, self.cluster.events))
+    def __init__(
+        self,
+        node: Node,
+        *,
+        status: NodeStatus,
+        pool: PoolLink,
+        gateway: GatewayMembership,
+        operations: UnitOperations,
+        l3: L3Control,
+        policy: PolicyVerbs,
+        reload: Reload,
+        preview: Callable[[], Awaitable[pb.ReloadReply]],
+    ) -> None:
+        self._node, self._status, self._pool, self._gateway = node, status, pool, gateway
+        self._operations, self._l3, self._policy = operations, l3, policy
+        self._reload, self._preview = reload, preview
 
     @verb("Status")
     async def status(self) -> pb.StatusReply:
         """The node as last seen."""
         await self._node.supervisor.refresh_lines()
-        reply = status_message(self._node.snapshot())
-        self.policy.decisions(reply)
-        snapshot = self._node.current_snapshot()
+        reply = status_message(self._status.read())
+        self._policy.decisions(reply)
+        snapshot = self._status.observer.current()
         reply.benefits.extend(pb.PoolBenefit(**b) for b in benefit_reports(snapshot))
         if snapshot.curve is not None:
             reply.curve.CopyFrom(pb.HitRateCurve(**snapshot.curve.report()))
         reply.pending_restarts.extend(sorted({r.unit for r in self._node.restarts.requests if r.pending}))
-        if (gateway := self._node.gateway.status()) is not None:
+        if (gateway := self._gateway.status()) is not None:
             reply.gateway.CopyFrom(gateway)
         return reply
 
@@ -125,7 +129,7 @@ class NodeVerbs:
             if before is not None and before.ready:
                 await node.supervisor.refresh_lines()
         elif action == "stop":
-            await self._stop(unit_id)
+            await self._operations.stop(unit_id)
         else:
             restart = node.queue_restart(
                 Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
@@ -139,9 +143,9 @@ class NodeVerbs:
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
-            no_pool = action != "stop" and view.serving and view.reason.startswith(WITHOUT_POOL)
+            no_pool = action != "stop" and view.serving and node.supervisor.has_problem(unit_id, WITHOUT_POOL)
             settled = (view.state in wanted or no_pool) and _is_outcome(action, before, view)
-            settled &= not node.gateway.is_joining(unit_id)
+            settled &= not self._gateway.is_joining(unit_id)
             held = view.port_held and action != "stop" and (restart is None or restart.state != "waiting")
             if settled or held or time.monotonic() >= deadline:
                 if restart is not None and restart.state == "waiting" and restart.detail:
@@ -158,83 +162,29 @@ class NodeVerbs:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
         node = self._node
         unit_id = node.resolve(unit)
-        with node.gateway.withdrawn(unit_id):
-            outcome = await self.drain_only(unit_id, deadline_seconds)
+        with self._gateway.withdrawn(unit_id):
+            outcome = await self._operations.drain(unit_id, deadline_seconds)
             node.events.add(
                 "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
             )
             stopped = await self._control(unit_id, "stop", STOP_WAIT_SECONDS)
         return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
 
-    async def drain_only(self, unit_id: str, deadline_seconds: float) -> Drained:
-        """The waiting part of a drain. Call it inside ``node.gateway.withdrawn``.
-
-        Raises:
-            UnitError: it is not an engine of the plan.
-        """
-        node = self._node
-        spec = node.plan.unit(unit_id) if node.plan else None
-        if spec is None or spec.kind != "engine":
-            raise UnitError(
-                f"{unit_id} is not an engine: only engines have requests to drain", code="unit.not-engine"
-            )
-        if node.gateway.is_listed(unit_id):
-            return await node.gateway.drain(unit_id, deadline_seconds)
-
-        async def sample() -> EngineObservation | None:
-            return await node.observer.observe_now(unit_id)
-
-        return await drain(sample, deadline_seconds=deadline_seconds)
-
-    async def quiesce(self, unit_id: str) -> None:
-        """Lets the pool's clients finish before a MetaService or a pool holder stops, so that no load or save fails."""
-        node, view = self._node, self._node.view(unit_id)
-        if view is None or not view.pid:
-            return
-        if view.kind == "meta" and node.keeper is not None and await node.keeper.quiesce():
-            node.clean_stop_instance = view.instance
-        elif view.kind == "pool" and node.endpoint is not None:
-            endpoint = EndpointControl(node.endpoint.path)  # the node's own connection must stay free
-            with contextlib.suppress(KvtierError):  # it is down, or of an earlier release
-                await endpoint.drain(view.pid)
-            await endpoint.close()
-
-    async def _stop(self, unit_id: str, *, persist: bool = True) -> None:
-        self._node.restarts.drop(unit_id, "it was stopped")
-        await self.quiesce(unit_id)
-        self._node.supervisor.request_stop(unit_id, persist=persist)
-
     @verb("StopAll")
-    async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> pb.StopAllReply:
-        """Stops every unit: engines first, the endpoint last, each kind within the time that is left.
-
-        ``persist``: they stay stopped for the next daemon too.
-        """
-        node = self._node
-        deadline = time.monotonic() + wait_seconds
-        for kind in STOP_ORDER:
-            ids = [v.id for v in node.supervisor.views() if v.kind == kind]
-            for unit_id in ids:
-                await self._stop(unit_id, persist=persist)
-            while time.monotonic() < deadline and self._any_not_stopped(ids):  # noqa: ASYNC110 - views have no event
-                await asyncio.sleep(POLL_SECONDS)
-        views = node.supervisor.views()
-        if node.plan is not None and node.plan.emulated and not any(v.pid for v in views):
-            await asyncio.to_thread(cleanup_emulation, emulation_root(node.settings))
-        return pb.StopAllReply(units=[unit_message(v, node.remark(v)) for v in views])
-
-    def _any_not_stopped(self, ids: list[str]) -> bool:
-        return any(v.state != "stopped" for v in self._node.supervisor.views() if v.id in ids)
+    async def stop_all(self, wait_seconds: float) -> pb.StopAllReply:
+        await self._operations.stop_all(wait_seconds)
+        return pb.StopAllReply(
+            units=[unit_message(v, self._node.remark(v)) for v in self._node.supervisor.views()]
+        )
 
     @verb("Purge")
-    async def purge(self, *, by: str = OPERATOR) -> pb.PurgeReply:
-        """Drops every cached block. ``by`` names the initiator in the event."""
-        node = self._node
-        if node.keeper is None:
-            raise UnitError("no MetaService runs on this node", code="unit.missing")
-        seconds = await node.keeper.purge()
-        node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
-        return pb.PurgeReply(seconds=seconds)
+    async def purge(self) -> pb.PurgeReply:
+        return pb.PurgeReply(seconds=await self._pool.purge(OPERATOR))
+
+    @verb("SwitchL3")
+    @shielded
+    async def switch_l3(self, unit: str, *, on: bool, wait_seconds: float) -> pb.SwitchL3Reply:
+        return await self._l3.switch(unit, on=on, wait_seconds=wait_seconds)
 
     @verb("Plugins")
     def plugins(self) -> pb.PluginsReply:

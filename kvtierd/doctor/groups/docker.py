@@ -12,8 +12,8 @@ from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network_cards import roce_unused
 from kvtierd.doctor.groups.platform import SMALL_SHM_BYTES
 from kvtierd.host import hccn
-from kvtierd.plan.units import engine_id
 from kvtierd.node.container_check import NOT_ASKED, container_problems, container_sections
+from kvtierd.plan.units import engine_id
 from kvtierd.quantities import format_size
 
 GROUP = Group("docker")

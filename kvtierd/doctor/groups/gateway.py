@@ -9,14 +9,14 @@ import time
 from pathlib import Path
 from typing import Final
 
+from kvtierd.base.extras import install_hint
+from kvtierd.base.secrets.files import MIN_SECRET_CHARS, read_secret
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, validity
 from kvtierd.doctor.host_files import local_path, present
-from kvtierd.base.extras import install_hint
+from kvtierd.node.assembly import default_gateway_user
 from kvtierd.plan.addresses import is_loopback
 from kvtierd.plan.gateway_unit import GATEWAY_USER
-from kvtierd.node.assembly import default_gateway_user
-from kvtierd.base.secrets.files import MIN_SECRET_CHARS, read_secret
 from kvtierd.settings import GatewaySettings
 
 GROUP = Group("gateway")

@@ -39,8 +39,8 @@ from kvtierd.mmc_conf.rules import DRAM, META_URL, METRICS_URL
 from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.values import LOG_PATH
-from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.node.assembly import interpreter_users
+from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.quantities import format_size
 from kvtierd.settings.cluster import TlsSettings
 

@@ -6,6 +6,8 @@ import ipaddress
 import re
 from typing import Final
 
+from kvtierd.base.secrets.redact import secrets_in
+from kvtierd.base.secrets.rules import means_secret
 from kvtierd.checks import (
     CannotTellError,
     CheckContext,
@@ -21,8 +23,6 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.host_files import file_facts
 from kvtierd.doctor.processes import read_processes, user_processes
-from kvtierd.base.secrets.redact import secrets_in
-from kvtierd.base.secrets.rules import means_secret
 from kvtierd.settings import Settings
 
 GROUP = Group("security")

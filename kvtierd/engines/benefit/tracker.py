@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 
 from kvtierd.engines.benefit.intervals import MIN_REQUESTS, MIN_SECONDS, Interval, total
 from kvtierd.engines.benefit.matching import Prefills
-from kvtierd.observe.benefit import Benefit
 from kvtierd.engines.benefit.verdict import judge
-from kvtierd.observe.counters import MAX_COUNT
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
+from kvtierd.observe.benefit import Benefit
+from kvtierd.observe.counters import MAX_COUNT
 from kvtierd.plan.engine import EngineObservation
 
 MAX_SAMPLES: Final = 1024

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.base.accounts import runs_as
-from kvtierd.errors import KvtierError
 from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.base.files import write_atomic
-from kvtierd.engines.hangs.detector import Activity
-from kvtierd.plan.model import UnitSpec
 from kvtierd.base.readable import readable, readable_lines
 from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.engines.hangs.detector import Activity
+from kvtierd.errors import KvtierError
+from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.progress import BUSY_SHARE

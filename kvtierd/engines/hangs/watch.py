@@ -14,16 +14,17 @@ from typing import Final
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.engines.talk import ask
-from kvtierd.errors import KvtierError, UnitError
 from kvtierd.base.foreign import describe_exception
-from kvtierd.node.state import Node
+from kvtierd.base.tasks import sleep_to_tick
 from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
+from kvtierd.engines.scraper import EngineScraper
+from kvtierd.engines.talk import ask
+from kvtierd.errors import KvtierError, UnitError
+from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import HttpCall, NodePlan, UnitSpec
-from kvtierd.base.tasks import sleep_to_tick
 
 log = structlog.get_logger(__name__)
 
@@ -36,8 +37,8 @@ PROBLEM_SOURCE: Final = "hang"
 class HangWatch:
     """Watches all engines of a node. ``pool_away`` returns whether calls into the pool may block now."""
 
-    def __init__(self, node: Node, pool_away: Callable[[], bool]) -> None:
-        self._node = node
+    def __init__(self, node: Node, scraper: EngineScraper, pool_away: Callable[[], bool]) -> None:
+        self._node, self._scraper = node, scraper
         self._pool_away = pool_away
         self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
 
@@ -46,10 +47,12 @@ class HangWatch:
         before, self._watches = self._watches, {}
         for spec in map(self._node.supervisor.running_spec, plan.units):
             view = self._node.view(spec.id) if spec.kind == "engine" else None
-            if view is not None and view.pid is not None and view.state in {"ready", "degraded"}:
+            if view is not None and view.pid is not None and view.started:
                 key = (spec.id, view.instance)
                 known = before.pop(key, None)
-                self._watches[key] = known or _InstanceWatch(self._node, spec, view.pid, self._pool_away)
+                self._watches[key] = known or _InstanceWatch(
+                    self._node, self._scraper, spec, view.pid, self._pool_away
+                )
         for watch in before.values():
             watch.cancel()
 
@@ -74,10 +77,12 @@ class HangWatch:
 class _InstanceWatch:
     """The task that watches one engine instance. It keeps its ``spec``, since a reload does not move a running port."""
 
-    def __init__(self, node: Node, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]) -> None:
+    def __init__(
+        self, node: Node, scraper: EngineScraper, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]
+    ) -> None:
         self.reason = ""
         self.filter = ProbeFilter()
-        self._node = node
+        self._node, self._scraper = node, scraper
         self._spec = spec
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
@@ -130,12 +135,12 @@ class _InstanceWatch:
         return reason
 
     async def _observation(self, *, fresh: bool) -> EngineObservation | None:
-        observer, unit_id = self._node.observer, self._spec.id
-        sample = observer.samples.get(unit_id)
-        if sample is None or unit_id in observer.problems:
+        scraper, unit_id = self._scraper, self._spec.id
+        sample = scraper.samples.get(unit_id)
+        if sample is None or unit_id in scraper.problems:
             return None
         if fresh and boottime_seconds() - sample.at_seconds > FRESH_SECONDS:
-            return await observer.observe_now(unit_id)
+            return await scraper.observe_now(unit_id)
         return sample.observation
 
     async def _probe(self, call: HttpCall) -> None:

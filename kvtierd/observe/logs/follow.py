@@ -13,10 +13,10 @@ import zlib
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from kvtierd.errors import KvtierError
 from kvtierd.base.openat import opener
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import LOG_POSITIONS
+from kvtierd.errors import KvtierError
 
 MAX_LINE_BYTES: Final = 64 * 1024
 BLOCK_BYTES: Final = 256 * 1024

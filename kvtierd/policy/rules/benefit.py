@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.engines.benefit.report import advise, summarize
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, Proposal
 from kvtierd.policy.rules.readings import unit_group
-from kvtierd.engines.benefit.report import advise, summarize
-from kvtierd.observe.snapshot import Snapshot
 from kvtierd.settings.policy import PolicySettings
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import (
@@ -23,7 +24,6 @@ from kvtierd.policy.proposals import (
     Severity,
 )
 from kvtierd.policy.rules.readings import engine_problem, known, pool_of, unit_group
-from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
 

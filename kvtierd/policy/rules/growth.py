@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
+from kvtierd.observe.curve import FACTORS
+from kvtierd.observe.snapshot import HostSnapshot, Snapshot
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import AddHolder
 from kvtierd.policy.rules.placement import place_for_holder, step_bytes
 from kvtierd.policy.rules.readings import known
-from kvtierd.observe.curve import FACTORS
-from kvtierd.observe.snapshot import HostSnapshot, Snapshot
 from kvtierd.quantities import format_size
 from kvtierd.settings.policy import PolicySettings
 

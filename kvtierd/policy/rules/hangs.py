@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
-from kvtierd.observe.snapshot import Snapshot
 from kvtierd.settings.policy import PolicySettings
 
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Iterator
 
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, Proposal
 from kvtierd.policy.rules.readings import engine_problem, known, pool_of, tier_of, tokens, unit_group
-from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import GIB, HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 

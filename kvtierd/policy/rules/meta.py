@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.plan.units import META_ID
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import POOL, Advise, Proposal, RestartUnit
 from kvtierd.policy.rules.readings import known, share, watched_pool
 from kvtierd.policy.rules.thresholds import MIN_ALLOCATIONS
-from kvtierd.observe.snapshot import Snapshot
-from kvtierd.plan.units import META_ID
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
 

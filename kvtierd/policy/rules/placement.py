@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.policy.history import ActionHistory
-from kvtierd.policy.proposals import AddHolder, RemoveHolder
-from kvtierd.policy.rules.readings import hosts_of, known
 from kvtierd.observe.snapshot import (
     HostSnapshot,
     PoolSnapshot,
     Snapshot,
 )
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import AddHolder, RemoveHolder
+from kvtierd.policy.rules.readings import hosts_of, known
 from kvtierd.quantities import GIB, MIB, align_down
 from kvtierd.settings.policy import PolicySettings
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import (
@@ -24,7 +25,6 @@ from kvtierd.policy.proposals import (
 from kvtierd.policy.rules.growth import MIN_STEP, forecast_growth
 from kvtierd.policy.rules.placement import holder_to_relieve, holders_of, place_for_holder, step_bytes
 from kvtierd.policy.rules.readings import hit_rate, hosts_of, known, pool_of, share, watched_pool
-from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
 from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 

@@ -5,13 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvtierd.policy.finding import Rule
-from kvtierd.policy.rules import benefit
-from kvtierd.policy.rules import engines
-from kvtierd.policy.rules import hangs
-from kvtierd.policy.rules import hits
-from kvtierd.policy.rules import meta
-from kvtierd.policy.rules import pool
-from kvtierd.policy.rules import thresholds
+from kvtierd.policy.rules import benefit, engines, hangs, hits, meta, pool, thresholds
 from kvtierd.settings.policy import RuleName
 
 RULES: Mapping[RuleName, Rule] = {

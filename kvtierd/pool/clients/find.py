@@ -6,12 +6,13 @@ import asyncio
 import dataclasses
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
 
-from kvtierd.pool.clients.recovery import PoolClient
 from kvtierd.host.links import connections_to
 from kvtierd.node.state import Node
 from kvtierd.plan.model import DirectPlan, NodePlan
+from kvtierd.pool.client_recovery import PoolClient
+from kvtierd.pool.endpoint_status import EndpointClient
+from kvtierd.pool.link import PoolLink
 from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.procfs import ancestry_table
 from kvtierd.units.views import UnitView
@@ -28,10 +29,10 @@ class ProcessCache:
         self._found: list[tuple[UnitView, int | None, set[int]]] = []
 
     async def find(
-        self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[Mapping[str, Any]]
+        self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
     ) -> list[tuple[UnitView, int | None, set[int]]]:
         """See ``_find_processes``. A result that lacks a unit's processes is not reused."""
-        inputs = (units, [row["pid"] for row in rows])
+        inputs = (units, [row.pid for row in rows])
         if inputs != self._inputs or not all(processes for _, _, processes in self._found):
             self._found = await asyncio.to_thread(_find_processes, units, rows)
             self._inputs = inputs
@@ -39,15 +40,11 @@ class ProcessCache:
 
 
 async def find_clients(
-    node: Node, plan: NodePlan, cache: ProcessCache | None = None
+    node: Node, pool: PoolLink, plan: NodePlan, cache: ProcessCache | None = None
 ) -> dict[str, PoolClient]:
     """The clients by unit id, except starting units, which have their own deadline, and those with a detached L3."""
-    rows = node.endpoint_status["clients"] if node.endpoint_status is not None else None
-    views = [
-        v
-        for v in node.supervisor.views()
-        if v.kind in {"pool", "engine"} and v.state in {"ready", "degraded"}
-    ]
+    rows = pool.status.clients if pool.status is not None else None
+    views = [v for v in node.supervisor.views() if v.kind in {"pool", "engine"} and v.started]
     units = [
         (view, spec.argv)
         for view in views
@@ -63,27 +60,27 @@ async def find_clients(
         elif pid is not None and plan.direct is not None:
             client = await _by_sockets(client, pid, plan.direct)
         if client.holder and not client.ranks:
-            client = dataclasses.replace(client, ranks=await _logged_rank(node, client))
+            client = dataclasses.replace(client, ranks=await _logged_rank(node, pool, client))
         found[view.id] = client
     return found
 
 
 def _find_processes(
-    units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[Mapping[str, Any]]
+    units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
 ) -> list[tuple[UnitView, int | None, set[int]]]:
     """Each unit with its root process, and its processes among the endpoint's clients and their ancestors."""
     roots = [(view, root_pid(argv, view.pid)) for view, argv in units]
-    table = ancestry_table(filter(None, [*(root for _, root in roots), *(row["pid"] for row in rows)]))
+    table = ancestry_table(filter(None, [*(root for _, root in roots), *(row.pid for row in rows)]))
     return [(view, root, set(unit_processes(view.id, root, table))) for view, root in roots]
 
 
-def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[Mapping[str, Any]]) -> PoolClient:
-    own = [row for row in rows if row["pid"] in pids and row["joined"]]
+def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClient]) -> PoolClient:
+    own = [row for row in rows if row.pid in pids and row.joined]
     return dataclasses.replace(
         client,
-        linked=all(row["back"] for row in own) if own else None,
-        fenced=any(row["stranded"] for row in own),
-        ranks={int(row["rank"]): bool(row["provider"]) for row in own if row["rank"] is not None},
+        linked=all(row.back for row in own) if own else None,
+        fenced=any(row.fenced for row in own),
+        ranks={row.rank: row.provider for row in own if row.rank is not None},
     )
 
 
@@ -99,9 +96,9 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
     return dataclasses.replace(client, follows=means != "restart", linked=linked)
 
 
-async def _logged_rank(node: Node, holder: PoolClient) -> Mapping[int, bool]:
+async def _logged_rank(node: Node, pool: PoolLink, holder: PoolClient) -> Mapping[int, bool]:
     """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
-    known = node.recovery.clients.get(holder.unit)
+    known = pool.recovery.clients.get(holder.unit)
     if known is not None and known.instance == holder.instance:
         return known.ranks
     lines = await node.backend.tail(holder.unit, TAIL_LINES)

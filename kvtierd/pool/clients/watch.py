@@ -6,67 +6,66 @@ import asyncio
 import contextlib
 import time
 
-from kvtierd.pool.clients.recovery import FENCED, MetaServiceState, PoolClient
-from kvtierd.endpoint.status import admits_all_clients
-from kvtierd.node.restart_queue import DISCONNECTED, Restart
-from kvtierd.errors import KvtierError
-from kvtierd.pool.clients.find import ProcessCache, find_clients
-from kvtierd.node.state import Node
-from kvtierd.plan.model import NodePlan
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RETURNED
+from kvtierd.base.tasks import Job
+from kvtierd.errors import KvtierError
+from kvtierd.node.restart_queue import DISCONNECTED, Restart
+from kvtierd.node.state import Node
+from kvtierd.plan.model import NodePlan
+from kvtierd.pool.client_recovery import FENCED, MetaServiceState, PoolClient
+from kvtierd.pool.clients.find import ProcessCache, find_clients
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.link import PoolLink
 
 SAMPLE_SECONDS = 1.0  # while a client is missing
 IDLE_SAMPLE_SECONDS = 5.0  # any change of the MetaService or its ranks is sampled at once
 FIND_SECONDS = 5.0
 
 
-def meta_service_state(node: Node) -> MetaServiceState:
-    """The state of the master's MetaService; it counts as down while the local endpoint does not reach it."""
-    meta, status = node.mastership.meta_service(), node.endpoint_status
-    if node.endpoint is None:
-        return meta
-    if status is None or status["epoch"] != meta.epoch or not status["backend"]["reachable"]:
-        return MetaServiceState(meta.epoch)
-    is_open = admits_all_clients(status)
-    # Until it is open the ranks may be the previous MetaService's, so they prove no reconnect.
-    return MetaServiceState(
-        meta.epoch, True, is_open, meta.ranks if is_open else {}, status["backend"]["life"] or ""
-    )
-
-
 class ClientWatcher:
-    """Keeps ``node.recovery`` up to date. One instance a daemon."""
+    """Keeps ``PoolLink.recovery`` up to date."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
+        self._node, self._pool, self._mastership = node, pool, mastership
         self._file = StateFile(node.state / RETURNED.name, RETURNED, node.events.damaged)
-        self._saved_epoch = node.recovery.settled_epoch = self._file.load(
+        self._saved_epoch = self._pool.recovery.settled_epoch = self._file.load(
             lambda saved: int(saved["epoch"]), 0
         )
         self._sampled_seconds = -IDLE_SAMPLE_SECONDS
-        self._sampling: asyncio.Task[None] | None = None
+        self._sampling = Job("sample clients")
         self._requests: dict[str, Restart] = {}
         self._processes = ProcessCache()
         self._error = ""
 
     def round(self, plan: NodePlan) -> None:
         """Begins a sample when it is time; returns at once."""
-        if self._sampling is not None and not self._sampling.done():
+        if self._sampling.busy:
             return
-        recovery, now = self._node.recovery, time.monotonic()
-        meta = meta_service_state(self._node)
+        recovery, now = self._pool.recovery, time.monotonic()
+        meta = self.meta_service_state()
         pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
         if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:
             self._sampled_seconds = now
-            self._sampling = asyncio.create_task(self.sample(plan, meta, now))
+            self._sampling.start(self.sample, plan, meta, now)
+
+    def meta_service_state(self) -> MetaServiceState:
+        """The state of the master's MetaService; it counts as down while the local endpoint does not reach it."""
+        meta, status = self._mastership.meta_service(), self._pool.status
+        if self._pool.endpoint is None:
+            return meta
+        if status is None or status.epoch != meta.epoch or not status.reachable:
+            return MetaServiceState(meta.epoch)
+        # Until it is open the ranks may be the previous MetaService's, so they prove no reconnect.
+        ranks = meta.ranks if status.is_open else {}
+        return MetaServiceState(meta.epoch, True, status.is_open, ranks, status.meta_instance or "")
 
     async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:
         """Takes one sample, then updates restart requests and unit problems."""
-        node, recovery = self._node, self._node.recovery
+        node, recovery = self._node, self._pool.recovery
         try:
             async with asyncio.timeout(FIND_SECONDS):
-                clients, self._error = await find_clients(node, plan, self._processes), ""
+                clients, self._error = await find_clients(node, self._pool, plan, self._processes), ""
         except Exception as error:  # noqa: BLE001 - any failure only makes the clients' state unknown
             if (text := f"the pool's clients cannot be listed: {error!r}") != self._error:
                 node.events.add("warning", "cluster.clients-unseen", text)
@@ -94,7 +93,7 @@ class ClientWatcher:
 
     def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
         node, asked = self._node, self._requests.get(unit)
-        if client is None or why is None or not (node.recovery.meta.open or client.holder):
+        if client is None or why is None or not (self._pool.recovery.meta.open or client.holder):
             node.restarts.withdraw(unit, "recovery", "it is not overdue any more")
         elif asked is None or not asked.pending:
             # No budget holds back a holder without memory, which serves nobody, nor a client that follows by restart.

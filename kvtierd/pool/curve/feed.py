@@ -7,16 +7,20 @@ import time
 
 import structlog
 
+from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.wire import malformed, seconds
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.endpoint.access_log import RING_BYTES, AccessLogReader
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
-from kvtierd.pool.curve.model import HALF_LIFE_SECONDS, LATE_SECONDS, CurveModel
 from kvtierd.observe.curve import PoolCurve
-from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, sample_requests, thin_out
 from kvtierd.observe.snapshot import PoolSnapshot
+from kvtierd.pool.curve.model import HALF_LIFE_SECONDS, LATE_SECONDS, CurveModel
+from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, sample_requests, thin_out
+from kvtierd.pool.link import PoolLink
 
+START_BYTES = 32 * 1024  # in the endpoint's access log
+START_LOOKUPS = 500  # at the MetaService
 FOLLOWER_SECONDS = 5.0  # between a follower's samples; the master takes one in every step
 BUSY_BYTES = RING_BYTES // 32  # so much is sampled at once
 BUSY_SECONDS = 0.2  # and again after this time
@@ -30,14 +34,19 @@ _log = structlog.get_logger(__name__)
 
 
 class CurveFeed:
-    """One ``task`` at a time does the work, in threads; only it touches the model."""
+    """Keeps the hit-rate curve up to date, from when the pool has traffic.
 
-    def __init__(self, node: Node, since_seconds: float) -> None:
-        self.curve = PoolCurve("little-traffic")
-        self.task: asyncio.Task[None] | None = None
-        self._node = node
+    Attributes:
+        job: Does the work, in threads; only it touches the model.
+    """
+
+    def __init__(self, node: Node, link: PoolLink) -> None:
+        self.job = Job("hit-rate curve")
+        self._node, self._link = node, link
+        self._curve = PoolCurve("little-traffic")
+        self._started = False
         self._model: CurveModel | None = None
-        self._since_seconds = since_seconds  # an earlier daemon has sampled what is older
+        self._since_seconds = time.monotonic()  # an earlier daemon has sampled what is older
         self._reader: AccessLogReader | None = None
         self._endpoint_start: object = None
         self._pool: PoolSnapshot | None = None
@@ -48,8 +57,22 @@ class CurveFeed:
         self._purged_seconds = 0.0
         self._problem = ""
 
+    def current(self) -> PoolCurve | None:
+        """The curve, or the reason why there is none; ``None`` without a pool."""
+        link = self._link
+        if link.keeper is None:
+            return None
+        if not self._node.membership.is_master:
+            return PoolCurve("not-master")
+        if link.endpoint is None:
+            return PoolCurve("direct")
+        if link.status is not None and link.status.access_log_bytes is None:
+            return PoolCurve("old-endpoint")
+        return self._curve
+
     def accept(self, request: pb.ReportAccessesRequest) -> int:
         """Takes a peer's sample; returns the level for its next. Raises ``ClusterError`` ``cluster.malformed``."""
+        self._started = True
         if request.level > MAX_LEVEL:
             raise malformed(f"a sampling level of {request.level}")
         now = time.monotonic()
@@ -57,24 +80,28 @@ class CurveFeed:
             KeyAccess(now - seconds("age", a.age_seconds), a.kind, a.key, a.amount) for a in request.accesses
         ]
         # A level from an earlier master or sample must not lower this one's rate.
-        if self._node.mastership.is_master and request.asked_level <= self._level:
+        if self._node.membership.is_master and request.asked_level <= self._level:
             self._receive(accesses, request.level)
         return self._level
 
     def poll(self, pool: PoolSnapshot | None) -> None:
         """Starts what is due and returns at once."""
-        self._pool = pool
-        if self.task is not None and not self.task.done():
+        status = self._link.status
+        if status is None or status.access_log_bytes is None:
             return
-        if self._model is not None and not self._node.mastership.is_master:
-            self._model, self._received, self.curve = None, [], PoolCurve("little-traffic")
-        start = (self._node.endpoint_status or {}).get("started_unix_seconds")
-        if start != self._endpoint_start:
-            self._reader, self._endpoint_start = None, start
+        lookups = pool.totals.get("looked_up_keys", 0) if pool is not None else 0
+        self._started |= status.access_log_bytes >= START_BYTES or lookups >= START_LOOKUPS
+        self._pool = pool
+        if not self._started or self.job.busy:
+            return
+        if self._model is not None and not self._node.membership.is_master:
+            self._model, self._received, self._curve = None, [], PoolCurve("little-traffic")
+        if status.started_unix_seconds != self._endpoint_start:
+            self._reader, self._endpoint_start = None, status.started_unix_seconds
         due = pool is not None or time.monotonic() - self._taken_seconds >= FOLLOWER_SECONDS
         take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
         if take or self._prediction_is_due():
-            self.task = asyncio.create_task(self._work(take=take))
+            self.job.start(self._work, take=take)
 
     async def _work(self, *, take: bool) -> None:
         try:
@@ -84,23 +111,23 @@ class CurveFeed:
             await self._predict()
         except Exception:  # noqa: BLE001 - only the curve is lost
             _log.exception("curve.failed")
-            self._model, self.curve = None, PoolCurve("little-traffic")
+            self._model, self._curve = None, PoolCurve("little-traffic")
             await asyncio.sleep(IDLE_SECONDS)
 
     async def _take(self) -> int:
         """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""
         node, self._taken_seconds = self._node, time.monotonic()
-        if node.endpoint is None:
+        if self._link.endpoint is None:
             return 0
         try:
             if self._reader is None:
-                opened = await asyncio.to_thread(AccessLogReader.open, node.endpoint.path)
+                opened = await asyncio.to_thread(AccessLogReader.open, self._link.endpoint.path)
                 self._reader = opened
             unread_bytes = self._reader.unread_bytes
             oldest = max(self._since_seconds, self._taken_seconds - HALF_LIFE_SECONDS)
             recent = (entry for entry in self._reader.read() if oldest <= entry[0] <= time.monotonic())
             accesses, level = await asyncio.to_thread(sample_requests, recent, self._level)
-            if node.mastership.is_master:
+            if node.membership.is_master:
                 self._receive(accesses, level)
             else:
                 await self._report(accesses, level)
@@ -116,8 +143,8 @@ class CurveFeed:
         self._level = thin_out(self._received, max(self._level, level))
 
     async def _report(self, accesses: list[KeyAccess], level: int) -> None:
-        mastership, asked_level = self._node.mastership, self._level
-        if (link := mastership.network.links.get(mastership.master)) is None:
+        membership, asked_level = self._node.membership, self._level
+        if (link := membership.network.links.get(membership.master)) is None:
             return
         accesses.sort(key=lambda access: access.at_seconds)
         now = time.monotonic()  # ages, since the nodes' clocks differ
@@ -139,13 +166,13 @@ class CurveFeed:
             return
         self._predicted_seconds, self._predicted_for = time.monotonic(), _inputs(self._pool)
         self._model = model = self._model or CurveModel(self._predicted_seconds)
-        if (keeper := self._node.keeper) is not None and keeper.purged_seconds > self._purged_seconds:
+        if (keeper := self._link.keeper) is not None and keeper.purged_seconds > self._purged_seconds:
             self._purged_seconds = keeper.purged_seconds  # kvtierd's own purges bypass the endpoint
             self._received.append(KeyAccess(keeper.purged_seconds, AccessKind.PURGE))
         model.add(self._received, self._level)
         self._received, level = [], self._level
-        delay_seconds = LATE_SECONDS if self._node.mastership.clustered else LOCAL_DELAY_SECONDS
-        self.curve = await asyncio.to_thread(
+        delay_seconds = LATE_SECONDS if self._node.membership.clustered else LOCAL_DELAY_SECONDS
+        self._curve = await asyncio.to_thread(
             model.predict, self._pool, self._predicted_seconds, delay_seconds=delay_seconds
         )
         # Unless the model has begun a new sample, a level that a peer has raised meanwhile stays.

@@ -16,10 +16,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvtierd.observe.curve import FACTORS, POINTS_PER_POOL, PoolCurve
+from kvtierd.observe.shards import GROUPS, DepthDistribution, sampling_error
+from kvtierd.observe.snapshot import PoolSnapshot
 from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, key_limit, thin_out
 from kvtierd.pool.curve.stack import LruStack
-from kvtierd.observe.snapshot import PoolSnapshot
-from kvtierd.observe.shards import GROUPS, DepthDistribution, sampling_error
 
 MAX_KEYS: Final = 16_384
 HALF_LIFE_SECONDS: Final = 900.0

@@ -1,1 +1,1 @@
-"""Connects the running node to its cluster: coordinator, peer network, and the clients that follow the master."""
+"""Moves the MetaService and its clients to a new master, after a fault or in a planned switchover."""

@@ -1,6 +1,6 @@
 """Points this node's direct clients (those without an endpoint) at the master.
 
-``plan.direct`` decides how each client follows the master and ``cluster.reconcile`` when. This module rewrites
+``plan.direct`` decides how each client follows the master and ``reconcile`` when. This module rewrites
 the configuration files and the master's alias in the hosts file.
 """
 
@@ -8,22 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import DIRECT
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
 from kvtierd.memcache.health import PoolState
+from kvtierd.node.carry_out import save_plan, sync_files
+from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan
-from kvtierd.node.carry_out import save_plan, sync_files
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import DIRECT
-
-if TYPE_CHECKING:
-    from kvtierd.node.state import Node
+from kvtierd.pool.client_recovery import ClientRecovery
+from kvtierd.pool.failover.reconcile import ClientsTarget
 
 
 class DirectClients:
@@ -31,11 +29,12 @@ class DirectClients:
 
     Args:
         node: The running node.
+        recovery: Which of its clients are connected.
         hosts_file: The file that holds the master's alias.
     """
 
-    def __init__(self, node: Node, *, hosts_file: Path = HOSTS_FILE) -> None:
-        self._node = node
+    def __init__(self, node: Node, recovery: ClientRecovery, *, hosts_file: Path = HOSTS_FILE) -> None:
+        self._node, self._recovery = node, recovery
         self._hosts_file = hosts_file
         self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
         self._epoch, self._master = self._file.load(
@@ -62,7 +61,7 @@ class DirectClients:
     @property
     def missing(self) -> int:
         """Clients that are expected to come back by themselves and have not."""
-        return len(self._node.recovery.awaited) if self.plan is not None else 0
+        return len(self._recovery.awaited) if self.plan is not None else 0
 
     def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
         """Why no client may start now: it would dial another MetaService, or take a survivor's rank."""
@@ -91,7 +90,7 @@ class DirectClients:
         await self._point_alias(plan.direct, plan.direct.addresses[master])
         if node.plan is not plan:
             return  # a reload replaced the plan: the next round retries
-        node.plan = pointed
+        node.put_plan(pointed)
         await asyncio.to_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
         self._epoch, self._master = epoch, master

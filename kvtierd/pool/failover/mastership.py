@@ -1,7 +1,6 @@
 """Applies the node's leadership state to its MetaService, endpoint and clients, and publishes it to the peers.
 
-``cluster.reconcile`` decides; this module executes. Every node starts as a cluster of one, and a standalone node
-stays one.
+``reconcile`` decides what to do; this module does it.
 """
 
 from __future__ import annotations
@@ -9,15 +8,24 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
-from kvtierd.pool.clients.recovery import MetaServiceState
-from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.files import write_atomic
+from kvtierd.cluster.coordination import (
+    LEASE_EPOCH_FILE,
+)
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
-from kvtierd.cluster.peers.facts import EngineKeys, EnginePart, NodeFacts
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.errors import ClusterError, KvtierError
+from kvtierd.node.state import Node
+from kvtierd.plan.units import LEASE_FILE, META_ID
+from kvtierd.pool.client_recovery import MetaServiceState
+from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.failover.direct import DirectClients, pool_ranks
+from kvtierd.pool.failover.handover import Handover
 from kvtierd.pool.failover.reconcile import (
     ArmGuard,
     EndpointSample,
@@ -33,27 +41,11 @@ from kvtierd.pool.failover.reconcile import (
     WantMeta,
     reconcile,
 )
-from kvtierd.errors import ClusterError, KvtierError
-from kvtierd.base.files import write_atomic
-from kvtierd.cluster.coordination import (
-    LEASE_EPOCH_FILE,
-    Coordination,
-    cluster_of_one,
-    facts_of,
-    make_coordination,
-)
-from kvtierd.pool.failover.direct import DirectClients, pool_ranks
-from kvtierd.pool.failover.remote_clients import RemoteClients, missing_survivors
-from kvtierd.pool.failover.switchover import SwitchoverSteps
-from kvtierd.observe.snapshot import ClusterState
-from kvtierd.plan.units import LEASE_FILE, META_ID
-from kvtierd.node.witness import peer_name
-from kvtierd.pool.machine import TierView
-from kvtierd.units.guard_file import now_seconds, write_deadline
+from kvtierd.pool.failover.remote_clients import RemoteClients
+from kvtierd.pool.link import PoolLink
+from kvtierd.units.guard_file import write_deadline
 from kvtierd.units.shutdown import is_shutting_down
-
-if TYPE_CHECKING:
-    from kvtierd.node.state import Node
+from kvtierd.units.unit_state import UnitState
 
 PREPARE_POLL_SECONDS = 0.1
 EXTEND_POLL_SECONDS = 0.05
@@ -63,123 +55,37 @@ PERMIT_MARGIN_SECONDS = 10.0  # reserved for the switchover itself, after the Me
 
 
 class Mastership:
-    """One node's role in its cluster.
-
-    ``join_cluster`` replaces ``coordinator``, ``network``, ``leader_cache`` and ``remote_clients``: do not keep
-    references to them.
-
-    Args:
-        node: The running node.
-        coordination: Coordinator and peer network; by default those of a cluster of one.
+    """Makes this node act as the master or as a follower, whichever its cluster has decided.
 
     Attributes:
         clients: This node's clients, where they have no endpoint.
         remote_clients: The recovery state of the other nodes' clients.
-        handing_over: A switchover away from this node is in progress, so its MetaService must not start.
-        clean_epoch: The last epoch that this node ended as the master with nothing in flight.
-        ended_instance: A MetaService that is known to have ended, though the supervisor may not have seen it yet.
-        switchover: This node's steps in a switchover.
-        extend_facts: Hook by which the policy controller adds to the facts sent to peers.
+        handover: This node's part in a switchover.
     """
 
-    def __init__(self, node: Node, coordination: Coordination | None = None) -> None:
-        self._node = node
-        self.clients = DirectClients(node)
-        self._use(coordination or cluster_of_one(lambda: node.settings.cluster))
-        self.switchover = SwitchoverSteps(node)
-        self.handing_over = False
-        self.clean_epoch = 0
-        self.engine_parts: tuple[EnginePart, ...] = ()
-        self.engine_keys: tuple[EngineKeys, ...] = ()
-        self.ended_instance: str | None = None
+    def __init__(self, node: Node, pool: PoolLink) -> None:
+        self._node, self._pool, self._membership = node, pool, node.membership
+        self.clients = DirectClients(node, pool.recovery)
+        self.handover = Handover()
+        self.remote_clients = RemoteClients(node, pool, self.clients, self.handover)
         self._lease_file = str(node.runtime / LEASE_FILE)
         self._armed_until_seconds = 0.0
         self._epoch_written = 0
         self._reported: LeadershipState | None = None
         self._since_unix_seconds = 0.0
         self._problem = ""
-        self._permit_until_seconds = 0.0
-        self.extend_facts: Callable[[NodeFacts], NodeFacts] = lambda facts: facts
-
-    def _use(self, coordination: Coordination) -> None:
-        self._coordination = coordination
-        self._joined_with = self._node.settings.cluster
-        self.coordinator, self.network = coordination.coordinator, coordination.network
-        self.leader_cache = self.network.leader_cache
-        self.remote_clients = RemoteClients(self._node, coordination, self.clients)
-
-    def join_cluster(self) -> None:
-        """Joins the cluster of the settings, once: as soon as there is one and the node knows its own name.
-
-        Raises:
-            ClusterError: the settings are not safe, or a stored epoch is damaged.
-        """
-        node = self._node
-        if self.clustered or node.settings.cluster.mode == "standalone":
-            return
-        if node.plan is None and not node.witness:
-            return
-        name = node.plan.node if node.plan is not None else peer_name(node.settings)
-        coordination = make_coordination(
-            node.settings, name, self.facts, witness=node.witness, meta_runs=self._meta_sample().running
-        )
-        handlers = coordination.network.handlers
-        handlers.prepare, handlers.events = self.prepare, node.events.last
-        handlers.switchover_step = self.switchover.take
-        handlers.change_holders = self.network.handlers.change_holders  # set by the policy controller
-        handlers.report_accesses = self.network.handlers.report_accesses  # set by the live curve
-        handlers.report_workers = node.gateway.local.accept
-        self._use(coordination)
-        self.update_fitness()  # before an election can begin
-        coordination.start(node.supervisor.wake, node.events)
-
-    async def close(self) -> None:
-        await self._coordination.close()
-
-    @property
-    def clustered(self) -> bool:
-        """The node has joined a cluster: there are epochs, and the pool may have clients on other nodes."""
-        return not isinstance(self.coordinator, StandaloneCoordinator)
-
-    @property
-    def is_master(self) -> bool:
-        """This node is the master now; a lease that has ended counts as none."""
-        leadership = self.coordinator.leadership
-        return leadership.role == "master" and now_seconds() < leadership.until_seconds
 
     @property
     def may_run_meta(self) -> bool:
         """A MetaService may start here: this node is the master, or about to be made it by the master."""
-        return self.is_master or now_seconds() < self._permit_until_seconds
-
-    @property
-    def outdated(self) -> str:
-        """A note if ``[cluster]`` has changed since the node joined, else ""."""
-        if not self.clustered or self._node.settings.cluster == self._joined_with:
-            return ""
-        return "[cluster] has changed; the old values apply until kvtierd is restarted, which does not affect running units"
-
-    @property
-    def master(self) -> str:
-        """The master's name, as far as this node knows."""
-        leadership, view = self.coordinator.leadership, self.leader_cache.newest
-        if leadership.role == "master":
-            return self._name
-        return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
-
-    @property
-    def _name(self) -> str:
-        plan = self._node.plan
-        return self.network.node or (plan.node if plan is not None else "")
+        return self._membership.is_master or boottime_seconds() < self.handover.permit_until_seconds
 
     async def round(self) -> None:
         """Executes the reconcile actions that are due. A failure becomes an event and is retried in the next round."""
-        if not self.clustered:
+        if not self._membership.clustered:
             return  # no lease to enforce, and the plan gives the endpoint its target
-        await self.switchover.delay_round()
         self._report_changes()
         self.update_fitness()
-        self.update_status()
         for action in reconcile(self._reconcile_input()):
             try:
                 await self._execute(action)
@@ -190,18 +96,18 @@ class Mastership:
 
     async def take_over(self) -> None:
         """What a switchover needs of the new master at once; the next round does the rest. Raises ``KvtierError``."""
-        leadership = self.coordinator.leadership
+        leadership = self._membership.leadership
         self._report_changes()
         try:
             self._write_deadline(leadership.until_seconds)  # the permit would outlast the lease
         except OSError as error:
             raise ClusterError(f"the guard cannot be armed: {error}", code="cluster.not-fit") from error
-        await self.point_endpoint(leadership.epoch, self._name)
+        await self.point_endpoint(leadership.epoch, self._membership.name)
 
     def update_fitness(self) -> None:
         """Tells the coordinator whether this node may become the master."""
         why = self._why_unfit()
-        self.coordinator.set_eligible(not why, why)
+        self._membership.coordinator.set_eligible(not why, why)
 
     def _why_unfit(self) -> str:
         node = self._node
@@ -210,9 +116,9 @@ class Mastership:
             return "paused by an operator"
         if node.plan is None or node.plan.unit(META_ID) is None:
             return "it has no plan with a MetaService"
-        if meta is not None and meta.state == "failed":
+        if meta is not None and meta.state is UnitState.FAILED:
             return f"its MetaService has failed: {meta.reason}"
-        if meta is not None and meta.state == "planned" and meta.port_held:
+        if meta is not None and meta.state is UnitState.PLANNED and meta.port_held:
             return f"its MetaService cannot start: {meta.reason}"
         return ""
 
@@ -227,32 +133,36 @@ class Mastership:
         Raises:
             ClusterError: ``cluster.not-master``: the claim does not match the cached view; ``cluster.not-fit``.
         """
-        view = self.leader_cache.newest
-        if self.is_master or view is None or (view.master, view.epoch) != (sender, epoch):
+        if self._membership.is_master or not self._membership.knows_as_master(sender, epoch):
             raise ClusterError(
-                f"{self._name} does not know {sender} as the master (epoch {epoch})",
+                f"{self._membership.name} does not know {sender} as the master (epoch {epoch})",
                 hint="try again in a moment", code="cluster.not-master",
             )  # fmt: skip
         if unfit := self._why_unfit():
-            raise ClusterError(f"{self._name} cannot be the master: {unfit}", code="cluster.not-fit")
-        self._permit_until_seconds = until = now_seconds() + seconds
+            raise ClusterError(
+                f"{self._membership.name} cannot be the master: {unfit}", code="cluster.not-fit"
+            )
+        until = boottime_seconds() + seconds
+        self.handover.permit(until)
         self._node.events.add("info", "cluster.prepares", f"{sender} will hand over to this node")
         try:
             while not self._meta_sample().ready:
-                if now_seconds() > until - PERMIT_MARGIN_SECONDS:
+                if boottime_seconds() > until - PERMIT_MARGIN_SECONDS:
                     meta = self._node.view(META_ID)
                     why = f"it is {meta.state}: {meta.reason}" if meta is not None else "it is not planned"
                     raise ClusterError(
-                        f"the MetaService of {self._name} does not come up", why=why, code="cluster.not-fit"
+                        f"the MetaService of {self._membership.name} does not come up",
+                        why=why,
+                        code="cluster.not-fit",
                     )
                 self._node.supervisor.wake()
                 await asyncio.sleep(PREPARE_POLL_SECONDS)
         except BaseException:
-            self._permit_until_seconds = 0.0  # the next round ends it
+            self.handover.end_permit()  # the next round ends it
             self._node.supervisor.wake()
             raise
         if (meta := self._node.view(META_ID)) is not None:
-            self.remote_clients.prepared_instance = meta.instance
+            self.handover.prepared(meta.instance)
 
     async def extend_lease(self) -> None:
         """Before a planned stop of the daemon: lets the MetaService run until the next daemon has started.
@@ -260,19 +170,19 @@ class Mastership:
         Not when the MetaService ends too: the other nodes would only wait longer. Not in mode etcd: after etcd has
         lost its keys a successor waits for the usual lease only. Call it while coordinator and network still run.
         """
-        if not self.clustered:
-            return
-        from kvtierd.cluster.coordinators.lease import LeaseCoordinator  # loaded by make_coordination
-
-        node, coordinator = self._node, self.coordinator
+        node, coordinator = self._node, self._membership.coordinator
         meta = node.view(META_ID)
-        if not isinstance(coordinator, LeaseCoordinator) or not self.is_master or self.handing_over:
+        if (
+            not isinstance(coordinator, LeaseCoordinator)
+            or not self._membership.is_master
+            or self.handover.handing_over
+        ):
             return
-        if meta is None or meta.pid is None or meta.state == "stopping":
+        if meta is None or meta.pid is None or meta.state is UnitState.STOPPING:
             return
         if node.settings.daemon.stop_units_on_exit or await is_shutting_down():
             return
-        began = now_seconds()
+        began = boottime_seconds()
         coordinator.extend_lease()
         why = "no majority of the voters granted it in time"
         while (leadership := coordinator.leadership).role == "master":
@@ -288,7 +198,7 @@ class Mastership:
                     f"the lease is extended: the MetaService runs for {MAX_LEASE_SECONDS:g} s without kvtierd",
                 )
                 return
-            if now_seconds() >= began + EXTEND_TIMEOUT_SECONDS:
+            if boottime_seconds() >= began + EXTEND_TIMEOUT_SECONDS:
                 break
             await asyncio.sleep(EXTEND_POLL_SECONDS)
         node.events.add(
@@ -297,141 +207,119 @@ class Mastership:
             f"the lease is not extended ({why}): the MetaService is killed unless kvtierd is back before the lease ends",
         )
 
-    def facts(self) -> NodeFacts:
-        """This node's facts for the heartbeat."""
-        endpoint = self._node.endpoint_status
-        instance = endpoint["backend"]["life"] if endpoint is not None else None
-        if self.clients.plan is not None:
-            instance = self.clients.instance_id
-        facts = dataclasses.replace(
-            facts_of(self._node.plan, self._node.settings),
-            endpoint_life=instance or "",
-            survivors_missing=missing_survivors(endpoint) + self.clients.missing,
-            clean_epoch=self.clean_epoch,
-            engine_parts=self.engine_parts,
-            engine_keys=self.engine_keys,
+    def add_facts(self, facts: NodeFacts) -> NodeFacts:
+        """Returns the heartbeat's facts with the state of this node's clients added."""
+        endpoint = self._pool.status
+        instance = endpoint.meta_instance if endpoint is not None else None
+        return dataclasses.replace(
+            facts,
+            endpoint_life=self.clients.instance_id if self.clients.plan is not None else instance or "",
+            survivors_missing=self.survivors_missing,
+            clean_epoch=self.handover.clean_epoch,
         )
-        return self.extend_facts(facts)
+
+    @property
+    def survivors_missing(self) -> int:
+        """How many of this node's clients have not reconnected to the present MetaService."""
+        return (self._pool.status.survivors_missing if self._pool.status else 0) + self.clients.missing
 
     # -- this node's clients
 
     def meta_service(self) -> MetaServiceState:
         """The state of the master's MetaService: observed on the master, from its view on other nodes."""
         epoch, up, is_open = self._master_state()
-        view, keeper, target = self.leader_cache.newest, self._node.keeper, self.clients.target
+        view, keeper, target = self._membership.view, self._pool.keeper, self.clients.target
         if not up or (target is not None and not (target.master and target.epoch == epoch)):
             return MetaServiceState(epoch)
         ranks = None
-        if self.is_master:
+        if self._membership.is_master:
             pool = keeper.pool if keeper is not None else None
             ranks = None if pool is None or pool.cluster.providers_only else pool_ranks(pool)
-        elif view is not None and self.leader_cache.age_seconds() < FRESH_VIEW_SECONDS:
+        elif view is not None and self._membership.network.leader_cache.age_seconds() < FRESH_VIEW_SECONDS:
             # A master whose MetaService does not answer it yet publishes no ranks.
             ranks = view.pool_ranks or None
         return MetaServiceState(epoch, up, is_open, None if ranks is None else {r.rank: r for r in ranks})
 
     def client_gate(self) -> str | None:
         """Why a pool holder or engine may not connect to the master yet; ``None`` if it may."""
-        node = self._node
-        if not self.clustered:
+        if not self._membership.clustered:
             return None  # the units are ordered after the local MetaService
         # An endpoint that has not reported yet counts as not reaching the master.
-        reached = node.endpoint_status is not None and node.endpoint_status["backend"]["reachable"]
-        if node.endpoint is not None and not reached:
-            return f"waits for the MetaService of {self.master or 'a master'}"
+        reached = self._pool.status is not None and self._pool.status.reachable
+        if self._pool.endpoint is not None and not reached:
+            return f"waits for the MetaService of {self._membership.master or 'a master'}"
         epoch, up, is_open = self._master_state()
         return self.clients.gate(epoch, up=up, is_open=is_open)
 
     def _master_state(self) -> tuple[int, bool, bool]:
         """The master's epoch, whether its MetaService answers, and whether new clients may join."""
-        if not self.clustered:
-            keeper = self._node.keeper
+        if not self._membership.clustered:
+            keeper = self._pool.keeper
             up = keeper is not None and keeper.pool is not None and keeper.view.state != "down"
             return 0, up, up and self._tier_serving
-        if self.is_master:
+        if self._membership.is_master:
             ready = self._meta_sample().ready
             return (
-                self.coordinator.leadership.epoch,
-                ready and not self.handing_over,
+                self._membership.leadership.epoch,
+                ready and not self.handover.handing_over,
                 ready and self._tier_serving,
             )
-        view = self.leader_cache.newest
-        if view is None or view.master == self._name:
+        view = self._membership.view
+        if view is None or view.master == self._membership.name:
             return 0, False, False
         up = view.tier_state != "down"
         return view.epoch, up, up and bool(view.served_life)
 
     def due_in_seconds(self) -> float:
         """The time until a new master may start its MetaService; no event wakes the loop for that."""
-        leadership = self.coordinator.leadership
-        wait_seconds = leadership.serve_after_seconds - now_seconds()
+        leadership = self._membership.leadership
+        wait_seconds = leadership.serve_after_seconds - boottime_seconds()
         return wait_seconds if leadership.role == "master" and wait_seconds > 0 else FOREVER
-
-    def update_status(self) -> None:
-        """Copies role, master, epoch and cluster problems to the node's status."""
-        node, leadership, view = self._node, self.coordinator.leadership, self.leader_cache.newest
-        node.cluster = ClusterState(
-            role=leadership.role,
-            epoch=max(leadership.epoch, view.epoch if view is not None else 0),
-            master=self.master,
-            why=leadership.why,
-            view_age_seconds=None if view is None else self.leader_cache.age_seconds(),
-        )
-        if self.is_master:
-            node.master_tier = None
-        elif view is None or not self.master:
-            node.master_tier = TierView(reasons=(leadership.why or "no master is known",))
-        else:
-            reasons = () if view.tier_state == "joinable" else (f"reported by the master {view.master}",)
-            node.master_tier = TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
-        found = [self.network.problem, self._coordination.security.problem]
-        if leadership.role == "unknown":
-            found.append(f"who is the master is not known: {leadership.why}")
-        found.append(self.outdated)
-        found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
-        node.cluster_problems = [text for text in found if text]
 
     # -- reconcile inputs
 
     def _meta_sample(self) -> MetaSample:
         meta = self._node.view(META_ID)
-        if meta is not None and self.ended_instance is not None and meta.instance == self.ended_instance:
+        if (
+            meta is not None
+            and self.handover.ended_instance is not None
+            and meta.instance == self.handover.ended_instance
+        ):
             return MetaSample()
         return MetaSample(
             running=meta is not None and meta.pid is not None,
-            ready=meta is not None and meta.state == "ready",
+            ready=meta is not None and meta.state is UnitState.READY,
         )
 
     @property
     def _tier_serving(self) -> bool:
-        keeper = self._node.keeper
+        keeper = self._pool.keeper
         return keeper is not None and keeper.view.phase == "serving"
 
     def _reconcile_input(self) -> ReconcileInput:
-        node = self._node
-        keeper = node.keeper
+        keeper = self._pool.keeper
         return ReconcileInput(
-            now_seconds=now_seconds(),
-            node=self._name,
-            leadership=self.coordinator.leadership,
-            view=self.leader_cache.newest,
+            now_seconds=boottime_seconds(),
+            node=self._membership.name,
+            leadership=self._membership.leadership,
+            view=self._membership.view,
             meta=self._meta_sample(),
-            endpoint=_endpoint_sample(node.endpoint_status, self._name),
+            endpoint=_endpoint_sample(self._pool.status, self._membership.name),
             clients=self.clients.target,
             tier_state=keeper.view.state if keeper is not None else "down",
             # The local endpoint serves from this moment on, so the other nodes need not wait for the
             # MetaService's readiness hold time either.
             tier_serving=self._tier_serving,
             armed_until_seconds=self._armed_until_seconds,
-            handing_over=self.handing_over,
-            permit_until_seconds=self._permit_until_seconds,
+            handing_over=self.handover.handing_over,
+            permit_until_seconds=self.handover.permit_until_seconds,
         )
 
     def _report_changes(self) -> None:
-        leadership, view = self.coordinator.leadership, self.leader_cache.newest
-        if view is not None and view.master != self._name:
-            self.remote_clients.previous_epoch = view.epoch
-        self.network.leadership = leadership  # sent with the heartbeat
+        leadership, view = self._membership.leadership, self._membership.view
+        if view is not None and view.master != self._membership.name:
+            self.handover.saw_other_master(view.epoch)
+        self._membership.network.leadership = leadership  # sent with the heartbeat
         before, self._reported = self._reported, leadership
         if before is not None and (before.role, before.epoch, before.master) == (
             leadership.role,
@@ -441,7 +329,7 @@ class Mastership:
             return
         node = self._node
         if leadership.role == "master":
-            self._permit_until_seconds = 0.0
+            self.handover.end_permit()
             self._since_unix_seconds = time.time()
             node.events.add(
                 "info",
@@ -449,7 +337,7 @@ class Mastership:
                 f"this node is the master, epoch {leadership.epoch}: {leadership.why}",
             )
         elif before is not None and before.role == "master":
-            self.leader_cache.withdraw()
+            self._membership.network.leader_cache.withdraw()
             self._armed_until_seconds = 0.0
             node.events.add(
                 "warning", "cluster.not-master", f"this node is not the master any more: {leadership.why}"
@@ -470,7 +358,7 @@ class Mastership:
         node = self._node
         match action:
             case ArmGuard(until_seconds):
-                if self._write_deadline(until_seconds) and self.is_master:
+                if self._write_deadline(until_seconds) and self._membership.is_master:
                     self._save_epoch()
                 self._armed_until_seconds = until_seconds
             case KillMeta(why):
@@ -487,9 +375,9 @@ class Mastership:
             case PointClients(epoch, master):
                 await self.clients.point(epoch, master)
             case OpenEndpoint():
-                if node.endpoint is not None:
-                    await node.endpoint.serve()
-                    await node.endpoint.admit("all")
+                if self._pool.endpoint is not None:
+                    await self._pool.endpoint.serve()
+                    await self._pool.endpoint.admit("all")
             case Publish():
                 self._publish(action)
 
@@ -503,7 +391,7 @@ class Mastership:
 
     def _save_epoch(self) -> None:
         """Saves the epoch, so that the next daemon can renew the lease that the guard enforces."""
-        epoch = self.coordinator.leadership.epoch
+        epoch = self._membership.leadership.epoch
         if epoch != self._epoch_written:
             write_atomic(self._node.runtime / LEASE_EPOCH_FILE, str(epoch).encode())
             self._epoch_written = epoch
@@ -521,9 +409,9 @@ class Mastership:
 
     async def point_endpoint(self, epoch: int, target: str) -> None:
         node = self._node
-        if node.endpoint is None or node.plan is None or node.plan.meta is None:
+        if self._pool.endpoint is None or node.plan is None or node.plan.meta is None:
             return
-        if target == self._name:
+        if target == self._membership.name:
             meta = node.plan.meta
             where = {
                 "meta": meta.server_meta_url.removeprefix("tcp://"),
@@ -531,19 +419,19 @@ class Mastership:
             }
         else:
             where = {"peer": target}
-        await node.endpoint.set_target(where, epoch=epoch)
-        node.endpoint_status = await node.endpoint.status()
+        await self._pool.endpoint.set_target(where, epoch=epoch)
+        await self._pool.refresh()
         node.supervisor.wake()  # the next actions are due at once
         node.events.add("info", "cluster.endpoint", f"the endpoint relays to {target}, epoch {epoch}")
 
     def _publish(self, action: Publish) -> None:
         plan = self._node.plan
-        leadership = self.coordinator.leadership
+        leadership = self._membership.leadership
         if plan is None or plan.meta is None:
             return
-        direct, keeper = self.clients.plan is not None, self._node.keeper
+        direct, keeper = self.clients.plan is not None, self._pool.keeper
         address = next((p.address for p in self._node.settings.cluster.peers if p.name == plan.node), "")
-        self.leader_cache.publish(
+        self._membership.network.leader_cache.publish(
             ClusterView(
                 epoch=action.epoch,
                 master=plan.node,
@@ -567,17 +455,16 @@ class Mastership:
         self._problem = text
 
 
-def _endpoint_sample(status: Mapping[str, Any] | None, node: str) -> EndpointSample | None:
+def _endpoint_sample(status: EndpointStatus | None, node: str) -> EndpointSample | None:
     """Converts the endpoint's status to the input of ``reconcile``."""
     if status is None:
         return None
-    target, assigned, seen = status["target"], int(status["epoch"]), int(status["epoch_seen"])
     # Once a peer has named a later epoch, the endpoint relays nothing until it gets a target again, even the same one.
-    relays = target is not None and assigned > 0 and assigned >= seen
+    target = status.target if status.epoch > 0 and status.epoch >= status.epoch_seen else None
     return EndpointSample(
-        epoch=max(assigned, seen),
-        target=str(target.get("peer", node)) if relays else "",
-        mode=str(status["mode"]),
-        admission=str(status["admission"]),
-        instance_id=str(status["backend"]["life"] or ""),
+        epoch=max(status.epoch, status.epoch_seen),
+        target="" if target is None else target.get("peer", node),
+        mode=status.mode,
+        admission=status.admission,
+        instance_id=status.meta_instance or "",
     )

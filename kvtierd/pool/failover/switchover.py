@@ -17,18 +17,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import psutil
 
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import wait_until
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
+from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
-from kvtierd.units.guard_file import now_seconds
-
-if TYPE_CHECKING:
-    from kvtierd.endpoint.control import EndpointControl
-    from kvtierd.node.state import Node
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.link import PoolLink
 
 HOLD_SECONDS = 2.0
 MAX_ROUND_DELAY_SECONDS = 0.25
@@ -41,38 +41,39 @@ MEMCACHE_VERSION = "1.3."  # whose registration and replication the steps rely o
 class Switchover:
     """The old master's side of one switchover."""
 
-    def __init__(self, node: Node, to: str) -> None:
-        self._node, self._mastership, self._to = node, node.mastership, to
-        self._network = node.mastership.network
-        self._epoch = node.mastership.coordinator.leadership.epoch
+    def __init__(
+        self, node: Node, pool: PoolLink, mastership: Mastership, steps: SwitchoverSteps, to: str
+    ) -> None:
+        self._node, self._pool, self._mastership, self._steps, self._to = node, pool, mastership, steps, to
+        self._network = node.membership.network
+        self._epoch = node.membership.leadership.epoch
         self._peers: list[str] = []
         self._server: psutil.Process | None = None
         self._held = False  # every node has taken every step so far
 
     async def run(self) -> None:
         """Returns when mastership is handed over. Raises ``KvtierError``."""
-        mastership = self._mastership
+        handover = self._mastership.handover
         moving: asyncio.Task[None] | None = None
         try:
             instance = await self._clean_instance()
             clean = (
                 instance is not None and await self._quiesce() and instance == await self._clean_instance()
             )
-            mastership.handing_over = True
-            mastership.clean_epoch = self._epoch if clean else 0  # the heartbeat tells the successor
+            handover.begin(self._epoch if clean else 0)  # the heartbeat tells the successor
             await asyncio.gather(self._kill_meta(), self._network.send_heartbeats([self._to]))
             # Alongside the hand-over, which also waits for voters that the majority does not need.
             moving = asyncio.create_task(self._move_clients(clean=clean))
-            await mastership.coordinator.hand_over(self._to)
+            await self._node.membership.coordinator.hand_over(self._to)
             await moving
         except BaseException:
-            mastership.clean_epoch = 0  # the epoch may go on
+            handover.failed()
             if moving is not None:
                 moving.cancel()
             await self._release()
             raise
         finally:
-            mastership.handing_over = False
+            handover.end()
 
     async def _move_clients(self, *, clean: bool) -> None:
         await self._step("follow", self._everyone)
@@ -91,16 +92,16 @@ class Switchover:
 
     async def _clean_instance(self) -> str | None:
         """The MetaService, if it runs and no purge is due. A pool is quiet after a crash too."""
-        node, meta = self._node, self._node.view(META_ID)
-        if meta is None or meta.pid is None or node.keeper is None or node.keeper.view.purge_due:
+        keeper, meta = self._pool.keeper, self._node.view(META_ID)
+        if meta is None or meta.pid is None or keeper is None or keeper.view.purge_due:
             return None
         with contextlib.suppress(KvtierError):
-            if node.endpoint is None or (await node.endpoint.status())["backend"]["reachable"]:
+            if (status := await self._pool.ask_status()) is None or status.reachable:
                 return meta.instance
         return None
 
     async def _quiesce(self) -> bool:
-        keeper, endpoint = self._node.keeper, self._node.endpoint
+        keeper, endpoint = self._pool.keeper, self._pool.endpoint
         if keeper is None:
             return False
         if endpoint is None or not self._network.facts().memcache_version.startswith(MEMCACHE_VERSION):
@@ -128,17 +129,19 @@ class Switchover:
         if meta is None or meta.pid is None:
             return
         await self._mastership.kill_meta("switchover")  # a stop by SIGTERM would take more than 4 s
-        if self._held and node.endpoint is not None:
+        if self._held and self._pool.endpoint is not None:
             with contextlib.suppress(KvtierError, psutil.AccessDenied):
                 if self._server is not None and self._server.pid == meta.pid:
                     # Once the signal is certainly sent, the 30 ms until the process is gone need no waiting for.
                     with contextlib.suppress(psutil.NoSuchProcess):
                         self._server.kill()
                 else:
-                    await node.endpoint.wait_gone()
-                self._mastership.ended_instance = meta.instance
+                    await self._pool.endpoint.wait_gone()
+                self._mastership.handover.meta_ended(meta.instance)
                 return
-        await wait_until(lambda: (view := node.view(META_ID)) is None or view.pid is None, KILL_SECONDS)
+        await wait_until(
+            lambda: (view := node.view(META_ID)) is None or view.pid is None, KILL_SECONDS, POLL_SECONDS
+        )
 
     async def _step(self, step: str, names: Sequence[str]) -> bool:
         """Takes the step unless one has failed before. Returns whether all have succeeded."""
@@ -157,7 +160,7 @@ class Switchover:
         async def call(name: str) -> str:
             try:
                 if name == self._network.node:
-                    await self._mastership.switchover.take(name, self._epoch, step, self._to)
+                    await self._steps.take(name, self._epoch, step, self._to)
                 else:
                     await self._network.links[name].switchover_step(self._epoch, step, self._to, HOLD_SECONDS)
             except KvtierError as error:
@@ -170,8 +173,8 @@ class Switchover:
 class SwitchoverSteps:
     """Every node's side, the old master's included."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
+        self._node, self._pool, self._mastership = node, pool, mastership
         self._leader = ("", 0)  # the master that began the hold, and its epoch
         self._until_seconds = 0.0
         self._ended = asyncio.Event()
@@ -185,11 +188,11 @@ class SwitchoverSteps:
 
     async def take(self, sender: str, epoch: int, step: str, to: str) -> None:
         """Takes one step for ``sender``, which hands ``epoch`` over to ``to``. Raises ``KvtierError``."""
-        endpoint, view = self._node.endpoint, self._node.mastership.leader_cache.newest
+        endpoint = self._pool.endpoint
         if endpoint is None:
             raise ClusterError("it has no endpoint", code="cluster.not-fit")
         if step in {"check", "preconnect", "hold"}:
-            leads = view is not None and (view.master, view.epoch) == (sender, epoch)
+            leads = self._node.membership.knows_as_master(sender, epoch)
         else:
             leads = self._leader == (sender, epoch) and time.monotonic() < self._until_seconds
         if not leads:
@@ -199,7 +202,8 @@ class SwitchoverSteps:
         match step:
             case "check":
                 await endpoint.release(serve=False)  # an older endpoint refuses the command
-                if any(c.get("layerwise") and c["connected"] for c in (await endpoint.status())["clients"]):
+                status = await self._pool.ask_status()
+                if status is not None and any(c.layerwise and c.connected for c in status.clients):
                     raise ClusterError(
                         "the saves of a layer-wise engine must end first", code="cluster.not-fit"
                     )
@@ -223,31 +227,33 @@ class SwitchoverSteps:
                 raise ClusterError("the step is not known", code="cluster.not-fit")
 
     async def _follow(self, endpoint: EndpointControl, old_epoch: int) -> None:
-        mastership = self._node.mastership
+        membership = self._node.membership
 
         def succeeded() -> bool:
-            leadership, view = mastership.coordinator.leadership, mastership.leader_cache.newest
-            if mastership.is_master:
-                return leadership.epoch > old_epoch and now_seconds() >= leadership.serve_after_seconds
-            return view is not None and view.epoch > old_epoch and view.master != mastership.network.node
+            leadership, view = membership.leadership, membership.view
+            if membership.is_master:
+                return leadership.epoch > old_epoch and boottime_seconds() >= leadership.serve_after_seconds
+            return view is not None and view.epoch > old_epoch and view.master != membership.network.node
 
-        cache, deadline = mastership.leader_cache, time.monotonic() + HOLD_SECONDS
+        cache, deadline = membership.network.leader_cache, time.monotonic() + HOLD_SECONDS
         while not succeeded():
             if time.monotonic() >= deadline:
                 raise ClusterError("no new master is known yet", code="cluster.not-master")
             await cache.changed(cache.entry, FOLLOW_POLL_SECONDS)
-        if mastership.is_master:
-            await mastership.take_over()
-        elif (view := mastership.leader_cache.newest) is not None:
-            await mastership.point_endpoint(view.epoch, view.master)
+        if membership.is_master:
+            await self._mastership.take_over()
+        elif (view := membership.view) is not None:
+            await self._mastership.point_endpoint(view.epoch, view.master)
         await endpoint.wait_registered()
 
     def _may_serve(self) -> bool:
         """The new master decides whether the pool is clean: the other nodes' calls pass its endpoint."""
-        mastership, keeper = self._node.mastership, self._node.keeper
-        if not mastership.is_master:
+        keeper = self._pool.keeper
+        if not self._node.membership.is_master:
             return True
-        return mastership.remote_clients.handed_over and keeper is not None and not keeper.view.purge_due
+        return (
+            self._mastership.remote_clients.handed_over and keeper is not None and not keeper.view.purge_due
+        )
 
 
 def _server_process(pid: int, url: str) -> psutil.Process | None:
@@ -258,14 +264,3 @@ def _server_process(pid: int, url: str) -> psutil.Process | None:
         if any(url.endswith(f":{address.port}") for address in listening):
             return process
     return None
-
-
-async def wait_until(
-    condition: Callable[[], bool], seconds: float, poll_seconds: float = POLL_SECONDS
-) -> bool:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() >= deadline:
-            return False
-        await asyncio.sleep(poll_seconds)
-    return True

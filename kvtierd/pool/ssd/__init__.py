@@ -1,1 +1,1 @@
-"""The SSD tier's figures. The daemon imports these modules only when there is an SSD."""
+"""The SSD tier: which disks kvtierd may use, their health and wear, and what happens when one fails."""

@@ -11,11 +11,17 @@ from collections.abc import Callable
 
 import structlog
 
+from kvtierd.base.tasks import Job
 from kvtierd.errors import KvtierError
+from kvtierd.host.disks import inspect_disk, is_same_disk
 from kvtierd.host.view import HostView
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.plan.disks import refusal
 from kvtierd.plan.model import SsdDisk, UnitSpec
+from kvtierd.pool.link import PoolLink
+from kvtierd.units.unit_state import UnitState
 
 log = structlog.get_logger(__name__)
 
@@ -31,10 +37,17 @@ class SsdMonitor:
     """Does its I/O in one background task at a time, so that a slow disk never blocks the daemon's loop."""
 
     def __init__(
-        self, node: Node, applier: SettingsApplier, *, now: Callable[[], float] = time.monotonic
+        self,
+        node: Node,
+        applier: SettingsApplier,
+        pool: PoolLink,
+        snapshot: Callable[[], Snapshot],
+        *,
+        now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node, self._applier, self._now = node, applier, now
-        self.task: asyncio.Task[None] | None = None
+        self._pool, self._snapshot = pool, snapshot
+        self.job = Job("SSDs")
         self._poll_at = 0.0
         self._cluster_poll_at = now() + CLUSTER_POLL_SECONDS
         self._starting: set[str] = set()
@@ -52,7 +65,10 @@ class SsdMonitor:
         start, until = self._checked.get(spec.id, (None, 0.0))
         if start == self._next_start(spec.id) and self._now() < until:
             return None
-        if (view := self._node.view(spec.id)) is not None and view.state not in {"backoff", "failed"}:
+        if (view := self._node.view(spec.id)) is not None and view.state not in {
+            UnitState.BACKOFF,
+            UnitState.FAILED,
+        }:
             self._starting.add(spec.id)
         return f"waits for the check of {', '.join(spec.disks)}"
 
@@ -64,19 +80,15 @@ class SsdMonitor:
             self._failed = {d.name: self._failed[d.name] for d in disks if d.name in self._failed}
         for unit in {disk.unit for disk in disks}:
             self._count_crash(unit)
-        if not node.planned or (self.task is not None and not self.task.done()):
+        if not node.planned or self.job.busy:
             return
         in_cluster = node.settings.cluster.mode != "standalone" or node.adjusted.ssd_in_cluster
         if in_cluster and now >= self._cluster_poll_at:
             self._cluster_poll_at = now + CLUSTER_POLL_SECONDS
-            self.task = asyncio.create_task(self._follow_cluster())
+            self.job.start(self._follow_cluster)
         elif disks and (self._starting or now >= self._poll_at):
             self._poll_at = now + POLL_SECONDS
-            self.task = asyncio.create_task(self._check())
-
-    def cancel(self) -> None:
-        if self.task is not None:
-            self.task.cancel()
+            self.job.start(self._check)
 
     def _disks(self, unit: str | None = None) -> list[SsdDisk]:
         plan = self._node.plan
@@ -89,7 +101,7 @@ class SsdMonitor:
     def _count_crash(self, unit: str) -> None:
         view, now = self._node.view(unit), self._now()
         # Without a MetaService it would fail without its disks too.
-        if view is None or view.state != "backoff" or self._node.tier.state == "down":
+        if view is None or view.state is not UnitState.BACKOFF or self._pool.tier.state == "down":
             return
         crashes = {k: at for k, at in self._crashes.pop(unit, {}).items() if now - at < CRASH_WINDOW_SECONDS}
         crashes.setdefault((view.instance, view.restarts), now)
@@ -101,8 +113,6 @@ class SsdMonitor:
         self._poll_at = now
 
     async def _check(self) -> None:
-        from kvtierd.host.disks import is_same_disk
-
         for unit in tuple(self._starting):
             start = self._next_start(unit)
             for disk in self._disks(unit):
@@ -118,9 +128,6 @@ class SsdMonitor:
             await self._turn_off(dict(self._failed))
 
     async def _why_not_overwrite(self, disk: SsdDisk) -> str:
-        from kvtierd.host.disks import inspect_disk
-        from kvtierd.plan.disks import refusal
-
         found = await inspect_disk(HostView(), disk.path, self._node.settings.paths.state)
         if error := refusal(found):
             return error.message
@@ -145,7 +152,7 @@ class SsdMonitor:
     async def _follow_cluster(self) -> None:
         """Gives a master without disks the SSD thresholds once its MetaService has written to those of other nodes."""
         node = self._node
-        pool = node.current_snapshot().pool
+        pool = self._snapshot().pool
         if pool is None or "flushed_bytes" not in pool.totals:
             return
         by_hand = "ubsio.disk.path" in node.settings.meta.local_conf

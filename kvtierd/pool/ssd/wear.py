@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvtierd.host.disks import written_bytes
-from kvtierd.pool.ssd.smart import read_health
 from kvtierd.host.view import HostView
 from kvtierd.observe.snapshot import DiskSnapshot
-from kvtierd.pool.ssd.health import DiskHealth, life_left_days
 from kvtierd.plan.model import SsdDisk
+from kvtierd.pool.ssd.health import DiskHealth, life_left_days
+from kvtierd.pool.ssd.smart import read_health
 from kvtierd.quantities import HOUR_SECONDS
 
 DAY_SECONDS: Final = 24 * HOUR_SECONDS

@@ -19,9 +19,9 @@ Imports little on purpose, like all of the shim.
 from __future__ import annotations
 
 from kvtierd.base import files
-from kvtierd.errors import StateError
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import SHIM_RECORD
+from kvtierd.errors import StateError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

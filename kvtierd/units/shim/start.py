@@ -28,8 +28,8 @@ import sys
 import time
 
 from kvtierd.base.accounts import find_account
-from kvtierd.errors import HostError
 from kvtierd.base.secrets.files import read_secret
+from kvtierd.errors import HostError
 from kvtierd.units import procfs
 from kvtierd.units.guard_file import now_seconds, read_deadline
 from kvtierd.units.shim import record as shim_record

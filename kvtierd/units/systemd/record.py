@@ -16,10 +16,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from kvtierd.errors import UnitError
 from kvtierd.base.files import try_lock
 from kvtierd.base.state_file import StateFile, from_stored
 from kvtierd.base.state_formats import SYSTEMD_RECORD
+from kvtierd.errors import UnitError
 from kvtierd.units.backend import ProcessExit, UnitProcess
 
 LOCK_POLL_SECONDS = 0.02

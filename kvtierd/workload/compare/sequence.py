@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from kvtierd.base.files import write_atomic
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.base.files import write_atomic
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY

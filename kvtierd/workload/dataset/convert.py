@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal, NamedTuple
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.files import replacing
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import parse_conversation
 from kvtierd.workload.dataset.forms import form_of
 from kvtierd.workload.dataset.records import read_values

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.text_files import MAX_TEXT_BYTES
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.forms import MESSAGE_LISTS, form_of
 from kvtierd.workload.dataset.skips import Skips
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.text_files import MAX_TEXT_BYTES, Progress, TextFileError, json_start, read_chunks
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset import csv_records, json_records, vllm_log
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.needs import need

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.text_files import Progress
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import (
     Conversation,
     TraceRequest,

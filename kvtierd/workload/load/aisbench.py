@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.files import write_atomic
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.client import Api
 from kvtierd.workload.load.http_stream import Origin, read_origin
 from kvtierd.workload.load.prompts import Session

@@ -9,8 +9,8 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.base.http import fetch_text
+from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 TIERS: Final = ("l1", "l2", "l3")

@@ -11,9 +11,9 @@ import os
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.base.files import write_atomic
 from kvtierd.base.text_files import TextFileError, errors_as, read_json, read_lines
+from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.workload.load.measure import RequestRecord
 
 KIND: Final = "kvtierd-bench-run"

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.http import HttpError, http_get
-from kvtierd.plan.engine import EngineDriver
 from kvtierd.base.text_files import TextFileError, errors_as, read_chunks, read_text
+from kvtierd.errors import WorkloadError
+from kvtierd.plan.engine import EngineDriver
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.from_engine import EngineLog, figure_of_metrics
 from kvtierd.workload.sizing.log_figure import unknown_cards

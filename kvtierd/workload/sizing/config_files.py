@@ -8,8 +8,8 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.text_files import errors_as, read_json
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
 

@@ -14,10 +14,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.sizing.figures import TokenFigure
-from kvtierd.workload.sizing.kv_dtype import ELEMENT_BYTES, cache_dtype
-from kvtierd.workload.sizing.model_config import TextModel
-from kvtierd.workload.sizing.model_layers import (
+from kvtierd.models.config import TextModel
+from kvtierd.models.layers import (
     Layer,
     head_shape,
     indexer_dim,
@@ -26,6 +24,8 @@ from kvtierd.workload.sizing.model_layers import (
     layers_of,
     state_bytes,
 )
+from kvtierd.workload.sizing.figures import TokenFigure
+from kvtierd.workload.sizing.kv_dtype import ELEMENT_BYTES, cache_dtype
 
 _ASCEND_BLOCK_TOKENS: Final = 128
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.sizing.model_config import TextModel
+from kvtierd.models.config import TextModel
 
 ELEMENT_BYTES: Final = {
     "bf16": 2.0,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
+from kvtierd.base.readable import readable
 from kvtierd.errors import WorkloadError
 from kvtierd.quantities import format_size
-from kvtierd.base.readable import readable
 from kvtierd.workload.needs import need
 from kvtierd.workload.sizing.figures import GB
 from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, HitRates

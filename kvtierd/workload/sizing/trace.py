@@ -18,8 +18,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.text_files import Progress
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import Conversation, TraceRequest
 from kvtierd.workload.dataset.forms import Form
 from kvtierd.workload.dataset.requests import RequestReader

@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable
 from importlib import resources
 
-from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.base.http import http_get
+from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.workload.verify.subject import EngineUnderTest, miss_memory_seconds
 from kvtierd.workload.verify.verdict import (

@@ -7,7 +7,7 @@ import collections
 import dataclasses
 import math
 
-from .engine import ENGINES, Traffic, benefits, between, mean_ttft_seconds
+from tests.sim.benefit.engine import ENGINES, Traffic, benefits, between, mean_ttft_seconds
 
 CLEAR_EFFECT = 0.15  # of the mean TTFT; a smaller one need not be found
 TRIAL_SECONDS = 3600

@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
-from .engine import Traffic, benefits, between, mean_ttft_seconds
-from .run import outcome
+from tests.sim.benefit.engine import Traffic, benefits, between, mean_ttft_seconds
+from tests.sim.benefit.run import outcome
 
 
 @pytest.mark.parametrize(

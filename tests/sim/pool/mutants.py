@@ -13,12 +13,10 @@ from kvtierd.policy import limits
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.limits import DecisionContext, Limits
-from kvtierd.policy.rules import growth
-from kvtierd.policy.rules import readings
+from kvtierd.policy.rules import growth, readings
 from kvtierd.settings.policy import PolicySettings
-
-from .run import play
-from .scenarios import SCENARIOS
+from tests.sim.pool.run import play
+from tests.sim.pool.scenarios import SCENARIOS
 
 MUTANTS = {}
 

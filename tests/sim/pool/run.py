@@ -9,9 +9,8 @@ import sys
 from kvtierd.policy.proposals import POOL, opposite_of
 from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings
-
-from .scenarios import SCENARIOS
-from .world import World
+from tests.sim.pool.scenarios import SCENARIOS
+from tests.sim.pool.world import World
 
 
 @dataclasses.dataclass

@@ -8,7 +8,7 @@ import itertools
 import math
 from collections.abc import Callable
 
-from .world import GIB, MIB
+from tests.sim.pool.world import GIB, MIB
 
 VALUE = 16 * MIB
 LOOKUPS_PER_TICK = 60  # lookups: 3 a second

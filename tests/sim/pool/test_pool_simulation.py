@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from .mutants import MUTANTS, run_mutant
-from .run import play
-from .scenarios import SCENARIOS
-from .world import GIB, MIB, Pool, World
+from tests.sim.pool.mutants import MUTANTS, run_mutant
+from tests.sim.pool.run import play
+from tests.sim.pool.scenarios import SCENARIOS
+from tests.sim.pool.world import GIB, MIB, Pool, World
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.name)

@@ -12,6 +12,15 @@ import dataclasses
 import hashlib
 import random
 
+from kvtierd.observe.snapshot import (
+    EngineSnapshot,
+    HostSnapshot,
+    PoolSnapshot,
+    PoolWindow,
+    SegmentSnapshot,
+    Snapshot,
+)
+from kvtierd.plan.units import META_ID
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import (
@@ -26,15 +35,6 @@ from kvtierd.policy.proposals import (
 )
 from kvtierd.pool.curve.model import CurveModel
 from kvtierd.pool.curve.sample import AccessKind, KeyAccess
-from kvtierd.observe.snapshot import (
-    EngineSnapshot,
-    HostSnapshot,
-    PoolSnapshot,
-    PoolWindow,
-    SegmentSnapshot,
-    Snapshot,
-)
-from kvtierd.plan.units import META_ID
 from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3

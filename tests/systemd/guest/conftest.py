@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-sys.path.insert(0, str(Path(__file__).parents[2] / "e2e"))
-
-from backend_lab import Factory, backends
+from tests.support.backend_lab import Factory, backends
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

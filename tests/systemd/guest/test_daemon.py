@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import subprocess
@@ -14,9 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 SERVICE = "kvtierd-under-test.service"
@@ -62,16 +61,6 @@ def node() -> Iterator[ServiceNode]:
 
 def units(node: DemoNode) -> dict[str, object]:
     return {u.id.removeprefix("kvtier-"): u for u in node.status().units}
-
-
-def wait_until(condition, seconds: float = 30.0):
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        with contextlib.suppress(KvtierError):
-            if result := condition():
-                return result
-        time.sleep(0.1)
-    raise AssertionError(f"not within {seconds} s")
 
 
 def ask(node: DemoNode) -> str:

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from sandbox_probe import PROBES, TALKER
+
+from tests.systemd.guest.sandbox_probe import PROBES, TALKER
 
 ROOT = Path(__file__).parents[3]
 SERVICE = Path("/run/systemd/system/kvtierd-sandbox-test.service")

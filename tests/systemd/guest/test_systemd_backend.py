@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from backend_lab import SLEEPER, Factory, is_alive, unit, wait_ended, wait_lines
 
 from kvtierd.errors import UnitError
 from kvtierd.units import choice
@@ -23,6 +22,7 @@ from kvtierd.units.owned import owned_pids
 from kvtierd.units.systemd import backend as systemd_backend
 from kvtierd.units.systemd import journal
 from kvtierd.units.systemd.backend import SystemdBackend
+from tests.support.backend_lab import SLEEPER, Factory, is_alive, unit, wait_ended, wait_lines
 
 ID = "kvtier-engine-a"
 

@@ -5,8 +5,7 @@ import json
 import pytest
 
 from kvtierd.cli import main
-
-from ..workload.load.fake_openai import FakeOpenAi, serving
+from tests.support.fake_openai import FakeOpenAi, serving
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.files import write_atomic
 from kvtierd.cli import main
 from kvtierd.errors import StateError
-from kvtierd.base.files import write_atomic
 from kvtierd.plugins import load_plugins
 from kvtierd.testing import new_plugin
 

@@ -13,12 +13,11 @@ from kvtierd.cli import policy as cli
 from kvtierd.cli import status as cli_status
 from kvtierd.cli.policy import policy_lines, replay_lines, why_lines
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import ActionError, DaemonUnreachableError
 from kvtierd.policy.recorded import snapshot_line
 from kvtierd.policy.simulate import replay
-from kvtierd.errors import ActionError, DaemonUnreachableError
 from kvtierd.settings.policy import PolicySettings
-
-from ..decide.scenes import NOW, at, engine, policy, snapshot
+from tests.support.scenes import NOW, at, engine, policy, snapshot
 
 AT = time.mktime((2026, 3, 4, 5, 6, 7, 0, 0, -1))
 ONE = "kvtier-engine-one"

@@ -15,26 +15,24 @@ from rich.cells import cell_len
 
 import kvtierd.cli
 from kvtierd.checks import Check, Outcome
-from kvtierd.cli.workload import demo
-from kvtierd.cli.workload import verify
 from kvtierd.cli import doctor, inventory, main, plan, plugins
 from kvtierd.cli.progress import progress
+from kvtierd.cli.workload import demo, verify
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.run import CheckResult
 from kvtierd.errors import KvtierError
+from kvtierd.node.assembly import plan_for, read_inventory
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plugins import load_plugins
-from kvtierd.node.assembly import plan_for, read_inventory
 from kvtierd.settings import load_settings
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
 from kvtierd.workload.verify.verdict import Fault, VerifyStep
-
-from ...compat.fake_daemon import filled
-from ...compat.printed import ASKING
-from ..hostile_text import FEW, HOSTILE, assert_fit_for_people
+from tests.compat.fake_daemon import filled
+from tests.compat.printed import ASKING
+from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 
 NO_TEXT = {"purge"}  # seconds
 

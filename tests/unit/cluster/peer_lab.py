@@ -5,10 +5,9 @@ import contextlib
 import socket
 
 import trustme
-from certificates_lab import CLUSTER, put
 
-from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore
@@ -18,6 +17,7 @@ from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.settings.cluster import ClusterSettings
+from tests.unit.cluster.certificates_lab import CLUSTER, put
 
 
 def loopback(index):

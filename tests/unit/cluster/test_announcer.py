@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
-from fake_network import FakeNetwork
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.announcer import Announcer
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from tests.unit.cluster.fake_network import FakeNetwork
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -8,16 +8,16 @@ import stat
 import time
 
 import pytest
-from certificates_lab import cluster_settings
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from mentions import Mentions
 
 from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority as certs
 from kvtierd.cluster.certificates.identity import check_identity
 from kvtierd.endpoint.peers.names import matches_node
 from kvtierd.errors import ClusterError, EndpointError
+from tests.support.mentions import Mentions
+from tests.unit.cluster.certificates_lab import cluster_settings
 
 SETTINGS = """\
 [pool]

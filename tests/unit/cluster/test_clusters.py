@@ -3,13 +3,13 @@
 import itertools
 
 import pytest
-from mentions import Mentions
-from peer_lab import Lab, running
 from structlog.testing import capture_logs
 
 from kvtierd.cluster.coordinators.lease import elector_config
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.errors import ClusterError
+from tests.support.mentions import Mentions
+from tests.unit.cluster.peer_lab import Lab, running
 
 LEASE_SECONDS = 1.0
 

@@ -7,9 +7,6 @@ over a real etcd is in ``tests/etcd``.
 import asyncio
 
 import pytest
-from coordinator_suite import CoordinatorSuite
-from fake_etcd import FakeClient, FakeEtcd
-from fake_network import JoinedNetwork
 
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
@@ -19,6 +16,9 @@ from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
+from tests.support.coordinator_suite import CoordinatorSuite
+from tests.unit.cluster.fake_etcd import FakeClient, FakeEtcd
+from tests.unit.cluster.fake_network import JoinedNetwork
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

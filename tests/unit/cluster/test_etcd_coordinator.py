@@ -4,10 +4,6 @@ import asyncio
 import contextlib
 
 import pytest
-from certificates_lab import cluster_settings
-from fake_etcd import FakeClient, FakeEtcd
-from mentions import Mentions
-from virtual_time import run_virtually
 
 from kvtierd.cluster.etcd.client import EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
@@ -15,6 +11,10 @@ from kvtierd.cluster.etcd.coordinator import EtcdCoordinator, etcd_coordinator
 from kvtierd.cluster.etcd.keys import Keys
 from kvtierd.cluster.leadership import FOREVER
 from kvtierd.errors import ClusterError
+from tests.support.mentions import Mentions
+from tests.support.virtual_time import run_virtually
+from tests.unit.cluster.certificates_lab import cluster_settings
+from tests.unit.cluster.fake_etcd import FakeClient, FakeEtcd
 
 NAMES = ("a", "b", "c")
 CONFIG = EtcdConfig("x", "a", NAMES, ("etcd:2379",))

@@ -11,14 +11,14 @@ import os
 import random
 
 import pytest
-from fake_etcd import FakeClient, FakeEtcd
-from virtual_time import run_virtually
 
 from kvtierd.cluster.etcd import keys as etcd_keys
 from kvtierd.cluster.etcd import terms as etcd_terms
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.errors import ClusterError
+from tests.support.virtual_time import run_virtually
+from tests.unit.cluster.fake_etcd import FakeClient, FakeEtcd
 
 NAMES = ("a", "b", "c")
 SECONDS = 120.0
@@ -119,7 +119,7 @@ class Node:
         return self.serves_from is not None and self.serves_from <= self.clock() < self.until
 
 
-class Lab:
+class Simulation:
     def __init__(self, seed, happenings, faults):
         self.rng = random.Random(seed)
         self.happenings = happenings.split()
@@ -245,7 +245,7 @@ def simulate(seed, happenings=EVERYTHING, faults=FAULTS):
     random.seed(seed)  # of the coordinators' own pauses
 
     async def main():
-        lab = Lab(seed, happenings, faults)
+        lab = Simulation(seed, happenings, faults)
         await lab.run()
         return lab
 

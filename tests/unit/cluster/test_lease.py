@@ -4,9 +4,6 @@ import asyncio
 import contextlib
 
 import pytest
-from fake_network import FakeNetwork
-from virtual_time import Gate
-from waiting import until
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
@@ -32,6 +29,9 @@ from kvtierd.cluster.election.messages import (
 from kvtierd.cluster.election.view import ElectorView
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.errors import ClusterError, StateError
+from tests.support.virtual_time import Gate
+from tests.support.waiting import until
+from tests.unit.cluster.fake_network import FakeNetwork
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

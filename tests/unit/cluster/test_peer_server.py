@@ -7,12 +7,10 @@ import types
 import grpc
 import pytest
 import trustme
-from certificates_lab import CLUSTER, put, yesterday
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from peer_lab import free_port, settings
 from structlog.testing import capture_logs
-from waiting import until
 
+from kvtierd.base.events import Event
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
@@ -23,9 +21,11 @@ from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, election_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
-from kvtierd.base.events import Event
 from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport
 from kvtierd.plan.gateway import Worker
+from tests.support.waiting import until
+from tests.unit.cluster.certificates_lab import CLUSTER, put, yesterday
+from tests.unit.cluster.peer_lab import free_port, settings
 
 NAMES = ("a", "b", "c")
 

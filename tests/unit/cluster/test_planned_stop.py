@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.cluster.coordination import held_lease
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.errors import UnitError
 from kvtierd.pool.failover import mastership
-from kvtierd.cluster.coordination import held_lease
 from kvtierd.units import shutdown
 from kvtierd.units.guard_file import now_seconds
 

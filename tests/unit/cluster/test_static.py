@@ -4,10 +4,6 @@ import asyncio
 import contextlib
 
 import pytest
-from fake_network import FakeNetwork
-from mentions import Mentions
-from virtual_time import Gate
-from waiting import until
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import static as module
@@ -15,6 +11,10 @@ from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.leadership import FOREVER, ClusterView
 from kvtierd.errors import ClusterError, StateError
+from tests.support.mentions import Mentions
+from tests.support.virtual_time import Gate
+from tests.support.waiting import until
+from tests.unit.cluster.fake_network import FakeNetwork
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -5,12 +5,12 @@ import contextlib
 import grpc
 import pytest
 import trustme
-from certificates_lab import cluster_settings, put, yesterday
 
 from kvtierd.cluster.certificates import authority as certs
 from kvtierd.cluster.certificates import tls
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.errors import ClusterError
+from tests.unit.cluster.certificates_lab import cluster_settings, put, yesterday
 
 METHOD = "/test/Who"
 

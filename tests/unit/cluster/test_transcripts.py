@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .stage import replay
+from tests.unit.cluster.stage import replay
 
 FILES = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 

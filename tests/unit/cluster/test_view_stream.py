@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 
 import pytest
-from waiting import until
 
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.leader_cache import LeaderCache
@@ -12,6 +11,7 @@ from kvtierd.cluster.peers.link import Offer
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.view_stream import ViewStream
 from kvtierd.errors import ClusterError
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -12,10 +12,13 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from kvtierd.base.events import Event, EventLog
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE, handlers_of, verb
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.verbs.logs import LogVerbs
+from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.errors import (
     ActionError,
     ClusterError,
@@ -25,9 +28,6 @@ from kvtierd.errors import (
     StateError,
     UnitError,
 )
-from kvtierd.base.events import Event, EventLog
-from kvtierd.daemon.verbs.logs import LogVerbs
-from kvtierd.daemon.verbs.service import NodeVerbs
 
 
 class FakeNode:
@@ -223,14 +223,14 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
             await call(served[1], "status")
 
 
-def test_the_node_implements_every_rpc(tmp_path):
-    verbs = NodeVerbs(mock.Mock(state=tmp_path), None, None)
-    assert set(verbs.handlers) == set(SERVICE.methods_by_name)
+def node_verbs(reload=None):
+    parts = dict.fromkeys(("status", "pool", "gateway", "operations", "l3", "policy", "preview"))
+    return NodeVerbs(mock.Mock(), reload=reload, **parts)
 
 
 async def test_a_request_without_an_action_is_refused(tmp_path):
     with pytest.raises(KvtierError) as raised:
-        await NodeVerbs(mock.Mock(state=tmp_path), None, None).control_unit("ref", 0, 0.0, force=False)
+        await node_verbs().control_unit("ref", 0, 0.0, force=False)
     assert raised.value.stable_code == "control.bad-request"
 
 
@@ -272,7 +272,7 @@ async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
         await asyncio.wait([caller])
         finished.set()
 
-    verbs = NodeVerbs(mock.Mock(state=tmp_path), reload, None)
+    verbs = node_verbs(reload)
     caller = asyncio.create_task(verbs.reload(restart_changed=False))
     await asyncio.wait_for(finished.wait(), 10)
 

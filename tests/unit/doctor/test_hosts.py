@@ -3,8 +3,7 @@
 import pytest
 
 from kvtierd.doctor.registry import built_in
-
-from . import hosts
+from tests.unit.doctor import hosts
 
 BAD = {"note", "warn", "fail", "unknown"}
 

@@ -6,8 +6,7 @@ import pytest
 
 from kvtierd.doctor.processes import engine_processes, families, orphans, read_processes
 from kvtierd.host.view import HostView
-
-from .fake_host import examined, written
+from tests.unit.doctor.fake_host import examined, written
 
 
 def process(root, pid, ppid, comm, *argv, env=None, state="S", cgroup=None):

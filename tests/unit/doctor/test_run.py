@@ -4,7 +4,6 @@ import asyncio
 import threading
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.checks import (
     CannotTellError,
@@ -27,6 +26,7 @@ from kvtierd.doctor.run import CheckResult, anchor, examine
 from kvtierd.errors import HostError, UsageError
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
+from tests.support.mentions import Mentions
 
 SMALL = Inventory(hostname="h", memory_total_bytes=1, memory_available_bytes=1)
 

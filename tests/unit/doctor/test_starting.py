@@ -3,15 +3,15 @@
 import asyncio
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.checks import Check, CheckContext, fail, ok, unknown, worst
 from kvtierd.doctor.recorded import DirectoryRunner
 from kvtierd.doctor.starting import AGAIN_SECONDS, FIRST_SECONDS, FRESH_SECONDS, StartChecks
 from kvtierd.host.view import HostView
+from tests.support.mentions import Mentions
 
 
-class Lab:
+class Starts:
     def __init__(self, tmp_path, *functions, blocks=("engine",)):
         self.at, self.told, self.runs = 100.0, [], 0
         checks = [
@@ -37,7 +37,7 @@ class Lab:
 
 
 async def test_a_first_start_waits_for_the_first_run_only(tmp_path):
-    lab = Lab(tmp_path, lambda _: ok("fine"))
+    lab = Starts(tmp_path, lambda _: ok("fine"))
     assert "waits for doctor" in lab.checks.why_not("engine")
     assert lab.checks.why_not("meta") is None  # nothing blocks that kind
     await lab.settle()
@@ -50,7 +50,7 @@ async def test_a_first_start_waits_for_the_first_run_only(tmp_path):
 
 async def test_a_failed_check_holds_the_start_until_it_is_mended(tmp_path):
     state = {"outcome": fail("no driver")}
-    lab = Lab(tmp_path, lambda _: state["outcome"])
+    lab = Starts(tmp_path, lambda _: state["outcome"])
     lab.checks.why_not("engine")
     await lab.settle()
     assert lab.checks.why_not("engine") == Mentions("x.c0", "no driver", "fix it")
@@ -71,26 +71,26 @@ async def test_what_cannot_be_told_or_hangs_holds_nothing_up(tmp_path):
     async def hangs(_):
         await asyncio.Event().wait()
 
-    lab = Lab(tmp_path, lambda _: unknown("?"), hangs)
+    lab = Starts(tmp_path, lambda _: unknown("?"), hangs)
     lab.checks.why_not("engine")
     lab.at += FIRST_SECONDS + 0.1
     assert lab.checks.why_not("engine") is None
     await lab.checks.close()
-    lab = Lab(tmp_path, lambda _: unknown("?"))
+    lab = Starts(tmp_path, lambda _: unknown("?"))
     lab.checks.why_not("engine")
     await lab.settle()
     assert lab.checks.why_not("engine") is None
 
 
 async def test_without_blocking_checks_nothing_runs(tmp_path):
-    lab = Lab(tmp_path, lambda _: fail("x"), blocks=())
+    lab = Starts(tmp_path, lambda _: fail("x"), blocks=())
     assert lab.checks.why_not("engine") is None
     await lab.settle()
     assert lab.runs == 0
 
 
 async def test_a_run_that_was_begun_early_answers_the_first_start_at_once(tmp_path):
-    lab = Lab(tmp_path, lambda _: ok("fine"), blocks=("meta",))
+    lab = Starts(tmp_path, lambda _: ok("fine"), blocks=("meta",))
     lab.checks.begin()
     await lab.settle()
     assert lab.checks.why_not("meta") is None
@@ -99,7 +99,7 @@ async def test_a_run_that_was_begun_early_answers_the_first_start_at_once(tmp_pa
 
 @pytest.mark.parametrize(("more", "blocks_all"), [(ok("fine"), False), (fail("no driver"), True)])
 async def test_a_failure_of_one_engine_blocks_no_other(tmp_path, more, blocks_all):
-    lab = Lab(tmp_path, lambda _: worst([fail("a is wrong", units=["kvtier-engine-a"]), more], "fine"))
+    lab = Starts(tmp_path, lambda _: worst([fail("a is wrong", units=["kvtier-engine-a"]), more], "fine"))
     lab.checks.begin()
     await lab.settle()
     assert lab.checks.why_not("engine", "kvtier-engine-a") == Mentions("a is wrong")

@@ -10,10 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 import kvtierd
 from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, cleanup, prepare, shm_dir_for
+from tests.support.mentions import Mentions
 
 REPOSITORY = Path(kvtierd.__file__).parent.parent
 LOOK = """

@@ -17,14 +17,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from endpoint_lab import NEVER_SECONDS, Client, FakeMeta, answer_of, exist, until_saved, until_status
-from waiting import PATIENCE_SECONDS
 
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
 from kvtierd.workload.demo import free_ports
+from tests.support.endpoint_lab import (
+    NEVER_SECONDS,
+    Client,
+    FakeMeta,
+    answer_of,
+    exist,
+    until_saved,
+    until_status,
+)
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 class Rig:

@@ -8,8 +8,6 @@ from unittest.mock import AsyncMock
 
 import psutil
 import pytest
-from endpoint_lab import EndpointCluster, answer_of, exist
-from waiting import until
 
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.dial import CLUSTER_HANDSHAKES, HopError
@@ -21,6 +19,8 @@ from kvtierd.endpoint.watcher import HOLD_DELAY_SECONDS, BackendWatcher
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
+from tests.support.endpoint_lab import EndpointCluster, answer_of, exist
+from tests.support.waiting import until
 
 # A pool holder of MemCache 1.3.0 that reconnects with one blob.
 SEGMENT = (

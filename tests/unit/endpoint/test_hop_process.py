@@ -10,7 +10,12 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from endpoint_lab import (
+
+from kvtierd.errors import EndpointError
+from kvtierd.memcache import framing
+from kvtierd.memcache.framing import Opcode
+from kvtierd.workload.demo import free_ports
+from tests.support.endpoint_lab import (
     NEVER_SECONDS,
     Client,
     EndpointCluster,
@@ -19,12 +24,7 @@ from endpoint_lab import (
     exist,
     until_saved,
 )
-from waiting import PATIENCE_SECONDS
-
-from kvtierd.errors import EndpointError
-from kvtierd.memcache import framing
-from kvtierd.memcache.framing import Opcode
-from kvtierd.workload.demo import free_ports
+from tests.support.waiting import PATIENCE_SECONDS
 
 MISS = framing.RESULT_NOT_FOUND
 

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 import trustme
-from endpoint_lab import CLUSTER, NEVER_SECONDS, Client, EndpointCluster, Node, answer_of, exist
 
 from kvtierd.endpoint.inbound import MAX_UNKNOWN_PER_HOST
 from kvtierd.endpoint.peers import hop
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopReply, HopVerdict, Port
 from kvtierd.memcache import framing
+from tests.support.endpoint_lab import CLUSTER, NEVER_SECONDS, Client, EndpointCluster, Node, answer_of, exist
 
 
 @pytest.fixture

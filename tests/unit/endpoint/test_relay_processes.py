@@ -11,8 +11,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from endpoint_lab import CLUSTER, NEVER_SECONDS, RANKED, Client, EndpointCluster, answer_of, exist
-from waiting import until
 
 from kvtierd.endpoint.commands import Commands
 from kvtierd.endpoint.config import parse_config
@@ -27,6 +25,16 @@ from kvtierd.endpoint.targets import HopTlsFiles, PeerTarget, Target
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
+from tests.support.endpoint_lab import (
+    CLUSTER,
+    NEVER_SECONDS,
+    RANKED,
+    Client,
+    EndpointCluster,
+    answer_of,
+    exist,
+)
+from tests.support.waiting import until
 
 MISS = framing.RESULT_NOT_FOUND
 

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.state_file import StateFile, as_stored
+from kvtierd.base.state_formats import ENDPOINT
 from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.saver import is_of_this_boot, save_state
 from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import Address, AnyTarget, PeerTarget, Target
 from kvtierd.errors import EndpointError
-from kvtierd.base.state_file import StateFile, as_stored
-from kvtierd.base.state_formats import ENDPOINT
 
 TARGET = Target(Address("127.0.0.1", 15000), Address("127.0.0.1", 16000))
 ELSEWHERE = Target(Address("10.0.0.7", 15000), Address("10.0.0.7", 16000))

@@ -5,11 +5,11 @@ import subprocess
 import sys
 
 import pytest
-from stand_in_docker import StandInDocker
 
 from kvtierd.plan.docker import client_env, container_of, docker_argv
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings.section import RunnerSettings
+from tests.support.stand_in_docker import StandInDocker
 
 
 @pytest.fixture

@@ -1,9 +1,9 @@
 import pytest
-from mentions import Mentions
 
 from kvtierd.engines import drain as module
 from kvtierd.engines.drain import drain
 from kvtierd.plan.engine import EngineObservation
+from tests.support.mentions import Mentions
 
 
 class Script:

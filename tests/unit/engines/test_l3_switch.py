@@ -4,9 +4,10 @@ import pytest
 
 from kvtierd.engines import drain as drain_module
 from kvtierd.engines import l3_switch as module
-from kvtierd.engines.l3_switch import DetachedEngines, calls_of, switch
+from kvtierd.engines.l3_switch import calls_of, switch
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import StateError, UnitError
+from kvtierd.node.detached import DetachedEngines
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 

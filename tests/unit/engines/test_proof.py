@@ -2,11 +2,11 @@ import asyncio
 import json
 
 import pytest
-from waiting import until
 
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 from kvtierd.units.backend import UnitProcess
+from tests.support.waiting import until
 
 
 class Driver:

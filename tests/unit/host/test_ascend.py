@@ -3,12 +3,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.host.ascend import AscendFindings, find_ascend
 from kvtierd.host.view import HostView
-
-from .tree import DRIVER_INFO, DRIVER_VERSION, plant, toolkit_info
+from tests.support.mentions import Mentions
+from tests.unit.host.tree import DRIVER_INFO, DRIVER_VERSION, plant, toolkit_info
 
 DRIVER = {"/etc/ascend_install.info": DRIVER_INFO, "/usr/local/Ascend/driver/version.info": DRIVER_VERSION}
 A = "/usr/local/Ascend"

@@ -6,8 +6,7 @@ from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.plan.inventory import NpuOwner
 from kvtierd.plan.series import detect_series
-
-from .tree import plant
+from tests.unit.host.tree import plant
 
 OCCUPIED = CommandResult(("npu-smi", "info"), 172, "dcmi model initialized failed. ret is -8020\n")
 DIES = {f"/dev/davinci{number}": "" for number in (2, 3, 4, 5)}

@@ -3,10 +3,10 @@
 import subprocess
 
 import pytest
-from stand_in_docker import StandInDocker
 
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_pid, image_id
+from tests.support.stand_in_docker import StandInDocker
 
 SOCKET = "unix:///var/run/docker.sock"
 

@@ -6,14 +6,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import HugepageError, StateError
 from kvtierd.host.hugepages import Hugepages, default_deadline_seconds
 from kvtierd.host.ledger import Ledger
 from kvtierd.plan.model import HugepagePlan
-
-from .fake_kernel import GIB1, MIB2, FakeKernel
+from tests.support.fake_kernel import GIB1, MIB2, FakeKernel
+from tests.support.mentions import Mentions
 
 
 class Clock:

@@ -15,8 +15,7 @@ from kvtierd.host.hugepage_files import PoolCounts
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.plan.model import HugepagePlan
-
-from .fake_kernel import MIB2, FakeKernel
+from tests.support.fake_kernel import MIB2, FakeKernel
 
 
 class Crash(BaseException):

@@ -5,12 +5,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.host.interpreters import parse_set_env, probe_interpreter, probe_run_package
 from kvtierd.host.view import CommandResult, HostView
-
-from .tree import plant
+from tests.support.mentions import Mentions
+from tests.unit.host.tree import plant
 
 HOME = "/usr/local/memcache_hybrid"
 SET_ENV = """PYTHON_LIB_DIR=$(python3 -c 'import sys,os;print(os.path.join(sys.prefix,"lib"))')

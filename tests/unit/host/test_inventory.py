@@ -5,15 +5,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import HostError
 from kvtierd.host.inventory import read_npus, take_inventory
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.series import detect_series
-
-from .tree import DRIVER_INFO, DRIVER_VERSION, FIXTURES, plant, toolkit_info
+from tests.support.mentions import Mentions
+from tests.unit.host.tree import DRIVER_INFO, DRIVER_VERSION, FIXTURES, plant, toolkit_info
 
 MIB2 = 2 * 1024 * 1024
 RECORDED = sorted((FIXTURES / "inventory").glob("*.json"))

@@ -8,8 +8,7 @@ from kvtierd.errors import HostError
 from kvtierd.host.memory import parse_meminfo, read_memory
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import HugepagePool
-
-from .tree import plant
+from tests.unit.host.tree import plant
 
 MIB2 = 2 * 1024 * 1024
 MEMINFO = """MemTotal:       1056561984 kB

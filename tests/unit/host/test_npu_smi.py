@@ -8,8 +8,7 @@ from kvtierd.host import npu_smi
 from kvtierd.host.npu_smi import NpuProcess
 from kvtierd.plan.inventory import Npu
 from kvtierd.quantities import MIB
-
-from .tree import FIXTURES
+from tests.unit.host.tree import FIXTURES
 
 
 def table(name: str) -> str:

@@ -13,8 +13,8 @@ from kvtierd.host.network import parse_listeners, read_nics, read_ports
 from kvtierd.host.ports import check_ports, find_owner, require_ports
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Nic, PortOwner
-
-from .tree import plant
+from tests.support.ports import free_port
+from tests.unit.host.tree import plant
 
 TCP = """  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:1388 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 31 1 0 100 0 0 10 0
@@ -31,11 +31,6 @@ TCP6 = """  sl  local_address                         remote_address            
 def taken() -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.getsockname()[1]
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
 
 
 def test_a_free_port() -> None:

@@ -7,11 +7,10 @@ import time
 from pathlib import Path
 
 import pytest
-from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.host.view import OUTPUT_LIMIT_BYTES, HostView, RecordedRunner, SystemRunner
-
-from .tree import plant
+from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.unit.host.tree import plant
 
 
 async def test_output_code_and_stderr_are_kept() -> None:

@@ -3,7 +3,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.memcache.answers import (
     PROVIDER,
@@ -23,6 +22,7 @@ from kvtierd.memcache.health import (
     pool_ready,
     unknown_roles,
 )
+from tests.support.mentions import Mentions
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 MIB = 1024**2

@@ -11,10 +11,10 @@ import pytest
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.pool.failover.direct import pool_ranks
 from kvtierd.observe.meta_metrics import read_meta_metrics
-from kvtierd.testing.loopback import Answer, LoopbackServer
+from kvtierd.pool.failover.direct import pool_ranks
 from kvtierd.pool.machine import TierInputs, TierMachine
+from kvtierd.testing.loopback import Answer, LoopbackServer
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 POOL_BYTES = {"1.0.0": 1 << 30, "1.0.4": 64 << 20, "1.1.6": 64 << 20, "1.2.1": 64 << 20, "1.3.0": 64 << 20}

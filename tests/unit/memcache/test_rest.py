@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from waiting import until
 
-from kvtierd.errors import MemcacheError
 from kvtierd.base.http import MAX_BODY_BYTES, HttpError, fetch_text, http_get
+from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
+from tests.support.waiting import until
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 

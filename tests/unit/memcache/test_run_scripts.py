@@ -11,9 +11,9 @@ import time
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 import kvtierd.memcache
+from tests.support.mentions import Mentions
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
 NAMES = ("run_meta.py", "run_pool.py", "run_purge.py")

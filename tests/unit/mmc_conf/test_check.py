@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from mentions import InOrder
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.check import check_local, check_meta
 from kvtierd.mmc_conf.parse import MAX_PROBLEMS
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, check_conf_path
+from tests.support.mentions import InOrder
 
 META = """\
 ock.mmc.meta_service_url = tcp://127.0.0.1:5000

@@ -5,9 +5,9 @@ import json
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from mentions import InOrder
 
 from kvtierd.mmc_conf.sglang_check import check_sglang_meta, check_sglang_storage
+from tests.support.mentions import InOrder
 
 SEED_META = """{
     "meta_service_url": "tcp://127.0.0.1:5000",

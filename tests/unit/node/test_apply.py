@@ -6,19 +6,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mentions import InOrder, raises_code
 
-from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.base.state_formats import ADJUSTMENTS
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.node import apply as apply_module
+from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import Refusal
-from kvtierd.base.state_formats import ADJUSTMENTS
-
-from .node_lab import (
+from tests.support.mentions import InOrder, raises_code
+from tests.support.node_lab import (
     event_messages,
+    make_applier,
     node_from_file,
 )
 
@@ -54,7 +54,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 @pytest.fixture
 async def applier(node: Node) -> SettingsApplier:
-    made = SettingsApplier(node)
+    made = make_applier(node)
     await made.reload(False)
     return made
 
@@ -120,7 +120,7 @@ async def test_a_refused_plan_leaves_all_as_it_was(
     assert "hush" not in str(raised.value)
     assert (on_disk(node), node.adjusted, node.plan) == (NO_ADJUSTMENTS, NO_ADJUSTMENTS, before)
     assert meta_conf(node) == conf
-    assert node.problems == [], "the settings are as good as before"
+    assert node.plan_problem == "", "the settings are as good as before"
 
 
 async def test_it_is_on_disk_before_anything_is_done(
@@ -185,13 +185,13 @@ async def test_an_action_does_not_hide_what_is_wrong_with_the_settings(
     node.settings_file.write_text("nonsense")
     with pytest.raises(KvtierError):
         await applier.reload(False)
-    problems = list(node.problems)
+    problems = node.plan_problem
     assert problems
     await applier.adjust(lower)
-    assert node.problems == problems
+    assert node.plan_problem == problems
     write_settings(node.settings_file, high=90)
     await applier.reload(False)
-    assert node.problems == []
+    assert node.plan_problem == ""
 
 
 async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_next(
@@ -224,7 +224,7 @@ async def test_a_preview_changes_nothing_and_says_what_apply_then_does(
     node.settings_file.write_text("nonsense")
     with pytest.raises(KvtierError):
         await applier.preview()
-    assert node.problems == []
+    assert node.plan_problem == ""
 
 
 async def test_the_pool_keeps_its_size_only_while_it_runs(node: Node, applier: SettingsApplier) -> None:
@@ -233,12 +233,13 @@ async def test_the_pool_keeps_its_size_only_while_it_runs(node: Node, applier: S
     node.settings_file.write_text(node.settings_file.read_text().replace("64MiB", "32MiB"))
     assert (await applier.reload(False)).pool_pending
     assert (await applier.adjust(lower)).pool.capacity_bytes == 64 << 20
-    keeper = node.keeper
+    link = applier._on_plan.__self__
+    keeper = link.keeper
     del node.supervisor.digests["kvtier-pool-0"], node.supervisor.shown["kvtier-pool-0"]
     reply = await applier.reload(False)
     assert (reply.pool_pending, reply.pool_after_bytes) == (False, 32 << 20)
     assert reply.changed_down_units == ["kvtier-pool-0"]
-    assert node.keeper is keeper
+    assert link.keeper is keeper is not None
 
 
 async def test_the_stored_plan_has_fields_of_a_resize_only_when_in_use(

@@ -9,8 +9,7 @@ from kvtierd.host.view import CommandResult, HostView
 from kvtierd.node import cards
 from kvtierd.observe.snapshot import NpuSnapshot
 from kvtierd.units.backend import ProcessExit
-
-from .node_lab import change_plan, event_kinds, make_node, unit_spec
+from tests.support.node_lab import change_plan, event_kinds, make_node, unit_spec
 
 UNIT = unit_spec("kvtier-engine-e", devices=(0,))
 TABLE = """\
@@ -25,7 +24,7 @@ TABLE = """\
 {processes}"""
 
 
-class Lab:
+class OneCard:
     def __init__(self, directory):
         self.node = make_node(directory, UNIT)
         change_plan(self.node, series="800I-A2")
@@ -47,8 +46,7 @@ class Lab:
         """What the gate says once a reading that it has begun is in."""
         self.now += after_seconds
         self.ask(due)
-        if self.gate._task is not None:
-            await self.gate._task
+        await self.gate._job.wait()
         return self.ask(due)
 
     def end(self, run, *, was_ready, state="planned", **fields):
@@ -62,7 +60,7 @@ class Lab:
 
 @pytest.fixture
 async def lab(tmp_path):
-    made = Lab(tmp_path)
+    made = OneCard(tmp_path)
     yield made
     await made.gate.close()
 

@@ -9,12 +9,12 @@ import pytest
 from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
 from kvtierd.node import apply as applier
-from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
 from kvtierd.node import host_plan
 from kvtierd.node.assembly import read_inventory
 from kvtierd.node.carry_out import HugepageState, last_plan
-
-from .node_lab import (
+from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
+from tests.support.node_lab import (
+    make_applier,
     node_from_file,
 )
 
@@ -40,7 +40,7 @@ class Host:
         self.inventory, self.asked_at, self.reserved = inventory, [], []
         self.node = node_from_file(self.file)
         self.node.plan = last_plan(self.node.settings, pytest.fail)
-        self.applier = applier.SettingsApplier(self.node)
+        self.applier = make_applier(self.node)
         self.replanner = Replanner(
             self.node, self.applier, lambda: None, devices=lambda: self.devices, now=lambda: self.now
         )
@@ -75,7 +75,7 @@ async def test_growing_intervals_one_event_and_at_once_when_a_card_appears(host)
     host.inventory, host.devices = WHOLE, frozenset({"davinci0"})
     await host.wait(1000)
     assert host.asked_at == [0, 2, 6, 14, 30, 60, 90, 96]
-    assert (host.node.plan.dies, host.node.problems, len(host.reserved)) == (8, [], 1)
+    assert (host.node.plan.dies, host.node.plan_problem, len(host.reserved)) == (8, "", 1)
 
 
 async def test_a_port_that_was_held_at_the_start(host):
@@ -106,7 +106,7 @@ async def test_a_refused_reload_beside_a_good_plan_stays_refused(host):
     host.inventory = WHOLE
     await host.wait(100)
     assert host.node.plan.pool.budget_bytes == 64 * GIB
-    assert host.node.problems
+    assert host.node.plan_problem
     assert host.replanner.why_wait() is None
 
 

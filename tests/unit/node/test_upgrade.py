@@ -5,11 +5,10 @@ import os
 import pytest
 
 from kvtierd.errors import PlanError
-from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.carry_out import last_plan, save_plan
-
-from .node_lab import node_from_file
-from .test_apply import emulated_node, lower, write_settings
+from kvtierd.plan.upgrade import upgrade_notes
+from tests.support.node_lab import make_applier, node_from_file
+from tests.unit.node.test_apply import emulated_node, lower, write_settings
 
 ENGINES = "".join(
     f'[[engine]]\nname = "{n}"\nplugin = "refengine"\nport = {p}\n' for n, p in (("a", 28113), ("b", 28114))
@@ -22,7 +21,7 @@ async def node(tmp_path, monkeypatch):
     """Its units run with a variable that an earlier release set and this one does not."""
     emulated_node(tmp_path, monkeypatch)
     node = node_from_file(write_settings(tmp_path / "s.toml", more=ENGINES))
-    await SettingsApplier(node).reload(False)
+    await make_applier(node).reload(False)
     units = tuple(unit.model_copy(update={"env": unit.env | {"EARLIER": "1"}}) for unit in node.plan.units)
     node.plan = node.plan.model_copy(update={"units": units, "made_by": ""})
     save_plan(node.settings, node.plan)
@@ -36,14 +35,14 @@ def queued(node):
 
 async def test_an_upgrade_alone_restarts_nothing_also_under_the_next_daemon(node):
     for _ in range(2):
-        reply = await SettingsApplier(node).reload(True)
+        reply = await make_applier(node).reload(True)
         assert (list(reply.stale_units), queued(node)) == ([], [])
         node.plan = last_plan(node.settings, pytest.fail)
-    assert all(unit.id in node.snapshot().notes[0] for unit in node.plan.units)
+    assert all(unit.id in upgrade_notes(node.plan, node.supervisor.digests)[0] for unit in node.plan.units)
 
 
 async def test_a_later_change_restarts_its_own_unit_only(node):
-    applier = SettingsApplier(node)
+    applier = make_applier(node)
     await applier.reload(False)
     await applier.adjust(lower)
     node.settings_file.write_text(node.settings_file.read_text().replace("28114", "28115"))
@@ -52,13 +51,13 @@ async def test_a_later_change_restarts_its_own_unit_only(node):
 
 async def test_a_unit_that_was_stale_before_the_upgrade_stays_so(node):
     node.supervisor.digests[A] = "of older settings"
-    await SettingsApplier(node).reload(True)
+    await make_applier(node).reload(True)
     assert queued(node) == [A]
 
 
 async def test_settings_that_changed_before_the_upgrade_are_not_passed_over(node):
     os.utime(node.state / "plan.json", (1, 1))
-    applier = SettingsApplier(node)
+    applier = make_applier(node)
     with pytest.raises(PlanError) as refused:
         await applier.reload(False)
     assert refused.value.stable_code == "plan.needs-apply"
@@ -67,6 +66,6 @@ async def test_settings_that_changed_before_the_upgrade_are_not_passed_over(node
 
 async def test_without_an_upgrade_a_changed_host_makes_units_stale(node):
     earlier = node.plan
-    await SettingsApplier(node).reload(False)
+    await make_applier(node).reload(False)
     node.plan = earlier.model_copy(update={"made_by": node.plan.made_by})
-    assert {A, B} <= set((await SettingsApplier(node).reload(True)).stale_units)
+    assert {A, B} <= set((await make_applier(node).reload(True)).stale_units)

@@ -14,25 +14,24 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvtierd.base.events import EventLog
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.registry import all_checks
 from kvtierd.errors import HostError, KvtierError, MemcacheError
-from kvtierd.base.events import EventLog
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.assembly import inventory_of_this_host
+from kvtierd.node.carry_out import make_directories, sync_files, writable_program_warnings
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
-from kvtierd.node.assembly import inventory_of_this_host
-from kvtierd.node.carry_out import make_directories, sync_files, writable_program_warnings
-from kvtierd.base.secrets.files import read_secret
-from kvtierd.settings import Settings
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
-
-from .test_apply import emulated_node, write_settings
+from kvtierd.settings import Settings
+from tests.unit.node.test_apply import emulated_node, write_settings
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs units as other users")
 

@@ -3,9 +3,9 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from mentions import Mentions
 
 from kvtierd.observe.counters import MAX_NAMES, Counters
+from tests.support.mentions import Mentions
 
 
 def fed(*looks, windows=(60, 300)):

@@ -2,11 +2,11 @@ import time
 from pathlib import Path
 
 import pytest
-from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.observe.host import NPU_MAX_SECONDS, NpuWatch, read_host
 from kvtierd.observe.snapshot import NumaSnapshot
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 SMI = Path(__file__).parents[2] / "fixtures" / "host" / "npu-smi"
 MIB, GIB = 1024**2, 1024**3

@@ -4,11 +4,11 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from mentions import Mentions
 
 from kvtierd.errors import MemcacheError
 from kvtierd.observe.counters import Counters
 from kvtierd.observe.meta_metrics import COUNTERS, MAX_CHARS, MAX_MEDIA, read_meta_metrics
+from tests.support.mentions import Mentions
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 FRESH = (FIXTURES / "metrics.txt").read_text()

@@ -5,8 +5,6 @@ import os
 from pathlib import Path
 
 import pytest
-from virtual_time import Gate
-from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.observe import observer as module
@@ -14,8 +12,9 @@ from kvtierd.observe.derive import EngineSample, PoolSample
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
-
-from .test_derive import pool_state
+from tests.support.virtual_time import Gate
+from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.unit.observe.test_derive import pool_state
 
 METRICS = (Path(__file__).parents[2] / "fixtures" / "memcache" / "metrics-evicting.txt").read_bytes()
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from mentions import InOrder
-from plan_lab import GIB, MIB, configured, host, plan
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
+from tests.support.mentions import InOrder
+from tests.support.plan_lab import GIB, MIB, configured, host, plan
 
 SMALL = configured(node={"series": "emulated"}, pool={"dram": "256MiB", "host_reserve": "1GiB"})
 

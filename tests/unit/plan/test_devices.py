@@ -1,10 +1,10 @@
 """What a plan says of unfit cards, and of containers that would collide on a die."""
 
 import pytest
-from plan_lab import GIB, configured, engine, host, plan
 
 from kvtierd.plan.devices import accept_known_collisions
 from kvtierd.plan.inventory import NpuOwner, NpuProcess
+from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 ENGINE = "kvtier-engine-e"
 DOCKER = {"runner": "docker", "image": "img:1"}

@@ -1,11 +1,11 @@
 """Clusters without endpoints: which way each client takes to another master, and what is refused."""
 
 import pytest
-from plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
+from kvtierd.node.stored_plan import restore_plan
 from kvtierd.plan.direct import check_direct, failover_method
 from kvtierd.plan.remarks import Remarks
-from kvtierd.node.stored_plan import restore_plan
+from tests.support.plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
 PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]
 

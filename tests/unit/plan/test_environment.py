@@ -9,8 +9,7 @@ from kvtierd.host.view import HostView
 from kvtierd.plan.engine import EngineLaunch, EngineProfile
 from kvtierd.plan.inventory import AscendInstall, MemcacheInstall, StartEnvironment
 from kvtierd.plan.toolchain import UNIT_PATH
-
-from .plan_lab import GIB, FakeDriver, configured, engine, host, plan
+from tests.support.plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
 HOME = "/var/lib/kvtierd/homes/kvtier-engine-e"
 CANN = {"ASCEND_OPP_PATH": "/cann/opp", "ATB_X": "1", "PATH": "/cann/bin", "LD_LIBRARY_PATH": "/cann/lib"}

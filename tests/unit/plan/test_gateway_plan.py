@@ -1,12 +1,12 @@
 """The gateway in a plan: its unit, and which engines are workers."""
 
 import pytest
-from plan_lab import FakeDriver, configured, engine, host, plan
 from pydantic import ValidationError
 
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.inventory import PortOwner
 from kvtierd.units.in_place import can_restart_in_place
+from tests.support.plan_lab import FakeDriver, configured, engine, host, plan
 
 HOST = "a2-2cards"
 GATEWAY, FIRST, SECOND = "kvtier-gateway-main", "kvtier-engine-e0", "kvtier-engine-e1"

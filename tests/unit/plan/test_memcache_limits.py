@@ -1,9 +1,9 @@
 """Plans for every MemCache release."""
 
 import pytest
-from plan_lab import GIB, configured, engine, host, plan
 
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
+from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 
 def planned(version, name="a2-8cards", **pool):

@@ -1,11 +1,11 @@
 """Plans of a node whose settings have no [pool]."""
 
 import pytest
-from plan_lab import engine, host, plan
 from pydantic import ValidationError
 
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings
+from tests.support.plan_lab import engine, host, plan
 
 
 @pytest.mark.parametrize("runner", [{}, {"runner": "docker", "image": "engine:1"}])

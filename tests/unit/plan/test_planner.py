@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from mentions import InOrder
-from plan_lab import GIB, MIB, FakeDriver, configured, engine, host, plan
 
 from kvtierd.plan.engine import EngineLaunch, HttpCall
 from kvtierd.plan.inventory import NpuProcess, PortOwner
 from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
 from kvtierd.settings import load_settings
+from tests.support.mentions import InOrder
+from tests.support.plan_lab import GIB, MIB, FakeDriver, configured, engine, host, plan
 
 
 def codes(entries):

@@ -4,14 +4,14 @@ import re
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
-from plan_lab import GIB, configured, engine, host, plan
 
 from kvtierd.cli.plan import print_plan
 from kvtierd.cluster.coordination import settings_digest
 from kvtierd.plan.pool_wait import wait_seconds
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
+from tests.support.mentions import Mentions
+from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 HOST_RDMA = {"dram": "64GiB", "protocol": "host_rdma"}
 

@@ -3,13 +3,13 @@
 import random
 
 import pytest
-from plan_lab import GIB, configured, engine, host, plan
 
 from kvtierd.errors import PlanError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS
 from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.resize import resize_in_place
+from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 HOST = host("a2-8cards")
 

@@ -1,12 +1,12 @@
 """Which CPUs an engine gets: near its cards, as written, or all."""
 
 import pytest
-from mentions import InOrder
-from plan_lab import configured, engine, host, plan
 
 from kvtierd.plan.inventory import Npu, NumaNode
 from kvtierd.plan.model import Resources
 from kvtierd.settings import Settings
+from tests.support.mentions import InOrder
+from tests.support.plan_lab import configured, engine, host, plan
 
 NODES = (NumaNode(node=0, cpus="0-23,48-71"), NumaNode(node=1, cpus="24-47,72-95"))
 IMAGE = {"runner": "docker", "image": "example/engine:1"}

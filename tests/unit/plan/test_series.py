@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 import pytest
-from mentions import InOrder
 
 from kvtierd.plan.inventory import Npu
 from kvtierd.plan.series import detect_series
+from tests.support.mentions import InOrder
 
 
 def dies(name: str, cards: int, per_card: int = 1) -> list[Npu]:

@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 
 import pytest
-from plan_lab import FakeDriver, configured, engine, host, plan
 
+from kvtierd.node.assembly import plan_for
 from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.plugins import load_plugins
-from kvtierd.node.assembly import plan_for
 from kvtierd.settings import load_settings
+from tests.support.plan_lab import FakeDriver, configured, engine, host, plan
 
 KEYS = ("/Zm9v+YmFyYmF6cXV4/Zg==", "second-key")
 

@@ -1,11 +1,11 @@
 """[pool] ssd in the plan."""
 
 import pytest
-from plan_lab import GIB, configured, engine, host, plan
 from pydantic import ValidationError
 
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.inventory import Disk
+from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 A, B, C = (f"/dev/disk/by-path/pci-0:{letter}" for letter in "abc")
 

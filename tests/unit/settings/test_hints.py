@@ -11,8 +11,7 @@ from kvtierd.settings import Settings, check_settings
 from kvtierd.settings.load import check_drop_in
 from kvtierd.settings.runtime_dir import find_runtime_dir
 from kvtierd.settings.schema import model_of
-
-from ..mentions import Mentions
+from tests.support.mentions import Mentions
 
 POOL = '[pool]\ndram = "1GiB"\n'
 NAMED = 'name = "a"\nplugin = "x"\n'

@@ -3,10 +3,10 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from mentions import InOrder
 
 from kvtierd.settings import check_settings, load_settings
 from kvtierd.settings.load import InvalidSettingsError
+from tests.support.mentions import InOrder
 
 MINIMAL = '[pool]\ndram = "256GiB"\n'
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from mentions import InOrder
 
 from kvtierd.errors import SettingsError
 from kvtierd.settings import load_settings
+from tests.support.mentions import InOrder
 
 
 def loaded(tmp_path: Path, text: str):

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 from kvtierd_refengine.plugin import RefengineDriver
-from mentions import Mentions
 
 from kvtierd.plan.engine import (
     IDENTITY_MARK,
@@ -33,6 +32,7 @@ from kvtierd.plugins import load_plugins
 from kvtierd.testing import Subject, conformance_problems, engine_context
 from kvtierd.testing.checks import CHECKS, shape_problems
 from kvtierd.testing.loading import PluginOptions, load_subject
+from tests.support.mentions import Mentions
 
 DRIVERS = load_plugins().drivers
 

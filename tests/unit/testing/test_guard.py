@@ -11,9 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from waiting import PATIENCE_SECONDS
 
 from kvtierd.testing.guard import TookTooLongError, timed, watched
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 def connect() -> None:

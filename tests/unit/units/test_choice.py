@@ -5,12 +5,12 @@ import os
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import UnitError
 from kvtierd.units import choice, procfs
 from kvtierd.units.systemd.files import pids_under_systemd
 from kvtierd.units.systemd.properties import Marker
+from tests.support.mentions import Mentions
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ import time
 from pathlib import Path
 
 import pytest
-from waiting import wait_for
 
 from kvtierd.units.guard import BOOT_GUARD, EXIT_NO_LEASE, guarded_argv
 from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
+from tests.support.waiting import wait_until
 
 SLEEPER = (sys.executable, "-I", "-S", "-c", "import time; print('up', flush=True); time.sleep(60)")
 LATE_SECONDS = 1.0  # the promised kill margin
@@ -119,7 +119,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
         guard = guard_of(process.pid)
         process.communicate("\n", timeout=20)
         assert process.returncode == 7
-        wait_for(lambda: not Path(f"/proc/{guard}").exists(), "the guard ends")
+        wait_until(lambda: not Path(f"/proc/{guard}").exists(), "the guard ends")
 
 
 def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:

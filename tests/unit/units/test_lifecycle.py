@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.plan.model import Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units.backend import ProcessExit, UnitProcess
@@ -22,6 +21,7 @@ from kvtierd.units.unit_state import (
     UnitState,
     UnitStatus,
 )
+from tests.support.mentions import Mentions
 
 BAD = ProbeResult(ok=False, reason="no answer")
 

@@ -3,10 +3,9 @@ import os
 import subprocess
 import sys
 
-from stand_in_docker import StandInDocker
-
 from kvtierd.units import procfs
 from kvtierd.units.owned import pids_under_shims
+from tests.support.stand_in_docker import StandInDocker
 
 
 def record(directory, pid, **changes):

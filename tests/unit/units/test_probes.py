@@ -6,11 +6,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
-from mentions import Mentions
-from waiting import PATIENCE_SECONDS
 
 from kvtierd.plan.model import HttpProbe, LogProbe, TcpProbe
 from kvtierd.units.probes import OK, ProbeResult, run_probe, run_probes
+from tests.support.mentions import Mentions
+from tests.support.waiting import PATIENCE_SECONDS
 
 Serve = Callable[[bytes], Awaitable[str]]
 

@@ -5,11 +5,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from waiting import wait_for
 
 import kvtierd
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim import start as shim_start
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_a_unit_that_ends_at_once_keeps_its_exit_status_for_the_keeper(request_o
         really_write(directory, record)
         if record["pid"]:
             stat = Path(f"/proc/{record['pid']}/stat")
-            wait_for(lambda: stat.read_text().rsplit(")", 1)[1].split()[0] == "Z")
+            wait_until(lambda: stat.read_text().rsplit(")", 1)[1].split()[0] == "Z")
 
     monkeypatch.setattr(shim_record, "write_record", write_slowly)
     fifo = shim_start.open_fifo(keep_existing=False)
@@ -84,4 +84,4 @@ def test_a_shim_that_dies_says_why(request_of_a_start, tmp_path):
 def test_a_unit_starts_where_there_are_no_subreapers(request_of_a_start, tmp_path):
     answer = answer_of_a_launcher(request_of_a_start, tmp_path, "start.PR_SET_CHILD_SUBREAPER = -1")
     assert answer["record"]["note"] == shim_start.NO_SUBREAPER
-    wait_for(lambda: shim_record.read_record(str(tmp_path))["exit"])
+    wait_until(lambda: shim_record.read_record(str(tmp_path))["exit"])

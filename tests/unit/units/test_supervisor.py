@@ -11,7 +11,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
@@ -21,6 +20,7 @@ from kvtierd.units.managed import Managed
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
+from tests.support.mentions import Mentions
 
 IDS = itertools.count(1)
 

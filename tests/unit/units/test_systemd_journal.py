@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-from waiting import PATIENCE_SECONDS, until
 
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd import journal
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 
 def line(number: int, text: object = "text", instance: str = "run", series: str = "s1") -> bytes:

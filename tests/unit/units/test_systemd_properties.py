@@ -1,11 +1,11 @@
 from __future__ import annotations
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import Resources, StopPolicy, UnitSpec
 from kvtierd.units.systemd import properties as sp
+from tests.support.mentions import Mentions
 
 MARKER = sp.Marker("/run/kvtierd", "0123456789abcdef", "aa00")
 

@@ -3,11 +3,10 @@
 import os
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.plan.inventory import NpuProcess
-
-from ..fake_host import DRIVER, GIB, engine, examined, host, npus, planned, said, written
+from tests.support.mentions import Mentions
+from tests.unit.doctor.fake_host import DRIVER, GIB, engine, examined, host, npus, planned, said, written
 
 INFO = "/etc/ascend_install.info"
 GOOD_INFO = "Driver_Install_Path_Param=/usr/local/Ascend\nDriver_Install_Mode=normal\nDriver_Install_Status=complete\n"

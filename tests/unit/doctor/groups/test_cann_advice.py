@@ -9,9 +9,8 @@ import pytest
 from kvtierd.doctor.context import build_context
 from kvtierd.doctor.groups.ascend import INSTALL_CANN, home_path
 from kvtierd.plugins import load_plugins
-
-from ..fake_host import written
-from ..hosts import HOSTS
+from tests.unit.doctor.fake_host import written
+from tests.unit.doctor.hosts import HOSTS
 
 SETTINGS = tomllib.loads((HOSTS / "a2-openeuler.toml").read_text())["settings"]
 

@@ -3,8 +3,7 @@ import datetime
 import pytest
 
 from kvtierd.cluster.certificates.authority import make_authority
-
-from .small_host import NOW, SmallHost
+from tests.unit.doctor.groups.small_host import NOW, SmallHost
 
 DAY = 86400.0
 

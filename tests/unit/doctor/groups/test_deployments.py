@@ -5,15 +5,14 @@ import sys
 from importlib.metadata import version
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import memcache
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import MemcacheInstall
-
-from ..fake_host import examined, host, npus, said, written
-from .small_host import SmallHost
+from tests.support.mentions import Mentions
+from tests.unit.doctor.fake_host import examined, host, npus, said, written
+from tests.unit.doctor.groups.small_host import SmallHost
 
 
 @pytest.mark.parametrize(

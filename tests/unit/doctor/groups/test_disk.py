@@ -1,6 +1,6 @@
 import pytest
 
-from .small_host import SmallHost
+from tests.unit.doctor.groups.small_host import SmallHost
 
 HEAD = "Filesystem 1024-blocks Used Available Capacity Mounted on\n"
 

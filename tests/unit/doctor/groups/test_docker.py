@@ -1,7 +1,6 @@
 """docker run lines as guides print them, and as kvtierd builds them."""
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.doctor.docker_lines import read_docker_line
 from kvtierd.doctor.engine_lines import read_line
@@ -11,8 +10,8 @@ from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
-
-from ..fake_host import GIB, engine, examined, npus, planned
+from tests.support.mentions import Mentions
+from tests.unit.doctor.fake_host import GIB, engine, examined, npus, planned
 
 STORE = '{"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": "memcache"}}'
 OF_COMMANDS = [check for check in GROUP.checks if check.id != "docker.usable"]  # tests/host has that one

@@ -4,15 +4,14 @@ import json
 import os
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.checks import units_at_fault
 from kvtierd.host import interpreters
 from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import PortUse
-
-from ..fake_host import GIB, engine, examined, host, npus, planned, said, written
-from ..test_processes import SERVE, process
+from tests.support.mentions import Mentions
+from tests.unit.doctor.fake_host import GIB, engine, examined, host, npus, planned, said, written
+from tests.unit.doctor.test_processes import SERVE, process
 
 PY = "/opt/v/bin/python3"
 STORE = {

@@ -3,7 +3,7 @@ import datetime
 import pytest
 import trustme
 
-from .small_host import NOW, SmallHost
+from tests.unit.doctor.groups.small_host import NOW, SmallHost
 
 TLS = '[gateway]\ntls_cert_file = "/etc/c.pem"\ntls_key_file = "/etc/k.pem"\n'
 KEY = '[gateway]\napi_key_file = "/etc/key"\n'

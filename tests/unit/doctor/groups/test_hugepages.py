@@ -5,9 +5,8 @@ import pytest
 from kvtierd.host.memory import read_pools
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.plan.inventory import HugepagePool
-
-from ...plan import plan_lab
-from ..fake_host import GIB, examined, written
+from tests.support import plan_lab
+from tests.unit.doctor.fake_host import GIB, examined, written
 
 
 @pytest.mark.parametrize(

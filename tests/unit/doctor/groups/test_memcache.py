@@ -1,7 +1,7 @@
 import pytest
-from mentions import Mentions
 
-from .small_host import SmallHost
+from tests.support.mentions import Mentions
+from tests.unit.doctor.groups.small_host import SmallHost
 
 META = """ock.mmc.meta_service_url = tcp://127.0.0.1:5000
 ock.mmc.meta_service.config_store_url = tcp://127.0.0.1:6000

@@ -3,12 +3,11 @@
 import os
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.plan.inventory import Nic, PortOwner
 from kvtierd.plan.model import PortUse
-
-from ..fake_host import examined, host, npus, planned, said, written
+from tests.support.mentions import Mentions
+from tests.unit.doctor.fake_host import examined, host, npus, planned, said, written
 
 SIGN = {"/etc/ascend_install.info": "Driver_Install_Path_Param=/usr/local/Ascend\n"}
 CONF = "".join(f"address_{n}=29.17.1.{n + 2}\nnetmask_{n}=255.255.0.0\n" for n in range(2))

@@ -3,14 +3,13 @@
 import asyncio
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import network_cards
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Npu
-
-from ..fake_host import DRIVER, examined, host, said, written
+from tests.support.mentions import Mentions
+from tests.unit.doctor.fake_host import DRIVER, examined, host, said, written
 
 WITH_GAP = host(npus=(Npu(device=0, card=0, name="910B3"), Npu(device=1, card=2, name="910B3")))
 

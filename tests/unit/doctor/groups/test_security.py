@@ -1,9 +1,8 @@
 import pytest
-from mentions import Mentions
 
 from kvtierd.doctor.groups.security import secret_flags
-
-from .small_host import SmallHost
+from tests.support.mentions import Mentions
+from tests.unit.doctor.groups.small_host import SmallHost
 
 CLUSTER = """[node]
 name = "a"

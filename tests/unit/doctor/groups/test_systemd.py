@@ -4,8 +4,7 @@ import pytest
 
 from kvtierd.doctor.unit_files import parse, read_unit
 from kvtierd.host.view import HostView
-
-from .small_host import SmallHost
+from tests.unit.doctor.groups.small_host import SmallHost
 
 SHIPPED = Path(__file__).parents[4] / "systemd"
 CHECKS = ("systemd.sandbox", "systemd.kill-mode", "systemd.life", "systemd.unit-file", "systemd.memlock")

@@ -14,8 +14,7 @@ from kvtierd.workload.compare.modes import DROP_IN, drop_in, modes_for
 from kvtierd.workload.compare.sequence import Comparison, compare
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest
-
-from ..load.fake_openai import FakeOpenAi, serving
+from tests.support.fake_openai import FakeOpenAi, serving
 
 SETTINGS = """\
 [pool]

@@ -7,12 +7,12 @@ import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
-from mentions import Mentions
 
 from kvtierd.errors import StateError, WorkloadError
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.dataset.requests import RequestReader
+from tests.support.mentions import Mentions
 
 DATA = Path(__file__).parents[3] / "fixtures" / "dataset"
 

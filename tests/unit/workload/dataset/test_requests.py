@@ -3,13 +3,13 @@
 import json
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest, read_sessions
 from kvtierd.workload.sizing.trace import read_trace
+from tests.support.mentions import Mentions
 
 
 @pytest.fixture

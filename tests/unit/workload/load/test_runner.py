@@ -9,16 +9,15 @@ import socket
 import threading
 
 import pytest
-from waiting import wait_for
 
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 from kvtierd.workload.load.target import address_target
-
-from .fake_openai import FakeOpenAi, serving
-from .simulated_time import simulated
+from tests.support.fake_openai import FakeOpenAi, serving
+from tests.support.waiting import wait_until
+from tests.unit.workload.load.simulated_time import simulated
 
 QA = [f"question {i} " + "alpha beta gamma " * 5 for i in range(12)]
 
@@ -359,7 +358,7 @@ def test_ctrl_c_keeps_what_was_measured(tmp_path):
     request = RunRequest(qa_file(tmp_path, QA * 20), tmp_path / "out", load_settings(concurrency=2))
 
     def press():
-        wait_for(lambda: len(server.bodies) >= 10)
+        wait_until(lambda: len(server.bodies) >= 10)
         os.kill(os.getpid(), signal.SIGINT)
 
     with serving(server) as url:

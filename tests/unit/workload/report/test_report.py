@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from rich.cells import cell_len
 
-from kvtierd.errors import WorkloadError
 from kvtierd.base.readable import readable
+from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.counters import TierCounts, tier_hit_rates
 from kvtierd.workload.load.measure import RequestRecord, summarize
 from kvtierd.workload.report.page import page
@@ -19,8 +19,7 @@ from kvtierd.workload.report.plots import RunData, timeline_plot
 from kvtierd.workload.report.rows import incomparable_reason, rows_of
 from kvtierd.workload.report.table import comparison_text, duration, percent, run_text
 from kvtierd.workload.report.write import write_report
-
-from ...hostile_text import FEW, HOSTILE, assert_fit_for_people
+from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 
 
 def records(ttft=0.4, count=20, failed=0):

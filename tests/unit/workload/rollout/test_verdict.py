@@ -6,10 +6,6 @@ import math
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.plugins import load_plugins
 from kvtierd.cli.rollout.readiness import check_routing, check_units, crashed
 from kvtierd.cli.rollout.verdict import (
     Thresholds,
@@ -20,6 +16,10 @@ from kvtierd.cli.rollout.verdict import (
     traffic_between,
     verdict_of,
 )
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.plugins import load_plugins
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up
 

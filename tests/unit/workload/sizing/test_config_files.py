@@ -3,11 +3,11 @@
 import json
 
 import pytest
-from mentions import Mentions
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.config_files import read_config_figure
 from kvtierd.workload.sizing.from_config import Parallelism
+from tests.support.mentions import Mentions
 
 CONFIG = json.dumps(
     {"model_type": "qwen3", "num_hidden_layers": 2, "num_key_value_heads": 1, "dtype": "float16"}

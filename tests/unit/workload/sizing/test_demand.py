@@ -12,8 +12,7 @@ from kvtierd.errors import WorkloadError
 from kvtierd.plan.model import Series
 from kvtierd.settings import Settings
 from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
-
-from ...plan.plan_lab import host, plan
+from tests.support.plan_lab import host, plan
 
 GB = 1000**3
 GIB = 1024**3

@@ -5,13 +5,13 @@ import re
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
 
+from kvtierd.models.config import TextModel
+from kvtierd.models.layers import head_shape, layers_of, state_bytes
 from kvtierd.quantities import GIB
 from kvtierd.workload.sizing.figures import TokenFigure, best_of
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
-from kvtierd.workload.sizing.model_config import TextModel
-from kvtierd.workload.sizing.model_layers import head_shape, layers_of, state_bytes
+from tests.support.mentions import Mentions
 
 FIXTURES = Path(__file__).parents[3] / "fixtures"
 RESOLVED = json.loads((FIXTURES / "models/resolved.json").read_text())["classes"]  # make model-classes

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mentions import Mentions
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Whitespace
@@ -17,6 +16,7 @@ from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.sizing.curve import HitCurve
 from kvtierd.workload.sizing.trace import TraceFacts, read_trace
+from tests.support.mentions import Mentions
 
 
 def lines(path: Path, *records: Any) -> Path:

@@ -1,0 +1,159 @@
+"""This node's place in its cluster: who the master is, and the network to the other nodes.
+
+Every node begins as a cluster of one, in which it is the master. A standalone node stays so.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable
+
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.events import EventLog
+from kvtierd.base.tasks import Job
+from kvtierd.cluster.coordination import Coordination, cluster_of_one
+from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
+from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.settings import ClusterSettings
+
+# The minimum interval between extra heartbeats: a base, plus a share per peer.
+HEARTBEAT_SECONDS = 0.1
+HEARTBEAT_PER_PEER_SECONDS = 0.005
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ClusterState:
+    """This node's view of its cluster. ``role`` is "master", "follower", "unknown", or "" on a standalone node."""
+
+    role: str = ""
+    epoch: int = 0
+    master: str = ""
+    why: str = ""
+    view_age_seconds: float | None = None
+    paused: bool = False
+    relay_processes: int = 0
+    relay_failures: int = 0
+
+
+class Membership:
+    """``join`` replaces ``coordinator`` and ``network``, so callers must not keep them.
+
+    Args:
+        settings: Returns ``[cluster]`` as it is in force.
+        planned_name: Returns this node's name in its plan, or "" without a plan.
+    """
+
+    def __init__(self, settings: Callable[[], ClusterSettings], planned_name: Callable[[], str]) -> None:
+        self._settings, self._planned_name = settings, planned_name
+        self._coordination = cluster_of_one(settings)
+        self._joined_with = settings()
+        self._heartbeats = Job("extra heartbeats")
+        self._next_heartbeat_seconds = 0.0
+
+    def join(self, coordination: Coordination) -> None:
+        """Makes this node a member of a cluster. Nothing connects before ``start``."""
+        self._coordination, self._joined_with = coordination, self._settings()
+
+    def start(self, wake: Callable[[], None], events: EventLog) -> None:
+        """Opens the peer port and takes part in elections. ``wake`` is called when the master or its view changes."""
+        self._coordination.start(wake, events)
+
+    async def close(self) -> None:
+        """Closes all connections. A master does not give up its role by that."""
+        await self._coordination.close()
+
+    @property
+    def coordinator(self) -> Coordinator:
+        return self._coordination.coordinator
+
+    @property
+    def network(self) -> PeerNetwork:
+        return self._coordination.network
+
+    @property
+    def leadership(self) -> LeadershipState:
+        """This node's role and epoch, as its coordinator has them."""
+        return self.coordinator.leadership
+
+    @property
+    def view(self) -> ClusterView | None:
+        """The newest state that a master has published."""
+        return self.network.leader_cache.newest
+
+    @property
+    def name(self) -> str:
+        """This node's name."""
+        return self.network.node or self._planned_name()
+
+    @property
+    def clustered(self) -> bool:
+        """Whether the node has joined a cluster: there are epochs, and the pool may have clients on other nodes."""
+        return not isinstance(self.coordinator, StandaloneCoordinator)
+
+    @property
+    def is_master(self) -> bool:
+        """Whether this node is the master now. A lease that has ended counts as none."""
+        return self.leadership.role == "master" and boottime_seconds() < self.leadership.until_seconds
+
+    @property
+    def master(self) -> str:
+        """The master's name, as far as this node knows."""
+        leadership, view = self.leadership, self.view
+        if leadership.role == "master":
+            return self.name
+        return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
+
+    def knows_as_master(self, name: str, epoch: int) -> bool:
+        """Whether the newest view names this master in this epoch."""
+        return self.view is not None and (self.view.master, self.view.epoch) == (name, epoch)
+
+    def peer_facts(self, max_age_seconds: float) -> dict[str, NodeFacts]:
+        """The facts of the peers whose last heartbeat is no older than this, by name."""
+        oldest = boottime_seconds() - max_age_seconds
+        return {
+            name: link.facts
+            for name, link in self.network.links.items()
+            if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest
+        }
+
+    def send_heartbeats(self) -> None:
+        """Exchanges facts with all peers in the background, unless that has just been done."""
+        now, names = time.monotonic(), list(self.network.links)
+        if now >= self._next_heartbeat_seconds and self._heartbeats.start(
+            self.network.send_heartbeats, names
+        ):
+            self._next_heartbeat_seconds = now + HEARTBEAT_SECONDS + HEARTBEAT_PER_PEER_SECONDS * len(names)
+
+    @property
+    def outdated(self) -> str:
+        """A note if ``[cluster]`` has changed since the node joined, else ""."""
+        if not self.clustered or self._settings() == self._joined_with:
+            return ""
+        return "[cluster] has changed; the old values apply until kvtierd is restarted, which does not affect running units"
+
+    def state(self) -> ClusterState:
+        """Role, master and epoch, for the status."""
+        if not self.clustered:
+            return ClusterState()
+        leadership, view = self.leadership, self.view
+        return ClusterState(
+            role=leadership.role,
+            epoch=max(leadership.epoch, view.epoch if view is not None else 0),
+            master=self.master,
+            why=leadership.why,
+            view_age_seconds=None if view is None else self.network.leader_cache.age_seconds(),
+        )
+
+    def problems(self) -> list[str]:
+        """What is wrong with the peer network, the election or the peers' settings."""
+        if not self.clustered:
+            return []
+        found = [self.network.problem, self._coordination.security.problem]
+        if self.leadership.role == "unknown":
+            found.append(f"who is the master is not known: {self.leadership.why}")
+        found.append(self.outdated)
+        found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
+        return [text for text in found if text]

@@ -1,0 +1,5 @@
+"""``python -m kvtierd.daemon`` runs kvtierd."""
+
+from kvtierd.daemon import main
+
+main()

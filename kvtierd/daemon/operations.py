@@ -1,0 +1,69 @@
+"""Drains and stops units in order. The operator's verbs, the restart queue and the daemon's own end all use this."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from kvtierd.base.tasks import wait_until
+from kvtierd.emulator.launch import cleanup as cleanup_emulation
+from kvtierd.engines.drain import Drained, drain
+from kvtierd.engines.scraper import EngineScraper
+from kvtierd.errors import UnitError
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.apply import STOP_ORDER
+from kvtierd.node.assembly import emulation_root
+from kvtierd.node.state import Node
+from kvtierd.pool.link import PoolLink
+from kvtierd.units.unit_state import UnitState
+
+POLL_SECONDS = 0.05
+
+
+class UnitOperations:
+    """A stop is only requested here; the daemon's loop carries it out, so it must be running."""
+
+    def __init__(
+        self, node: Node, pool: PoolLink, gateway: GatewayMembership, scraper: EngineScraper
+    ) -> None:
+        self._node, self._pool, self._gateway, self._scraper = node, pool, gateway, scraper
+
+    async def drain(self, unit_id: str, deadline_seconds: float) -> Drained:
+        """Waits until an engine has no requests, or until the deadline. Call it inside ``GatewayMembership.withdrawn``.
+
+        Raises:
+            UnitError: it is not an engine of the plan.
+        """
+        spec = self._node.plan.unit(unit_id) if self._node.plan else None
+        if spec is None or spec.kind != "engine":
+            raise UnitError(
+                f"{unit_id} is not an engine: only engines have requests to drain", code="unit.not-engine"
+            )
+        if self._gateway.is_listed(unit_id):
+            return await self._gateway.drain(unit_id, deadline_seconds)
+        return await drain(lambda: self._scraper.observe_now(unit_id), deadline_seconds=deadline_seconds)
+
+    async def stop(self, unit_id: str, *, persist: bool = True) -> None:
+        """Lets the pool's clients finish, then requests the stop. ``persist``: the next daemon leaves it stopped too."""
+        self._node.restarts.drop(unit_id, "it was stopped")
+        await self._pool.quiesce(unit_id)
+        self._node.supervisor.request_stop(unit_id, persist=persist)
+
+    async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
+        """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""
+        node, deadline = self._node, time.monotonic() + wait_seconds
+        for kind in STOP_ORDER:
+            await self._stop_together(
+                [v.id for v in node.supervisor.views() if v.kind == kind], deadline, persist
+            )
+        if node.plan is not None and node.plan.emulated and not any(v.pid for v in node.supervisor.views()):
+            await asyncio.to_thread(cleanup_emulation, emulation_root(node.settings))
+
+    async def _stop_together(self, ids: list[str], deadline: float, persist: bool) -> None:
+        for unit_id in ids:
+            await self.stop(unit_id, persist=persist)
+
+        def stopped() -> bool:
+            return all(v.state is UnitState.STOPPED for v in self._node.supervisor.views() if v.id in ids)
+
+        await wait_until(stopped, deadline - time.monotonic(), POLL_SECONDS)

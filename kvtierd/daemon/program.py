@@ -1,0 +1,71 @@
+"""The command line of kvtierd, and what it does before and after the loop runs."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import sys
+from pathlib import Path
+
+from kvtierd import __version__
+from kvtierd.base.files import DirectoryLock
+from kvtierd.base.readable import readable_lines
+from kvtierd.daemon.heap import share_one_heap
+from kvtierd.daemon.loop import NodeDaemon
+from kvtierd.daemon.notify import ServiceManager, configure_logging
+from kvtierd.errors import KvtierError
+from kvtierd.node.assembly import DEFAULT_SETTINGS
+from kvtierd.node.witness import is_witness
+from kvtierd.settings import Settings, load_settings
+from kvtierd.units.choice import choose_backend
+
+
+async def _run(
+    settings_file: Path, settings: Settings, service: ServiceManager, *, witness: bool = False
+) -> None:
+    paths = settings.paths
+    choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
+    await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
+
+
+def argument_parser() -> argparse.ArgumentParser:
+    """The command line of kvtierd."""
+    parser = argparse.ArgumentParser(
+        prog="kvtierd", description="Node daemon for a tiered KV cache on Ascend hosts."
+    )
+    parser.add_argument(
+        "--settings",
+        "-s",
+        type=Path,
+        default=DEFAULT_SETTINGS,
+        metavar="FILE",
+        help=f"settings file; default {DEFAULT_SETTINGS}",
+    )
+    parser.add_argument(
+        "--witness", action="store_true",
+        help="refuse to start unless [cluster] peers names this machine as a witness, which only votes for a master",
+    )  # fmt: skip
+    parser.add_argument("--version", action="version", version=f"kvtierd {__version__}")
+    return parser
+
+
+def main() -> None:
+    """Entry point of kvtierd."""
+    share_one_heap()
+    arguments = argument_parser().parse_args()
+    file = arguments.settings.absolute()
+    service = ServiceManager()
+    try:
+        settings = load_settings(file)
+        witness = is_witness(settings, required=arguments.witness)
+        configure_logging(settings.daemon.log_level, settings.daemon.log_format)
+        with contextlib.ExitStack() as locks:
+            for directory in (settings.paths.state, settings.paths.runtime):
+                lock = DirectoryLock(Path(directory))
+                locks.callback(lock.release)
+                lock.acquire()
+            asyncio.run(_run(file, settings, service, witness=witness))
+    except KvtierError as error:
+        print(readable_lines(f"kvtierd: {error}"), file=sys.stderr)
+        sys.exit(error.exit_code)

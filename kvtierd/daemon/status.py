@@ -1,0 +1,102 @@
+"""Collects the node's status from its components, for kvtierctl, the metrics and the status page."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Sequence
+
+from kvtierd.daemon.gates import Gates
+from kvtierd.daemon.report import NodeState, tier_messages, unit_problems
+from kvtierd.engines.keys import KeyKeeper
+from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.state import Node
+from kvtierd.observe.observer import Observer
+from kvtierd.plan.resize import pending_notes
+from kvtierd.plan.upgrade import upgrade_notes
+from kvtierd.pool.link import PoolLink
+from kvtierd.pool.ssd.report import ssd_problems
+from kvtierd.units.views import UnitView
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """Asks each component for its problems and notes, whenever the status is read.
+
+    Attributes:
+        backend_note: Why the units' backend is not the one that the settings ask for, or "".
+        exporter_problem: Returns why the metrics server does not listen, or "".
+    """
+
+    node: Node
+    pool: PoolLink
+    gates: Gates
+    engines: EngineMonitor
+    keys: KeyKeeper
+    gateway: GatewayMembership
+    observer: Observer
+    backend_note: str
+    exporter_problem: Callable[[], str]
+    started_unix_seconds: float = dataclasses.field(default_factory=time.time)
+
+    def read(self) -> NodeState:
+        """Everything the status is made of, at this moment."""
+        node, endpoint, tier = self.node, self.pool.status, self.pool.tier
+        views, observed = node.supervisor.views(), self.observer.current()
+        tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
+        if not node.settings.has_pool:  # an engine may still have an L3 of its own
+            tiers = [each for each in tiers if each.name != "L3" or each.query_tokens]
+        return NodeState(
+            plan=node.plan,
+            views=views,
+            remarks={view.id: node.remark(view) for view in views},
+            tier=tier,
+            tiers=tiers if node.plan else (),
+            endpoint=endpoint,
+            hugepages=node.hugepages,
+            problems=self._problems(views) + (ssd_problems(observed) if observed.has_ssd else []),
+            notes=self._notes(),
+            backend=node.backend.name,
+            cluster=dataclasses.replace(
+                node.membership.state(),
+                paused=node.paused is not None,
+                relay_processes=len(endpoint.relay_processes) if endpoint else 0,
+                relay_failures=endpoint.relay_failures if endpoint else 0,
+            ),
+            started_unix_seconds=self.started_unix_seconds,
+            now_unix_seconds=time.time(),
+        )
+
+    def _problems(self, views: Sequence[UnitView]) -> list[str]:
+        """All problems of the node, worst first."""
+        node, plan = self.node, self.node.plan
+        found = [node.plan_problem]
+        if plan is None and not node.plan_problem and not node.witness:
+            found.append("no plan is in force yet: the first one is being made")
+        found.append(self.backend_note)
+        if plan is not None:
+            found += plan.left_out.values()
+            found += plan.ssd.problems() if plan.ssd else ()
+        found += unit_problems(views)
+        waiting = [r for r in node.restarts.requests if r.state == "waiting" and r.detail]
+        found += [f"the restart of {r.unit} waits: {r.detail}" for r in waiting]
+        found += self.gates.problems()
+        found += node.hugepages.problem.splitlines()[:1]
+        found += node.membership.problems()
+        found += self.gateway.problems()
+        found.append(self.exporter_problem())
+        if node.paused is not None:
+            found.append(f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume")
+        found += self.pool.problems(views)
+        found += self.engines.problems()
+        if node.events.unwritten:
+            found.append(f"{node.events.unwritten} events could not be written to {node.state}")
+        return [text for text in found if text]
+
+    def _notes(self) -> list[str]:
+        """What an operator should know although nothing is wrong."""
+        if (plan := self.node.plan) is None:
+            return []
+        notes = [*pending_notes(plan.pool), *upgrade_notes(plan, self.node.supervisor.running_digests())]
+        return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]

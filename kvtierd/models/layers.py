@@ -1,0 +1,243 @@
+"""Which layers of a model cache what, and the shapes of their keys, values and recurrent states. No I/O."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Final, Literal
+
+from kvtierd.errors import WorkloadError
+from kvtierd.models.config import MEASURE_HINT, TextModel
+from kvtierd.models.kinds import GEMMA4, MIMO_V2
+
+Layer = Literal["full", "window", "state", "both", "none"]
+"""``both``: attention and a recurrent state. ``none``: no cache of its own."""
+
+_MAX_LAYERS: Final = 10_000
+_LAYER_TYPES: Final[Mapping[str, Layer]] = {
+    **dict.fromkeys(("full_attention", "attention", "global_attention", "global"), "full"),
+    **dict.fromkeys(("indexed_attention", "deepseek_sparse_attention", "minimax_m3_sparse"), "full"),
+    **dict.fromkeys(("sliding_attention", "chunked_attention", "local_attention", "local"), "window"),
+    **dict.fromkeys(("linear_attention", "mamba", "mamba2", "conv", "recurrent"), "state"),
+    **dict.fromkeys(("mlp", "moe"), "none"),
+    "hybrid": "both",
+}
+_PATTERNS: Final[Mapping[str, Mapping[str, Layer]]] = {
+    "layer_types": _LAYER_TYPES,
+    "hybrid_override_pattern": {"*": "full", "M": "state", "-": "none", "E": "none"},
+    "attn_type_list": {"1": "full", "0": "state"},
+    "hybrid_layer_pattern": {"0": "full", "1": "window"},
+}
+# Lists of the attention layers, with the number that each gives to the first layer.
+_ATTENTION_LISTS: Final = {
+    "linear_attn_config.full_attn_layers": 1,
+    "full_attn_idxs": 0,
+    "attn_layer_indices": 0,
+}
+# Every n-th layer has full attention. The classes have these in code; a test compares with what they derive.
+_FULL_INTERVALS: Final = {
+    **dict.fromkeys(("gemma2", "gpt_oss"), 2),
+    **dict.fromkeys(("afmoe", "cohere2", "cohere2_moe", "llama4_text", "olmo3"), 4),
+    **dict.fromkeys(("qwen3_next", "qwen3_5_text", "qwen3_5_moe_text", "olmo_hybrid"), 4),
+    "gemma3n_text": 5,
+    **dict.fromkeys(("gemma3_text", *GEMMA4, *MIMO_V2), 6),
+}
+
+
+def layers_of(model: TextModel) -> list[Layer]:
+    """What each layer caches."""
+    count = _layer_count(model)
+    if not 0 < count <= _MAX_LAYERS:
+        raise model.error(f"there are {count:,} layers")
+    layers = _listed_layers(model, count) or _derived_layers(model, count)
+    if model.name in GEMMA4:
+        layers[-1] = "full"
+    own = count - (model.optional("num_kv_shared_layers", minimum=0) or 0)
+    return [layer if index < own else "none" for index, layer in enumerate(layers)]
+
+
+def is_hybrid(config_json: str) -> bool | None:
+    """Whether some layer has a window or a recurrent state. ``None`` if the file or its model's family is not understood."""
+    try:
+        config = json.loads(config_json)
+        return (
+            not {"full", "none"}.issuperset(layers_of(TextModel(config)))
+            if isinstance(config, dict)
+            else None
+        )
+    except (WorkloadError, ValueError, RecursionError):
+        return None
+
+
+def _layer_count(model: TextModel) -> int:
+    if model.name == "longcat_flash":
+        return 2 * model.required("num_layers")  # two attention blocks in each
+    listed = model.get(*_PATTERNS)
+    if model.name == "nemotron_h" and isinstance(listed, list):
+        return len(listed)
+    return model.required("num_hidden_layers")
+
+
+def _listed_layers(model: TextModel, count: int) -> list[Layer] | None:
+    for field, meanings in _PATTERNS.items():
+        if entries := _per_layer(model, field, count):
+            strange = ", ".join(sorted(set(entries) - set(meanings)))[:200]
+            if strange and field == "layer_types":
+                raise WorkloadError(
+                    f"{model.name} has layers of a kind that is not known: {strange}",
+                    hint=MEASURE_HINT,
+                    code="sizing.model-unknown",
+                )
+            if strange:
+                raise model.error(f"{field} has unknown entries: {strange}")
+            return [meanings[entry] for entry in entries]
+    for field, first in _ATTENTION_LISTS.items():
+        if (full := model.get(field)) is not None:
+            numbers = range(first, first + count)
+            if not isinstance(full, list) or any(number not in numbers for number in full):
+                raise model.error(f"{field} is not a list of its {count} layers: {full!s:.80}")
+            return ["full" if number in full else "state" for number in numbers]
+    return None
+
+
+def _derived_layers(model: TextModel, count: int) -> list[Layer]:
+    if model.name == "falcon_h1":
+        return ["both"] * count
+    if model.name == "ministral":
+        return ["window"] * count
+    if model.name == "jamba":
+        period, offset = model.required("attn_layer_period"), model.optional("attn_layer_offset", minimum=0)
+        return ["full" if index % period == offset else "state" for index in range(count)]
+    other: Layer = "state" if model.kind.state else "window"
+    field = "full_attention_interval" if model.kind.state else "sliding_window_pattern"
+    pattern = model.get(field)
+    interval = (
+        len(pattern) if str(pattern).endswith("LG") else model.optional(field, minimum=0)
+    )  # EXAONE: LLLG
+    interval = interval or _FULL_INTERVALS.get(model.name)
+    if interval is None and model.kind.state:
+        raise model.error("nothing says which layers have attention: layer_types is missing")
+    layers: list[Layer] = [other if (index + 1) % (interval or 1) else "full" for index in range(count)]
+    if model.name in MIMO_V2:
+        layers[0] = "full"
+    return layers
+
+
+def _per_layer(model: TextModel, field: str, count: int) -> list[str] | None:
+    """A field with one entry per layer; entries of the layers for multi-token prediction may follow."""
+    value = model.get(field)
+    if value is None:
+        return None
+    extra = model.optional("num_nextn_predict_layers", minimum=0) or 0
+    if not isinstance(value, list | str) or len(value) not in {count, count + extra}:
+        raise model.error(f"{field} does not have one entry for each of {count} layers: {value!s:.80}")
+    return [str(entry) for entry in value[:count]]
+
+
+def indexer_layers(model: TextModel, count: int) -> list[int]:
+    """The layers with an indexer of their own."""
+    if not model.kind.indexer:
+        return []
+    fields = (
+        {"indexer_types": ("full", "shared"), "index_topk_pattern": ("F", "S", "full", "shared")}
+        if model.kind.latent
+        else {
+            "layer_types": ("minimax_m3_sparse", "full_attention"),
+            "sparse_attention_config.sparse_attention_freq": ("1", "0"),
+        }
+    )  # pairs of the words for a layer with and without one
+    for field, words in fields.items():
+        if entries := _per_layer(model, field, count):
+            if set(entries) - set(words):
+                raise model.error(f"{field} has entries other than {', '.join(words)}")
+            return [index for index, entry in enumerate(entries) if entry in words[::2]]
+    if not model.kind.latent:
+        return []
+    interval = model.optional("index_topk_freq", minimum=0) or 1
+    offset = model.optional("index_skip_topk_offset", minimum=0)
+    start = 1 if offset is None else offset - 1
+    return [index for index in range(count) if index < start or (index - start) % interval == 0]
+
+
+def indexer_dim(model: TextModel) -> int:
+    """Elements of the indexer's key."""
+    return model.required("sparse_attention_config.sparse_index_dim", "index_head_dim")
+
+
+def head_shape(model: TextModel, index: int, layer: Layer) -> tuple[int, int, int]:
+    """Key-value heads, elements of a key and elements of a value in one layer."""
+    heads, dim = _kv_heads(model), _head_dim(model)
+    if model.name in MIMO_V2:
+        if layer == "full":
+            return heads, dim, model.required("v_head_dim")
+        heads = model.optional("swa_num_key_value_heads") or 2 * heads
+        return heads, model.optional("swa_head_dim") or dim, model.required("swa_v_head_dim", "v_head_dim")
+    if isinstance(overrides := model.get("per_layer_config"), dict):
+        key = next((key for key in overrides if key.lstrip("0") == str(index).lstrip("0")), None)
+        if isinstance(own := overrides.get(key), dict):
+            heads = model.checked("num_key_value_heads", own.get("num_key_value_heads")) or heads
+            dim = model.checked("head_dim", own.get("head_dim")) or dim
+    elif model.name in GEMMA4 and layer == "full":
+        dim = model.optional("global_head_dim") or 512
+        if model.get("attention_k_eq_v"):  # one projection for both, but cached twice
+            heads = model.optional("num_global_key_value_heads") or heads
+    return heads, dim, dim
+
+
+def _kv_heads(model: TextModel) -> int:
+    heads = model.required("num_attention_heads")
+    if model.name == "gpt_bigcode" and model.get("multi_query"):
+        return 1
+    if model.name == "chatglm" and not model.get("multi_query_attention"):
+        return heads
+    kv_heads = model.optional("num_key_value_heads") or heads
+    if heads % kv_heads:
+        raise model.error(f"num_key_value_heads ({kv_heads}) does not divide {heads} heads")
+    return kv_heads
+
+
+def _head_dim(model: TextModel) -> int:
+    if dim := model.optional("head_dim", "attention_head_dim"):
+        return dim
+    hidden, heads = model.required("hidden_size", "n_embed"), model.required("num_attention_heads")
+    if hidden % heads:
+        raise model.error(f"there is no head_dim, and {hidden} does not divide by {heads} heads")
+    return hidden // heads
+
+
+def latent_shape(model: TextModel) -> tuple[int, int]:
+    """Elements of MLA's latent and of its rotary part."""
+    return model.required("kv_lora_rank"), model.required("qk_rope_head_dim")
+
+
+def state_bytes(model: TextModel, tensor_parallel: int) -> int:
+    """One recurrent layer's state over all cards, as vLLM keeps it: the convolution's inputs and the state matrix."""
+    field = model.required
+    match model.kind.state:
+        case "gated_delta":
+            key_dim = field("linear_key_head_dim")
+            values = field("linear_num_value_heads") * field("linear_value_head_dim")
+            channels = 2 * field("linear_num_key_heads") * key_dim + values
+            kernel, matrix = field("linear_conv_kernel_dim"), values * key_dim
+        case "kda":
+            dim = field("linear_attn_config.head_dim", "linear_head_dim")
+            values = field("linear_attn_config.num_heads", "linear_num_heads") * dim
+            kernel = field("linear_attn_config.short_conv_kernel_size", "linear_conv_kernel_dim")
+            channels, matrix = 3 * values, values * dim
+        case "mamba" | "mamba2":
+            if model.name == "nemotron_h":
+                channels = field("mamba_num_heads") * field("mamba_head_dim")
+            else:
+                channels = model.optional("mamba_d_ssm") or field("mamba_expand") * field("hidden_size")
+            size = field("mamba_d_state", "ssm_state_size")
+            kernel, matrix = field("mamba_d_conv", "conv_kernel"), channels * size
+            if model.kind.state == "mamba2":
+                channels += 2 * max(field("mamba_n_groups", "n_groups"), tensor_parallel) * size
+        case "lightning":
+            channels, kernel, matrix = 0, 1, field("num_attention_heads") * _head_dim(model) ** 2
+        case "conv":
+            channels, kernel, matrix = field("conv_dim", "hidden_size"), field("conv_L_cache"), 0
+        case None:
+            raise model.error("there are recurrent layers, which this family does not have")
+    fp32 = model.kind.state == "kda" or model.get("mamba_ssm_dtype", "mamba_ssm_cache_dtype") == "float32"
+    return channels * (kernel - 1) * 2 + matrix * (4 if fp32 else 2)

@@ -1,0 +1,66 @@
+"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.status`` describes the whole answer.
+
+An endpoint of an earlier release may still run after an upgrade, so fields that came later have defaults.
+"""
+
+from __future__ import annotations
+
+from pydantic import AliasPath, BaseModel, Field
+
+
+class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
+    """A client process. ``pid`` is 0 if the endpoint cannot find it; ``back``: it has reached the present MetaService."""
+
+    pid: int = 0
+    name: str = ""
+    kind: str = ""
+    joined: bool = False
+    connected: bool = False
+    back: bool = False
+    fenced: bool = Field(False, validation_alias="stranded")
+    rank: int | None = None
+    provider: bool = False
+    layerwise: bool = False
+    lookups: int = 0
+    lookup_hits: int = 0
+    read_hits: int = 0
+    writes: int = 0
+
+
+class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
+    """The endpoint's state at one moment.
+
+    Attributes:
+        target: Where it relays to: the addresses of a MetaService, or ``{"peer": NAME}``; ``None`` without a master.
+        epoch: The epoch of that target. ``epoch_seen`` is the highest that any peer has named.
+        reachable: Whether the MetaService answers it. ``last_error`` says why not.
+        meta_instance: Identifies the MetaService's process, alike on all nodes.
+    """
+
+    mode: str = "serve"
+    admission: str = "all"
+    target: dict[str, str] | None = None
+    epoch: int = 0
+    epoch_seen: int = 0
+    reachable: bool = Field(True, validation_alias=AliasPath("backend", "reachable"))
+    last_error: str | None = Field(None, validation_alias=AliasPath("backend", "last_error"))
+    meta_instance: str | None = Field(None, validation_alias=AliasPath("backend", "life"))
+    survivors_expected: int = Field(0, validation_alias=AliasPath("survivors", "expected"))
+    survivors_back: int = Field(0, validation_alias=AliasPath("survivors", "back"))
+    clients: tuple[EndpointClient, ...] = ()
+    started_unix_seconds: float = 0.0
+    access_log_bytes: int | None = None
+    timed_lookups: int | None = Field(None, validation_alias=AliasPath("totals", "timed_lookups"))
+    lookup_microseconds: int = Field(0, validation_alias=AliasPath("totals", "lookup_microseconds"))
+    relay_processes: tuple[object, ...] = Field((), validation_alias=AliasPath("inbound", "relay_processes"))
+    relay_failures: int = Field(0, validation_alias=AliasPath("inbound", "relay_failures"))
+
+    @property
+    def is_open(self) -> bool:
+        """Whether requests pass and new clients may join."""
+        return self.mode == "serve" and self.admission == "all"
+
+    @property
+    def survivors_missing(self) -> int:
+        """How many clients of the previous MetaService have not reconnected yet."""
+        return max(0, self.survivors_expected - self.survivors_back)

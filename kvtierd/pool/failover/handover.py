@@ -1,0 +1,69 @@
+"""What a node remembers of a switchover, as the old master or as its successor. Pure."""
+
+from __future__ import annotations
+
+import enum
+
+
+class Phase(enum.Enum):
+    """This node's part in a switchover."""
+
+    NONE = enum.auto()
+    PERMITTED = enum.auto()  # it is the successor, and may run its MetaService before it is the master
+    HANDING_OVER = enum.auto()  # it is the old master, and its MetaService must not start again
+
+
+class Handover:
+    """Others read its attributes; only its methods change them.
+
+    Attributes:
+        permit_until_seconds: When the successor's permit ends; 0 without one.
+        prepared_instance: The MetaService that this node started under a permit.
+        clean_epoch: The last epoch that this node ended as the master with nothing in flight.
+        ended_instance: A MetaService that is known to have ended, though the supervisor may not have seen that yet.
+        previous_epoch: The last epoch of another master; 0 if none was heard of.
+    """
+
+    def __init__(self) -> None:
+        self.phase = Phase.NONE
+        self.permit_until_seconds = 0.0
+        self.prepared_instance: str | None = None
+        self.clean_epoch = 0
+        self.ended_instance: str | None = None
+        self.previous_epoch = 0
+
+    @property
+    def handing_over(self) -> bool:
+        return self.phase is Phase.HANDING_OVER
+
+    def saw_other_master(self, epoch: int) -> None:
+        self.previous_epoch = epoch
+
+    def permit(self, until_seconds: float) -> None:
+        """The master has chosen this node as its successor."""
+        self.phase, self.permit_until_seconds = Phase.PERMITTED, until_seconds
+
+    def prepared(self, instance: str | None) -> None:
+        """The successor's MetaService is ready."""
+        self.prepared_instance = instance
+
+    def end_permit(self) -> None:
+        """The successor has become the master, or its MetaService did not come up."""
+        if self.phase is Phase.PERMITTED:
+            self.phase, self.permit_until_seconds = Phase.NONE, 0.0
+
+    def begin(self, clean_epoch: int) -> None:
+        """The old master is about to kill its MetaService. ``clean_epoch`` is 0 if the pool could not be quiesced."""
+        self.phase, self.clean_epoch = Phase.HANDING_OVER, clean_epoch
+
+    def meta_ended(self, instance: str | None) -> None:
+        self.ended_instance = instance
+
+    def failed(self) -> None:
+        """The old master's epoch may go on, so it has not ended cleanly."""
+        self.clean_epoch = 0
+
+    def end(self) -> None:
+        """The old master's part is over, with or without success."""
+        if self.handing_over:
+            self.phase = Phase.NONE

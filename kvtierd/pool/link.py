@@ -1,0 +1,184 @@
+"""The daemon's connection to the pool: the tier keeper, the endpoint and the state of this node's clients."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Sequence
+
+from kvtierd.endpoint.control import EndpointControl
+from kvtierd.errors import KvtierError, UnitError
+from kvtierd.memcache.health import ExpectedPool
+from kvtierd.node.assembly import make_toolchain, purge_script
+from kvtierd.node.state import Node
+from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
+from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
+from kvtierd.pool.client_recovery import ClientRecovery
+from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
+from kvtierd.settings import Settings
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+
+
+class PoolLink:
+    """Other components read its attributes; only its own methods change them.
+
+    Attributes:
+        keeper: Runs the pool's state machine; ``None`` while the plan has no MetaService.
+        endpoint: Sends commands to the local endpoint; ``None`` if clients connect directly.
+        status: The endpoint's answer at the last ``refresh``; ``None`` if it gave none.
+        recovery: Which of this node's clients are connected.
+        clean_stop_instance: The last MetaService that was quiesced before its stop.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._keeper_config: object = None
+        self.keeper: TierKeeper | None = None
+        self.endpoint: EndpointControl | None = None
+        self.status: EndpointStatus | None = None
+        self.recovery = ClientRecovery()
+        self.clean_stop_instance: str | None = None
+
+    async def follow_plan(self) -> None:
+        """Makes keeper and endpoint client for the plan in force. They are kept if the plan changes nothing for them."""
+        node, plan, settings = self._node, self._node.plan, self._node.settings
+        if plan is None:
+            return
+        meta, relay = plan.unit(META_ID), plan.unit(ENDPOINT_ID) is not None
+        expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
+        purge = settings.pool.purge_on_unclean
+        address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
+        config = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
+        if self.keeper is not None and config == self._keeper_config:
+            # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
+            self.keeper.expect(expected)
+            return
+        await self.close()
+        self.keeper = self.endpoint = self.status = None
+        self._keeper_config = config
+        if plan.meta is None or meta is None:
+            return
+        socket = node.runtime / "endpoint.sock"
+        # Two connections, since commands of one wait for each other and a quiesce takes seconds.
+        self.endpoint = EndpointControl(socket) if relay else None
+        admin_conf = next(f.path for f in plan.files if f.path.endswith("mmc-local-admin.conf"))
+        self.keeper = TierKeeper(
+            plan,
+            TierMachine(expected, purge_on_unclean=purge),
+            state_file=node.state / "tier.json",
+            endpoint=EndpointControl(socket) if relay else None,
+            purge_argv=_purge_command(settings, meta),
+            purge_user=meta.user,
+            purge_env={**meta.env, "MMC_LOCAL_CONFIG_PATH": admin_conf},
+            events=node.events,
+            purge_ended=node.supervisor.wake,
+        )
+        self.keeper.restore()
+
+    async def close(self) -> None:
+        if self.keeper is not None:
+            await self.keeper.close()
+
+    async def ask_status(self) -> EndpointStatus | None:
+        """Asks the endpoint now; ``None`` if there is none. Raises ``EndpointError`` if it does not answer."""
+        return None if self.endpoint is None else EndpointStatus.model_validate(await self.endpoint.status())
+
+    async def refresh(self) -> None:
+        """Updates ``status``."""
+        try:
+            self.status = await self.ask_status()
+        except KvtierError:
+            self.status = None
+
+    async def quiesce(self, unit_id: str) -> None:
+        """Lets the pool's clients finish before a MetaService or a pool holder stops, so that no load or save fails."""
+        view = self._node.view(unit_id)
+        if view is None or not view.pid:
+            return
+        if view.kind == "meta" and self.keeper is not None and await self.keeper.quiesce():
+            self.clean_stop_instance = view.instance
+        elif view.kind == "pool" and self.endpoint is not None:
+            endpoint = EndpointControl(self.endpoint.path)  # the shared connection must stay free
+            with contextlib.suppress(KvtierError):  # it is down, or of an earlier release
+                await endpoint.drain(view.pid)
+            await endpoint.close()
+
+    async def purge(self, by: str) -> float:
+        """Removes every block, and returns the seconds that it took. ``by`` names who asked, for the event.
+
+        Raises:
+            KvtierError: no MetaService runs on this node, or the purge failed.
+        """
+        if self.keeper is None:
+            raise UnitError("no MetaService runs on this node", code="unit.missing")
+        seconds = await self.keeper.purge()
+        self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
+        return seconds
+
+    @property
+    def tier(self) -> TierView:
+        """The pool's last known state: the keeper's on the master, and what the master reports on other nodes."""
+        node = self._node
+        if node.membership.clustered and not node.membership.is_master:
+            return self._masters_tier()
+        if self.keeper is not None:
+            return self.keeper.view
+        if node.plan is not None and node.plan.master not in {"", node.plan.node}:
+            return TierView(reasons=(f"managed by {node.plan.master}",))
+        return TierView() if node.settings.has_pool else NO_POOL
+
+    @property
+    def is_unready(self) -> bool:
+        """Whether there is a pool, here or on the master, and it does not accept clients."""
+        membership = self._node.membership
+        exists = self.keeper is not None or (membership.clustered and not membership.is_master)
+        return exists and self.tier.state != "joinable"
+
+    def problems(self, views: Sequence[UnitView]) -> list[str]:
+        """Says why the pool is not ready, and what only an operator can do about it."""
+        if not self.is_unready:
+            return []
+        plan, found = self._node.plan, [self.tier.describe()]
+        if self.tier.state != "meta_up" or plan is None:
+            return found
+        holds = "pool" if plan.pool.placement == "standalone" else "engine"
+        found += [
+            f"{v.id} is stopped and brings no memory to the pool; kvtierctl start {v.id}"
+            for v in views
+            if v.kind == holds and v.state is UnitState.STOPPED
+        ]
+        if self.status is not None and not self.status.reachable:
+            found.append(
+                f"the endpoint does not reach the MetaService ({self.status.last_error or 'no answer'});"
+                " if that lasts, kvtierctl doctor checks the connection"
+            )
+        return found
+
+    def _masters_tier(self) -> TierView:
+        membership = self._node.membership
+        view = membership.view
+        if view is None or not membership.master:
+            return TierView(reasons=(membership.leadership.why or "no master is known",))
+        reasons = () if view.tier_state == "joinable" else (f"reported by the master {view.master}",)
+        return TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
+
+
+def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
+    """The command that purges the pool, with the MetaService's interpreter and in its namespace or container.
+
+    A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
+    """
+    container = container_of(meta.argv)
+    if container is not None:
+        tools, python = make_toolchain(settings), settings.meta.python or IMAGE_PYTHON
+        inside = exec_argv(
+            tools, name=container[0], variables=("MMC_LOCAL_CONFIG_PATH",), command=(python, purge_script())
+        )
+        return (*tools.prefix, *inside)
+    if meta.argv[-1].endswith("run_meta.py"):
+        return (*meta.argv[:-1], purge_script())
+    return (settings.meta.python or sys.executable, purge_script())

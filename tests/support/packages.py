@@ -1,0 +1,75 @@
+"""Packages for the guest: this checkout's, the released ones, and one whose settings file differs."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+from kvpack.contents import SETTINGS_FILE
+from kvpack.nfpm import Package, Release, make
+from kvpack.stage import X_Y
+
+from tests.support.guest import ROOT, cached
+
+RELEASED_COMMITS = ("d7d3cdf", "cd3b8ac")
+NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
+OTHER_SETTINGS = "# What this version says about its settings.\n"
+
+
+def build(out: Path, *arguments: str, source: Path = ROOT) -> Path:
+    """Packages of this machine's architecture."""
+    command = [
+        sys.executable,
+        str(source / "packaging/build.py"),
+        "--out",
+        str(out),
+        "--arch",
+        os.uname().machine,
+    ]
+    subprocess.run(
+        [*command, *arguments], check=True, timeout=900, env={**os.environ, "PYTHONPATH": str(source)}
+    )
+    return out
+
+
+def released(commit: str = RELEASED_COMMITS[0]) -> Path:
+    """The .deb files of a release, built from the history once and kept in the user's cache directory."""
+
+    def fill(out: Path) -> None:
+        archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit], capture_output=True)
+        if archive.returncode:
+            pytest.skip(f"the released commit {commit} is not in this checkout: git fetch --unshallow")
+        with tempfile.TemporaryDirectory(dir=out.parent) as source:
+            subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+            wheels = str(ROOT / ".cache/packages")
+            fast = ["--fast"] if commit != RELEASED_COMMITS[0] else []  # the first release has no such option
+            build(out, "--form", "deb", "--cache", wheels, *fast, source=Path(source))
+
+    return cached(f"packaging/released-{commit}-{X_Y}", fill)
+
+
+def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
+    """The package kvtierd once more as a yet higher version, whose settings file differs by one line."""
+    root = directory / "root"
+    root.mkdir(parents=True)
+    subprocess.run(["dpkg-deb", "--raw-extract", str(deb), str(root)], check=True)
+    with (root / SETTINGS_FILE["deb"]).open("a") as settings:
+        settings.write(OTHER_SETTINGS)
+    if form == "deb":
+        control = root / "DEBIAN/control"
+        control.write_text(re.sub(r"(?m)^Version: .*", f"Version: {OTHER_VERSION}-1", control.read_text()))
+        path = directory / f"kvtierd_{OTHER_VERSION}.deb"
+        build_it = ["dpkg-deb", "-Znone", "--root-owner-group", "--build", str(root), str(path)]
+        subprocess.run(build_it, check=True, capture_output=True)
+        return path
+    shutil.rmtree(root / "DEBIAN")
+    (root / SETTINGS_FILE["deb"]).rename(root / SETTINGS_FILE["rpm"])
+    package = Package("kvtierd", os.uname().machine, "For a test", "For a test.", with_scripts=True)
+    release = Release(OTHER_VERSION, "1", 1_700_000_000, "Test <test@example.org>", fast=True)
+    return make(package, release, form, [root], ROOT / "packaging/scripts", directory / "work", directory)

@@ -1,0 +1,79 @@
+"""Switchovers under the load of raw MemCache clients, which check every value that they read."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import re
+import shutil
+import time
+from collections.abc import Iterator
+
+from kvtierd.emulator.build import ensure_driver
+from kvtierd.node.assembly import cache_directory
+from tests.support.cluster_lab import Cluster
+from tests.support.real_tier import RawClient, RealTier
+
+PAUSE_SECONDS = 0.005
+AFTER_SECONDS = 3.0  # the clients reconnect to the config store within 2 s
+
+
+@dataclasses.dataclass(frozen=True)
+class SwitchoverRun:
+    """``misses`` are those of the worse client. ``kept`` and ``lost`` count the written keys afterwards."""
+
+    seconds: float
+    longest_seconds: float
+    misses: int
+    kept: int
+    lost: int
+    wrong: int
+
+
+@contextlib.contextmanager
+def raw_clients(lab: Cluster) -> Iterator[list[RawClient]]:
+    """Full clients without memory on two nodes, each behind its node's endpoint."""
+    with contextlib.ExitStack() as stack:
+        clients = []
+        for node in list(lab.nodes.values())[:2]:
+            conf = next(node.directory.rglob("*pool*.conf")).read_text()
+            tier = RealTier(node.root, ensure_driver(cache_directory()))
+            stack.callback(shutil.rmtree, tier.work)
+            tier.client_meta_port, tier.client_store_port = (
+                node.ports["port"],
+                node.ports["config_store_port"],
+            )
+            tier.world_size = int(re.findall(r"world_size = (\d+)", conf)[0])
+            clients.append(tier.client(max_dram="64MB"))
+            stack.callback(tier.units[-1].kill)
+        yield clients
+
+
+def switch_under_load(
+    lab: Cluster, clients: list[RawClient], value_bytes: int = 4096, threads: int = 1
+) -> SwitchoverRun:
+    """Hands over to the next node while the clients put new keys and get earlier ones. Empties the pool afterwards."""
+    master, names = lab.wait_well(), list(lab.nodes)
+    for number, client in enumerate(clients):
+        prefix = f"s{lab.epoch()}-{number}"
+        client.call(
+            "start_load", prefix=prefix, size=value_bytes, threads=threads, pause_seconds=PAUSE_SECONDS
+        )
+    time.sleep(3)
+    reply = lab[master].client.switchover(names[(names.index(master) + 1) % len(names)], 60)
+    time.sleep(AFTER_SECONDS)
+    results = [client.call("stop_load") for client in clients]
+    assert not reply.note, reply.note
+    assert not any(r["stuck"] for r in results), "a call was never answered"
+    keys, read = [key for r in results for key in r["written"]], []
+    for start in range(0, len(keys), 100):
+        read += clients[0].call("get_many", keys=keys[start : start + 100], size=value_bytes)
+    clients[0].call("remove_all")
+    return SwitchoverRun(
+        seconds=reply.seconds,
+        longest_seconds=max(r["longest_seconds"] for r in results),
+        misses=max(r.get("failed_puts", 0) + r.get("gets_miss", 0) for r in results),
+        kept=read.count("ok"),
+        lost=read.count("miss"),
+        wrong=read.count("wrong") + sum(r.get("gets_wrong", 0) for r in results),
+    )

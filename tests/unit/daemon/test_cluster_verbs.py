@@ -1,0 +1,216 @@
+"""What operators ask of a cluster's node: who is refused and why, and in which order a switchover goes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.daemon.verbs.cluster import ClusterVerbs
+from kvtierd.errors import ClusterError
+from kvtierd.plan.units import META_ID
+from kvtierd.pool.failover.handover import Handover
+from kvtierd.pool.machine import TierView
+from tests.support.mentions import raises_code
+from tests.support.node_lab import (
+    event_kinds,
+    join_cluster,
+    make_node,
+    make_pool,
+    set_settings,
+)
+
+PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]
+PEERS.append({"name": "d", "address": "10.0.0.4", "voter": False})
+ALONE: dict[str, Any] = {"mode": "standalone"}
+LEASE: dict[str, Any] = {"mode": "lease", "peers": PEERS}
+
+
+class FakeCluster:
+    """The network, coordinator and tier keeper around ``node``; ``calls`` in the order they came."""
+
+    def __init__(self, directory: Path, cluster: dict[str, Any] = LEASE, *, master: bool = True) -> None:
+        self.calls: list[Any] = []
+        self.answers = {"b", "c", "d"}
+        self.facts = {
+            n: NodeFacts(n, memcache_version="1.3.0", world_size=16, role="follower") for n in "bcd"
+        }
+        self.quiet = True
+        self.view = TierView()
+        self.unprepared = False
+        self.newest = ClusterView(4, "a", since_unix_seconds=1000.0)
+        leadership = (
+            LeadershipState("master", 4, "a", "elected")
+            if master
+            else LeadershipState("follower", 4, "b", "b has it")
+        )
+        self.node = make_node(directory, META_ID)
+        set_settings(self.node, cluster=cluster)
+        links = {
+            n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25)) for n, f in self.facts.items()
+        }
+        coordinator = {"mode": cluster["mode"], "hand_over": self.hand_over, "promote": self.promote}
+        if cluster["mode"] != "standalone":
+            join_cluster(
+                self.node,
+                leadership,
+                coordinator=coordinator,
+                node="a",
+                links=links,
+                problem="",
+                send_heartbeats=self.send_heartbeats,
+                leader_cache=self,
+                prepare=self.prepare,
+                facts=lambda: NodeFacts(
+                    "a", memcache_version="1.3.0", world_size=16, role=leadership.role, epoch=4
+                ),
+                contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
+            )
+        self.handover, self.pool = Handover(), make_pool(self.node, keeper=self)
+        mastership = SimpleNamespace(
+            handover=self.handover,
+            kill_meta=self.kill_meta,
+            update_fitness=lambda: self.calls.append("judged"),
+        )
+        self.verbs = ClusterVerbs(self.node, self.pool, mastership, mock.AsyncMock())
+
+    def age_seconds(self) -> float:
+        return 0.5
+
+    async def quiesce(self) -> bool:
+        self.calls.append("quiesce")
+        return self.quiet
+
+    async def send_heartbeats(self, names: list[str]) -> set[str]:
+        self.calls.append(("greet", *names))
+        return self.answers & set(names)
+
+    async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
+        self.calls.append(("prepare", to, epoch))
+        if self.unprepared:
+            raise ClusterError("its MetaService does not come up", code="cluster.not-fit")
+
+    async def kill_meta(self, why: str) -> None:
+        self.calls.append("end-meta")
+        assert self.handover.handing_over, "nothing may start it again"
+        del self.node.supervisor.shown[META_ID]
+
+    async def hand_over(self, to: str) -> None:
+        self.calls.append(("hand-over", to, self.handover.clean_epoch))
+        assert event_kinds(self.node) == [], "not reported before it is done"
+        self.newest = ClusterView(5, to, served_life="2f")
+
+    async def promote(self) -> None:
+        self.calls.append("promote")
+
+
+async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    reply = await cluster.verbs.switchover("b", 5.0)
+    assert cluster.calls == [
+        ("greet", "b"), ("prepare", "b", 4), "quiesce", "end-meta", ("greet", "b"), ("hand-over", "b", 4),
+    ]  # fmt: skip
+    assert event_kinds(cluster.node) == ["cluster.switchover"]
+    assert (reply.epoch, reply.note) == (5, "")
+    assert not cluster.handover.handing_over
+
+
+async def test_a_target_whose_meta_service_does_not_come_up_costs_nothing(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    cluster.unprepared = True
+    with pytest.raises(ClusterError, match="does not come up"):
+        await cluster.verbs.switchover("b", 5.0)
+    assert cluster.calls == [("greet", "b"), ("prepare", "b", 4)]
+    assert event_kinds(cluster.node) == []
+    assert cluster.node.view(META_ID) is not None
+
+
+async def test_without_a_quiet_moment_the_next_master_is_not_told_that_all_is_in_order(
+    tmp_path: Path,
+) -> None:
+    cluster = FakeCluster(tmp_path)
+    cluster.quiet = False
+    await cluster.verbs.switchover("b", 5.0)
+    assert ("hand-over", "b", 0) in cluster.calls
+
+
+@pytest.mark.parametrize(
+    ("to", "code", "text"),
+    [
+        ("x", "cluster.no-such-node", "choose one of: b, c, d"),
+        ("a", "cluster.no-such-node", "choose one of: b, c, d"),
+        ("d", "cluster.not-fit", "no voter"),
+        ("c", "cluster.unreachable", "no route"),
+    ],
+)
+async def test_a_target_that_cannot_be_the_master_changes_nothing(
+    tmp_path: Path, to: str, code: str, text: str
+) -> None:
+    cluster = FakeCluster(tmp_path)
+    cluster.answers = {"b", "d"}
+    with pytest.raises(ClusterError) as told:
+        await cluster.verbs.switchover(to, 5.0)
+    assert told.value.stable_code == code
+    assert text in f"{told.value.message} {told.value.hint}"
+    assert "quiesce" not in cluster.calls
+
+
+async def test_a_target_that_does_not_fit_is_refused_with_what_differs(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    cluster.node.membership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
+    with raises_code(ClusterError, "cluster.not-fit", "world_size", "32", "16", "memcache_version"):
+        await cluster.verbs.switchover("b", 5.0)
+
+
+async def test_only_the_master_can_hand_over(tmp_path: Path) -> None:
+    with raises_code(ClusterError, "cluster.not-master", "b"):
+        await FakeCluster(tmp_path, master=False).verbs.switchover("c", 5.0)
+
+
+async def test_promote_needs_to_be_meant(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    with pytest.raises(ClusterError):
+        await cluster.verbs.promote(force=False)
+    await cluster.verbs.promote(force=True)
+    assert "promote" in cluster.calls
+
+
+async def test_without_a_cluster_there_is_nothing_to_switch(tmp_path: Path) -> None:
+    verbs = FakeCluster(tmp_path, ALONE).verbs
+    with raises_code(ClusterError, "cluster.none"):
+        await verbs.switchover("b", 5.0)
+    assert verbs.peers().mode == "standalone"
+    assert list(verbs.peers().problems) == []
+
+
+def test_peers_tell_who_is_who_and_what_is_wrong(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    cluster.answers.discard("c")
+    cluster.node.membership.network.links["b"].facts = NodeFacts("b", world_size=32)  # type: ignore[union-attr]
+    reply = cluster.verbs.peers()
+    assert (reply.role, reply.master, reply.epoch, reply.since) == ("master", "a", 4, 1000.0)
+    assert [(p.name, p.this_node, p.voter) for p in reply.peers] == [
+        ("a", True, True), ("b", False, True), ("c", False, True), ("d", False, False),
+    ]  # fmt: skip
+    assert reply.peers[1].clock_offset_seconds == 0.25
+    assert not reply.peers[0].HasField("last_contact_seconds")
+    assert [p.split(":")[0] for p in reply.problems] == ["b", "c"]
+    assert "world_size" in reply.problems[0]
+    assert "no route" in reply.problems[1]
+
+
+def test_a_pause_outlives_the_daemon(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    assert cluster.verbs.pause(on=True, reason="new cards").paused
+    assert cluster.node.paused == "new cards"
+    assert "judged" in cluster.calls, "at once"
+    again = FakeCluster(tmp_path)
+    assert again.node.paused == "new cards"
+    assert not again.verbs.pause(on=False, reason="").paused
+    assert FakeCluster(tmp_path).node.paused is None
+    assert not again.verbs.pause(on=False, reason="").paused, "twice is no fault"

@@ -1,0 +1,107 @@
+"""What may start now, and what is said of what may not."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvtierd.daemon.gates import Gates
+from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.state import Node, PlanState
+from kvtierd.plan.model import PoolPlan, UnitSpec
+from kvtierd.pool.machine import TierView
+from tests.support.mentions import InOrder
+from tests.support.node_lab import (
+    change_plan,
+    make_node,
+    make_pool,
+    unit_spec,
+)
+
+LIMIT = "; starts without the pool after 2m00s"
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    """A node on which everything may start."""
+    made = make_node(tmp_path)
+    change_plan(made, pool=PoolPlan(placement="standalone"))
+    return made
+
+
+def unit(kind: str, **more: Any) -> UnitSpec:
+    return unit_spec(f"kvtier-{kind}-x", **more)
+
+
+def gates_of(node, keeper=None, checks=None, **mastership):
+    role = SimpleNamespace(**{"may_run_meta": True, "client_gate": lambda: None} | mastership)
+    return Gates(node, make_pool(node, keeper), role, None, checks or StubChecks(None))
+
+
+@pytest.mark.parametrize("kind", ["endpoint", "meta", "pool", "engine"])
+def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
+    assert gates_of(node).why_not(unit(kind), {}) is None
+
+
+@pytest.mark.parametrize(
+    ("spec", "what", "word"),
+    [
+        (unit("meta"), {"plan_state": PlanState.NOT_TRIED}, "settings are planned"),
+        (unit("pool"), {"hugepages": HugepageState(problem="too few\nmore")}, "too few (kvtierctl reload"),
+        (unit("engine", after=("kvtier-pool-0",)), {}, "waits for kvtier-pool-0 (not there)"),
+        (unit("engine"), {"keeper": SimpleNamespace(view=TierView(state="pool_ready", phase="serving", reasons=("x",)))},
+         "waits for the pool: x"),
+        (unit("pool"), {"keeper": SimpleNamespace(view=TierView(state="joinable", phase="recovering", reasons=()))},
+         "are back"),
+    ],
+)  # fmt: skip
+def test_what_may_not_start_says_why(node: Node, spec: Any, what: dict[str, Any], word: str) -> None:
+    fields = dict(what)
+    keeper = fields.pop("keeper", None)
+    told = gates_of(dataclasses.replace(node, **fields), keeper).why_not(spec, {})
+    assert told is not None
+    assert word in told
+
+
+def test_a_unit_waits_until_those_before_it_are_ready(node: Node) -> None:
+    engine = unit("engine", after=("kvtier-pool-0",))
+    node.supervisor.show("kvtier-pool-0")
+    assert gates_of(node).why_not(engine, node.units()) is None
+    node.supervisor.show("kvtier-pool-0", "starting")
+    assert gates_of(node).why_not(engine, node.units()) == "waits for kvtier-pool-0 (starting)" + LIMIT
+
+
+def test_a_meta_service_waits_for_mastership_and_nothing_else_does(node: Node) -> None:
+    gates = gates_of(node, may_run_meta=False)
+    assert gates.why_not(unit("meta"), {}) == InOrder("master")
+    assert gates.why_not(unit("endpoint"), {}) is None
+
+
+def test_only_clients_wait_for_the_master(node: Node) -> None:
+    gates = gates_of(node, client_gate=lambda: "why")
+    assert [gates.why_not(unit(kind), {}) for kind in ("pool", "engine", "endpoint")] == [
+        "why",
+        "why" + LIMIT,
+        None,
+    ]
+
+
+class StubChecks:
+    def __init__(self, answer: str | None) -> None:
+        self.answer, self.asked = answer, []  # type: ignore[var-annotated]
+
+    def why_not(self, kind: str, unit_id: str) -> str | None:
+        self.asked.append((kind, unit_id))
+        return self.answer
+
+
+def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise(node: Node) -> None:
+    checks = StubChecks("doctor ascend.driver: none")
+    gates = gates_of(node, checks=checks)
+    assert gates.why_not(unit("engine"), {}) == "doctor ascend.driver: none"
+    assert gates.why_not(unit("pool", after=("x",)), {}) == "waits for x (not there)"
+    assert checks.asked == [("engine", "kvtier-engine-x")]

@@ -1,0 +1,169 @@
+"""The exporter of a running node: it follows the settings, and a fault costs the page and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from kvtierd.cluster.leadership import LeadershipState
+from kvtierd.daemon.export import server as server_module
+from kvtierd.daemon.export.server import MetricsServer
+from kvtierd.daemon.status import NodeStatus
+from kvtierd.observe.snapshot import Snapshot
+from tests.support.mentions import InOrder
+from tests.support.node_lab import (
+    event_messages,
+    join_cluster,
+    make_node,
+    make_pool,
+    set_settings,
+)
+from tests.support.ports import free_port
+
+
+@pytest.fixture
+def taken() -> Iterator[socket.socket]:
+    """A port of somebody else."""
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", 0))
+        other.listen()
+        yield other
+
+
+class ServerDriver:
+    """Runs the rounds of a node's metrics server by hand."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.clock = 100.0
+        monkeypatch.setattr(
+            server_module, "time", SimpleNamespace(monotonic=lambda: self.clock, time=lambda: 1e9)
+        )
+        self.node = make_node(directory, plan_problem="a problem")
+        quiet = mock.Mock(problems=list, notes=(), pool_memory=SimpleNamespace(note=""))
+        observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
+        self.status = NodeStatus(
+            self.node, make_pool(self.node), quiet, quiet, quiet, quiet, observer, "", str
+        )
+        self.metrics_server = MetricsServer(
+            self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}
+        )
+
+    async def round(self, *, later: float = 1.0) -> None:
+        self.clock += later
+        self.metrics_server.round()
+        await self.metrics_server._changing.wait()
+
+    async def listen(self, address: str, **more: Any) -> None:
+        set_settings(self.node, observe={"exporter": address, **more})
+        await self.round()
+
+
+@pytest.fixture
+async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    made = ServerDriver(tmp_path, monkeypatch)
+    yield made
+    await made.metrics_server.close()
+
+
+async def answers(port: int) -> bool:
+    try:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    except OSError:
+        return False
+    writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+    status = await reader.readline()
+    writer.close()
+    return b" 200 " in status
+
+
+async def test_it_listens_and_moves_with_the_settings(server: ServerDriver) -> None:
+    first, second = free_port(), free_port()
+    await server.listen(f"127.0.0.1:{first}")
+    assert await answers(first)
+    await server.round()
+    assert event_messages(server.node, "exporter.listens") == [InOrder(f"http://127.0.0.1:{first}/")], "once"
+    await server.listen(f"127.0.0.1:{second}")
+    assert (await answers(first), await answers(second)) == (False, True)
+    await server.listen("off")
+    assert not await answers(second)
+    await server.round(later=100.0)
+    assert (server.metrics_server.problem, len(event_messages(server.node, "exporter.listens"))) == ("", 2)
+    await server.listen(f"127.0.0.1:{second}")
+    assert await answers(second)
+
+
+async def test_a_port_that_is_taken_is_said_once_and_tried_again(
+    server: ServerDriver, taken: socket.socket
+) -> None:
+    port = taken.getsockname()[1]
+    await server.listen(f"127.0.0.1:{port}")
+    for _ in range(5):
+        await server.round(later=31.0)
+    (said,) = event_messages(server.node, "exporter.failed")
+    assert f"cannot listen on 127.0.0.1:{port}" in said
+    assert server.metrics_server.problem == InOrder("listen", f"127.0.0.1:{port}")
+    taken.close()
+    await server.round(later=1.0)
+    assert server.metrics_server.problem, "not at once: a port is not asked for in every round"
+    await server.round(later=31.0)
+    assert server.metrics_server.problem == ""
+    assert await answers(port)
+
+
+async def test_a_port_that_is_taken_does_not_keep_it_from_another(
+    server: ServerDriver, taken: socket.socket
+) -> None:
+    port = free_port()
+    await server.listen(f"127.0.0.1:{taken.getsockname()[1]}")
+    await server.listen(f"127.0.0.1:{port}")
+    assert (server.metrics_server.problem, await answers(port)) == ("", True)
+
+
+async def test_certificates_that_cannot_be_used_are_said(server: ServerDriver) -> None:
+    port = free_port()
+    await server.listen(f"127.0.0.1:{port}", tls={"ca": "/no/ca", "cert": "/no/cert", "key": "/no/key"})
+    (said,) = event_messages(server.node, "exporter.failed")
+    assert "certificates cannot be used" in said
+    assert server.metrics_server.problem == InOrder("certificates")
+    assert not await answers(port), "and not without them"
+
+
+async def test_a_fault_of_ours_is_said_too(server: ServerDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+    def broken(*_: Any, **__: Any) -> None:
+        raise ZeroDivisionError("by zero")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(server_module, "Exporter", broken)
+        await server.listen(f"127.0.0.1:{(port := free_port())}")
+        await server.round(later=31.0)
+    assert event_messages(server.node, "exporter.failed") == [
+        InOrder("internal", "ZeroDivisionError", "by zero")
+    ]
+    assert server.metrics_server.problem == InOrder("internal", "ZeroDivisionError", "by zero")
+    await server.round(later=31.0)
+    assert await answers(port)
+
+
+async def test_what_is_shown_is_the_node_now(server: ServerDriver) -> None:
+    join_cluster(server.node, LeadershipState("follower", 4, "b"))
+    server.node.set_paused("")
+    for number in range(60):
+        server.node.events.add("info", "x", f"{number}")
+    shown = server.metrics_server.collect()
+    assert (shown.cluster.master, shown.cluster.epoch, shown.cluster.paused) == ("b", 4, True)
+    assert (len(shown.events), shown.problems) == (50, server.status.read().problems)
+    assert "a problem" in shown.problems
+    assert shown.actions == {("pool-small", "done"): 2}
+
+
+async def test_closing_closes_the_port(server: ServerDriver) -> None:
+    await server.listen(f"127.0.0.1:{(port := free_port())}")
+    await server.metrics_server.close()
+    assert not await answers(port)

@@ -1,0 +1,70 @@
+"""A real daemon that is built and not run: what its components are given, and when it joins its cluster."""
+
+from unittest import mock
+
+import pytest
+
+from kvtierd.cluster.coordination import Coordination
+from kvtierd.cluster.peers.server import HolderChange
+from kvtierd.control.handlers import SERVICE
+from kvtierd.daemon.loop import NodeDaemon
+from kvtierd.errors import ActionError
+from kvtierd.plan.model import NodePlan
+from kvtierd.settings import Settings
+from kvtierd.units.choice import Choice
+from tests.support.mentions import raises_code
+
+PLAN = NodePlan(node="a", master="a", series="emulated")
+PEERS = [{"name": name, "address": f"10.0.0.{number}"} for number, name in enumerate("abc", 1)]
+CLUSTER = {"mode": "static", "master": "a", "peers": PEERS}
+
+
+def make_daemon(directory, **sections):
+    paths = dict.fromkeys(("state", "runtime", "logs"), str(directory))
+    settings = Settings(pool={"dram": 1 << 30}, paths=paths, **sections)
+    return NodeDaemon(directory / "kvtierd.toml", settings, Choice(mock.Mock(), ""))
+
+
+@pytest.fixture
+def started(monkeypatch):
+    """The nodes whose peer port would have been opened."""
+    names = []
+    monkeypatch.setattr(Coordination, "start", lambda self, *_: names.append(self.network.node))
+    return names
+
+
+def test_it_implements_every_rpc(tmp_path):
+    assert set(make_daemon(tmp_path)._handlers) == set(SERVICE.methods_by_name)
+
+
+def test_a_standalone_node_joins_nothing(tmp_path, started):
+    daemon = make_daemon(tmp_path)
+    daemon.node.put_plan(PLAN)
+    daemon._join_cluster()
+    assert (started, daemon.node.membership.master, daemon.node.membership.state().role) == ([], "a", "")
+
+
+async def test_a_node_joins_once_when_it_knows_its_name(tmp_path, started):
+    daemon = make_daemon(tmp_path, cluster=CLUSTER)
+    membership = daemon.node.membership
+    daemon._join_cluster()
+    assert (started, membership.master, membership.is_master) == ([], "", False)
+    daemon.node.put_plan(PLAN)
+    daemon._join_cluster()
+    daemon._join_cluster()
+    assert (started, list(membership.network.links), membership.outdated) == (["a"], ["b", "c"], "")
+    assert membership.network.facts().node == "a"
+    with raises_code(ActionError, "act.not-yet"):
+        await membership.network.handlers.change_holders(HolderChange("b", 1, "token", "why", 1))
+
+
+async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_path):
+    daemon = make_daemon(tmp_path, observe={"exporter": "off"})
+    daemon.node.put_plan(PLAN)
+    await daemon._observe()
+    assert daemon._facts().memory is None
+    daemon._controller = mock.Mock(add_facts=lambda facts: facts)
+    while daemon._facts().memory is None:  # the host's files are read in a thread
+        await daemon._observe()
+    assert daemon._facts().memory.available_bytes > 0
+    await daemon._observer.close()

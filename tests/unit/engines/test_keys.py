@@ -1,0 +1,142 @@
+"""Partners change their keys together. A prefill and a decode engine run on one node, each with a copy of the model."""
+
+import asyncio
+import types
+
+import pytest
+
+from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, NodeFacts, key_notes
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
+from kvtierd.engines import keys
+from kvtierd.node.identities import Identities
+from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
+from tests.support.node_lab import make_node, set_settings, unit_spec
+
+P, D, OTHER = UNITS = ("kvtier-engine-p", "kvtier-engine-d", "kvtier-engine-other")
+
+
+class Partners:
+    def __init__(self, directory):
+        self.files = {unit: directory / f"{unit}.bin" for unit in UNITS}
+        self.write("old", *UNITS)
+        specs = [
+            unit_spec(unit, argv=(IDENTITY_MARK,), kv_keys=KeyPlan(weights=(str(file),)))
+            for unit, file in self.files.items()
+        ]
+        self.node = make_node(directory, *specs, plugins=types.SimpleNamespace(drivers={}))
+        roles = {"p": "prefill", "d": "decode", "other": "both"}
+        set_settings(
+            self.node, engine=[{"name": n, "plugin": "x", "model": "/m", "role": r} for n, r in roles.items()]
+        )
+        self.keeper, self.supervisor, self.identities = (
+            keys.KeyKeeper(self.node, Identities(directory, print)),
+            self.node.supervisor,
+            {},
+        )
+
+    def write(self, text, *units):
+        for unit in units:
+            self.files[unit].write_text(text)
+
+    async def start(self, *units, state="ready"):
+        for unit in units:
+            (self.identities[unit],) = (await self.keeper.prepare(self.node.plan.unit(unit))).argv
+        for unit in units:
+            self.supervisor.show(unit, state, run=object())
+
+    async def settle(self):
+        """Carries out the restarts that cannot wait until none is asked for, and returns them."""
+        restarted = []
+        for _ in range(6):
+            self.keeper.round(self.node.plan)
+            await asyncio.gather(*(job.wait() for job in self.keeper._checks.values()))
+            urgent = [r for r in self.node.restarts.requests if r.pending and r.force]
+            due = [restart.unit for restart in urgent]
+            for restart in urgent:
+                restart.end("done", "")
+                self.supervisor.change(restart.unit, state="stopping")
+            if due:
+                self.keeper.round(self.node.plan)
+            await self.start(*due)
+            restarted += due
+        assert not due
+        return sorted(restarted)
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    monkeypatch.setattr(keys, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(keys, "LOADING_SECONDS", 0.0)
+    return Partners(tmp_path)
+
+
+async def test_new_weights_restart_nobody_until_a_partner_starts_with_them(lab):
+    await lab.start(*UNITS)
+    assert await lab.settle() == []
+    await lab.start(P)  # a crash
+    lab.write("new", *UNITS)
+    assert await lab.settle() == []
+    old = lab.identities[P]
+    await lab.start(P)
+    assert set(await lab.settle()) - {P} == {D}
+    assert lab.identities[P] == lab.identities[D] != old == lab.identities[OTHER]
+    await lab.start(OTHER)
+    assert len(set(lab.identities.values())) == 1
+
+
+async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):
+    lab.write("new", D)
+    await lab.start(*UNITS)
+    assert await lab.settle() == [D, P]
+    old = lab.identities[OTHER]
+    lab.write("new", OTHER)
+    await lab.start(OTHER)
+    assert len({old, *lab.identities.values()}) == 4
+    lab.write("new", P)
+    await lab.start(P)
+    assert await lab.settle() == [D]
+    assert len(set(lab.identities.values())) == 1
+
+
+async def test_weights_that_change_while_the_engine_loads_them_restart_it(lab):
+    await lab.start(OTHER, state="starting")
+    assert await lab.settle() == []
+    lab.write("new", OTHER)
+    assert await lab.settle() == [OTHER]
+
+
+async def test_after_an_upgrade_a_partner_with_old_keys_waits_for_its_turn(lab):
+    old = set(UNITS)
+    lab.supervisor.running_spec = lambda spec: unit_spec(spec.id) if spec.id in old else spec
+    assert (await lab.settle(), lab.node.restarts.requests, lab.keeper.notes) == ([], [], [])
+    old.remove(P)
+    await lab.start(P)
+    assert await lab.settle() == []
+    assert [(r.unit, r.drain, r.force) for r in lab.node.restarts.requests] == [(D, True, False)]
+    (note,) = lab.keeper.notes
+    assert note.endswith(f"at a restart: {D} on a, {OTHER} on a")
+
+
+async def test_but_not_if_the_weights_were_replaced_since(lab):
+    lab.supervisor.running_spec = lambda spec: spec if spec.id in lab.identities else unit_spec(spec.id)
+    assert await lab.settle() == []
+    lab.write("new", *UNITS)
+    await lab.start(P)
+    assert D in await lab.settle()
+    assert lab.identities[P] == lab.identities[D]
+
+
+def test_engines_whose_weights_are_not_compared_are_named_across_nodes():
+    def notes(*engines):
+        facts = facts_from_wire(facts_to_wire(NodeFacts("b", engine_keys=engines[1:])))
+        return key_notes([("a", engines[0]), *(("b", one) for one in facts.engine_keys)])
+
+    unchecked = EngineKeys("e", unchecked="plugin")
+    (note,) = notes(unchecked, unchecked, EngineKeys("f", "id", "id"), EngineKeys("g", unchecked="other"))
+    assert note.startswith("e on a, e on b may share blocks")
+    assert notes(unchecked._replace(stated="1"), unchecked._replace(stated="1")) == []
+    assert notes(unchecked._replace(stated="1"), unchecked._replace(stated="2")) == [note]
+    assert notes(EngineKeys("e", OLD_KEYS), EngineKeys("e", OLD_KEYS)) == []
+    assert notes(EngineKeys("e"), EngineKeys("e", problem="Permission denied"))[0].endswith(
+        "Permission denied"
+    )

@@ -1,0 +1,154 @@
+"""A node's engines, its restart queue and the worker file. The gateway's answers are mocked."""
+
+import json
+import types
+
+import pytest
+
+from kvtierd.gateway import local as local_gateway
+from kvtierd.gateway import membership as gateway
+from kvtierd.gateway.smg import SmgDriver
+from kvtierd.gateway.workers import EngineEntry, WorkerReport
+from kvtierd.node.restart_queue import Restart
+from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
+from tests.support.node_lab import change_plan, event_kinds, event_messages, make_node, set_settings
+from tests.support.waiting import until
+
+A, B, GATEWAY = "kvtier-engine-a", "kvtier-engine-b", "kvtier-gateway-main"
+PEERS = [
+    {"name": "a", "address": "near"},
+    {"name": "b", "address": "far"},
+    {"name": "w", "address": "w", "witness": True},
+]
+CLUSTER = {"mode": "lease", "peers": PEERS}
+
+
+class NodeBehindGateway:
+    """``frozen``: the ids that the gateway routes to, whatever its file says."""
+
+    def __init__(self, directory):
+        self.file, self.frozen, self.asked = directory / "workers.json", None, 0
+        self.new_daemon()
+
+    def new_daemon(self):
+        plugins = types.SimpleNamespace(gateways={"smg": SmgDriver()}, drivers={})
+        self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins, routing=lambda: self.gateway)
+        self.gateway = gateway.GatewayMembership(self.node, lambda _: "")
+        workers = {unit: Worker(id=unit[-1], url=f"http://{unit}:1") for unit in (A, B)}
+        change_plan(
+            self.node,
+            gateway=GatewayPlan(
+                driver="smg", nodes=("a",), workers=workers, unit=GATEWAY, workers_file=str(self.file)
+            ),
+        )
+
+    def written(self):
+        return [worker["id"] for worker in json.loads(self.file.read_text())["workers"]]
+
+    async def list_workers(self, *_, **__):
+        self.asked += 1
+        return dict.fromkeys(self.frozen or self.written(), WorkerState(routable=True))
+
+    async def reach(self, *states):
+        self.gateway.round()
+        await until(lambda: tuple(w.state for w in self.gateway.status().workers) == states)
+
+    def step(self):
+        self.gateway.round()
+        return [restart.unit for restart in self.node.restarts.step(0)]
+
+
+@pytest.fixture
+async def lab(tmp_path, monkeypatch):
+    made = NodeBehindGateway(tmp_path)
+    monkeypatch.setattr(local_gateway, "list_workers", made.list_workers)
+    monkeypatch.setattr(gateway, "POLL_SECONDS", 0.001)
+    monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 600)
+    await made.reach("in", "in")
+    yield made
+    await made.gateway.close()
+
+
+async def test_the_next_restart_waits_until_the_gateway_routes_to_the_last(lab):
+    first, _ = (lab.node.queue_restart(Restart(unit, "operator", "", drain=False)) for unit in (A, B))
+    assert (lab.step(), first.drain) == ([A], True)
+    lab.frozen = ["b/1"]
+    lab.node.supervisor.show(A, run="2")
+    assert (lab.step(), first.state) == ([], "running")
+    lab.frozen = None
+    await lab.reach("in", "in")
+    assert (lab.step(), first.state) == ([B], "done")
+
+
+async def test_a_draining_engine_goes_back_in_when_the_other_one_crashes(lab):
+    restart = lab.node.queue_restart(Restart(A, "operator", ""))
+    assert lab.step() == [A]
+    with lab.gateway.withdrawn(A):
+        lab.node.supervisor.show(B, "backoff", pid=None)
+        await lab.reach("out", "out")
+        assert not lab.node.restarts.may_stop(restart)
+    await lab.reach("in", "out")
+
+
+async def test_a_stop_waits_for_the_confirmation_but_not_for_ever(lab, monkeypatch):
+    monkeypatch.setattr(gateway, "DRAIN_SECONDS", 0)
+    lab.frozen = lab.written()
+    assert lab.gateway.why_not_stop(A)
+    lab.node.supervisor.show(A, "stopping")
+    await lab.reach("leaving", "in")
+    await until(lambda: lab.written() == ["b/1"])
+    assert lab.gateway.why_not_stop(A)
+    monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 0)
+    await until(lambda: not lab.gateway.why_not_stop(A))
+    assert event_kinds(lab.node) == ["gateway.unconfirmed", "engine.drained"]
+
+
+@pytest.mark.parametrize(("damaged", "state"), [(False, "in"), (True, "out")])
+async def test_the_next_daemon_lists_adopted_engines_and_repairs_the_file(lab, tmp_path, damaged, state):
+    await lab.gateway.close()
+    lab.file.write_text("{")
+    if damaged:
+        (tmp_path / "gateway-workers.json").write_text('{"nodes": {"a": {"engines": [1]}}}')
+    lab.new_daemon()
+    lab.node.supervisor.show(A, "planned")
+    await lab.reach(state, "in")
+
+
+async def test_without_a_gateway_nothing_is_written_or_delayed(tmp_path):
+    alone = gateway.GatewayMembership(make_node(tmp_path, A), lambda _: "")
+    alone.round()
+    assert (alone.why_not_stop(A), alone.status()) == (None, None)
+    await alone.close()
+    assert not list(tmp_path.glob("gateway*"))
+
+
+async def test_a_peers_unchanged_report_reaches_the_gateway_only_until_it_is_confirmed(lab):
+    await lab.gateway.close()
+    set_settings(lab.node, cluster=CLUSTER)
+    report = WorkerReport((EngineEntry(A, "1", Worker(id="b/far", url="http://far:1"), "in"),))
+    lab.frozen, lab.asked = lab.written(), 0
+    accept = lab.gateway.local.accept
+    assert not (await accept("b", report)).routed
+    lab.frozen = None
+    assert [list((await accept("b", report)).routed) for _ in range(10)] == [["b/far"]] * 10
+    assert lab.asked == 2
+    await accept("b", WorkerReport())
+    assert (lab.asked, lab.written()) == (3, ["a/1", "b/1"])
+
+
+async def test_a_witness_lists_no_worker_and_holds_up_no_restart(lab):
+    set_settings(lab.node, cluster=CLUSTER)
+    report = WorkerReport((EngineEntry(A, "1", Worker(id="w/e", url="http://w:1"), "in"),), "running")
+    answer = await lab.gateway.local.accept("w", report)
+    assert (lab.written(), answer.turn) == (["a/1", "b/1"], "")
+
+
+async def test_only_a_worker_that_was_not_listed_lately_is_reported(lab, monkeypatch):
+    await lab.gateway.close()
+    local = lab.gateway.local
+    monkeypatch.setattr(local, "_started_seconds", -600.0)
+    lab.frozen = [*lab.written(), "stranger"]
+    for _ in range(2):  # the gateway still has the two engines that have just left
+        await local.accept("a", WorkerReport())
+    (message,) = event_messages(lab.node, "gateway.unlisted-worker")
+    assert "stranger; its driver cannot remove it" in message

@@ -1,0 +1,199 @@
+"""The identity of weights, found by the real reader in real files."""
+
+import json
+import os
+import random
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from kvtierd.errors import UnitError
+from kvtierd.host import weight_samples
+from kvtierd.node import identities
+from kvtierd.node.identities import Identities, WeightsIdentity
+from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
+
+TENSORS, TENSOR_BYTES = 40, 50_000
+SHARD = "model-00001.safetensors"
+
+
+def write_model(directory):
+    """Returns the directory. The tensors end the shard."""
+    offsets = {f"t{i}": {"data_offsets": [i * TENSOR_BYTES, (i + 1) * TENSOR_BYTES]} for i in range(TENSORS)}
+    header = json.dumps(offsets | {"__metadata__": {"format": "pt"}}).encode()
+    directory.mkdir(parents=True)
+    data = random.Random(0).randbytes(TENSORS * TENSOR_BYTES)
+    (directory / SHARD).write_bytes(len(header).to_bytes(8, "little") + header + data)
+    (directory / "config.json").write_text('{"rope_theta": 10000}')
+    return directory
+
+
+def flip(file, offset):
+    data = bytearray(file.read_bytes())
+    data[offset] ^= 1
+    file.write_bytes(data)
+
+
+def fingerprint(file):
+    return weight_samples.read(file, {})[1]
+
+
+@pytest.fixture
+def model(tmp_path):
+    return write_model(tmp_path / "legal" / "checkpoint-500")
+
+
+@pytest.fixture
+def store(tmp_path):
+    return Identities(tmp_path, pytest.fail)
+
+
+async def read(store, *paths, user=None, **fields):
+    return await store.read(KeyPlan(weights=tuple(map(str, paths)), **fields), user)
+
+
+def unit(keys, *argv, **fields):
+    return UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=argv, kv_keys=keys, **fields)
+
+
+@pytest.mark.parametrize("within", [0, TENSOR_BYTES // 2, TENSOR_BYTES - 1])
+def test_every_tensor_is_sampled_at_its_start_middle_and_end(model, within):
+    seen = {fingerprint(model / SHARD)}
+    for tensor in range(TENSORS):
+        flip(model / SHARD, (tensor - TENSORS) * TENSOR_BYTES + within)
+        seen.add(fingerprint(model / SHARD))
+    assert len(seen) == TENSORS + 1
+
+
+@pytest.mark.parametrize("size", [1, 4096, 4097, 8192, 8193, 1_000_003])
+@pytest.mark.parametrize(
+    "start", [b"", (2).to_bytes(8, "little") + b"[]", (9).to_bytes(8, "little") + b'{"a": 1} ']
+)
+def test_a_small_file_of_another_format_is_read_whole(tmp_path, size, start):
+    file = tmp_path / "model.safetensors"
+    file.write_bytes(start + b"\xff" * size)
+    seen, offsets = {fingerprint(file)}, {-1, -size, *range(-size, 0, size // 13 + 1)}
+    for offset in offsets:
+        flip(file, offset)
+        seen.add(fingerprint(file))
+    assert len(seen) == len(offsets) + 1
+
+
+async def test_a_copy_is_equal_whatever_its_path_times_links_and_other_files(store, model, tmp_path):
+    copy = tmp_path / "snapshots" / "other name"
+    copy.mkdir(parents=True)
+    shutil.copy(model / "config.json", copy)
+    (copy / SHARD).symlink_to(shutil.copy(model / SHARD, tmp_path / "blob"))
+    for name in ("README.md", "generation_config.json", "tokenizer_config.json", "nohup.out", f".{SHARD}"):
+        (copy / name).write_text("other")
+    found = await read(store, model)
+    assert (await read(store, copy), len(found.weights), found.by_name) == (found, 24, False)
+
+
+async def test_whatever_the_engine_loads_counts(store, model, tmp_path):
+    seen = [await read(store, model), await read(store, model, write_model(tmp_path / "adapter"))]
+    (model / "optional").mkdir()
+    names = ("config.json", "quant_model_description.json", "modeling.py", "x.bin", "optional/r.safetensors")
+    for name in names:
+        (model / name).write_text("changed")
+        seen.append(await read(store, model))
+    with (model / "weights.unknown").open("wb") as large:
+        large.truncate(weight_samples.LARGE_BYTES)
+    seen.append(await read(store, model))
+    assert len({found.weights for found in seen} - {""}) == len(seen)
+
+
+def test_a_file_is_read_again_exactly_when_it_may_have_changed(model, monkeypatch):
+    file = model / SHARD
+    assert weight_samples.read(file, {})[0] == ""  # too young to be remembered
+    monkeypatch.setattr(weight_samples, "SETTLED_SECONDS", 0.0)
+    known = {weight_samples.read(file, {})[0]: "remembered"}
+    assert weight_samples.read(file, known)[1] == "remembered"
+    before = file.stat()
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
+        flip(file, -1)
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # as rsync --inplace --times leaves it
+    assert weight_samples.read(file, known)[1] == fingerprint(file)
+
+
+async def test_fingerprints_outlast_the_daemon(store, tmp_path):
+    keys = KeyPlan(weights=(os.__file__,))  # an old file
+    first = await store.read(keys, None)
+    store.fill(unit(keys), keys, first, first.weights)
+    assert await Identities(tmp_path, pytest.fail).read(keys, None) == first
+    stored = json.loads((tmp_path / "identities.json").read_text())
+    stored["files"] = dict.fromkeys(stored["files"], "taken from the stored file")
+    (tmp_path / "identities.json").write_text(json.dumps(stored))
+    assert await Identities(tmp_path, pytest.fail).read(keys, None) != first
+
+
+async def test_without_files_the_name_or_the_setting_counts(store, model):
+    found = [
+        await read(store, "Qwen/Qwen3"),
+        await read(store, "Other/Qwen3"),
+        await read(store, "/only/in/image", image="one"),
+        await read(store, "/only/in/image", image="two"),
+    ]
+    assert (len({one.weights for one in found}), {one.by_name for one in found}) == (4, {True})
+    assert await read(store, "Qwen/Qwen3", image="one") == found[0]
+    assert "/only/in/image" in found[2].problem
+    stated = await read(store, model, stated="v1")
+    assert await read(store, "Qwen/Qwen3", stated="v1") == stated != await read(store, model, stated="v2")
+    assert not stated.by_name
+
+
+@pytest.mark.parametrize("fault", ["link", "pipe", "slow", "user"])
+async def test_weights_that_cannot_be_read_share_nothing(store, model, monkeypatch, fault):
+    said = {"link": "lost.safetensors", "pipe": "Illegal seek", "slow": "took more than", "user": "no user"}
+    if fault == "link":
+        (model / "lost.safetensors").symlink_to("nowhere")
+    elif fault == "pipe":
+        os.mkfifo(model / "pipe.safetensors")
+    elif fault == "slow":
+        monkeypatch.setattr(identities, "READ_SECONDS", 0.001)
+    elif os.geteuid():
+        pytest.skip("only root starts engines as other users")
+    keys = KeyPlan(weights=(str(model),))
+    found = await store.read(keys, "no-such-user" if fault == "user" else None)
+    assert (found.weights, said[fault] in found.problem) == ("", True), found
+    first, second = (store.fill(unit(keys, IDENTITY_MARK), keys, found, "").argv for _ in range(2))
+    assert first != second
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root starts engines as other users")
+async def test_the_files_are_read_with_the_rights_of_the_engine(store):
+    with tempfile.TemporaryDirectory() as public:
+        Path(public).chmod(0o755)
+        model = write_model(Path(public) / "m")
+        assert await read(store, model, user="nobody") == await read(store, model)
+        (model / SHARD).chmod(0o600)
+        assert "Permission denied" in (await read(store, model, user="nobody")).problem
+
+
+def test_a_start_fills_in_the_identity_and_links_the_model(store, model, tmp_path):
+    link = tmp_path / "engines/e/link-to/m" / IDENTITY_MARK
+    keys = KeyPlan(weights=(str(model),), link=(str(link), str(model)))
+    spec = unit(keys, "serve", str(link), env={"TAG": f"x{IDENTITY_MARK}"})
+    call = HttpCall(path="/l3", body={"config": json.dumps({"tag": IDENTITY_MARK})})
+    with pytest.raises(UnitError, match="keys"):
+        store.fill_call(spec, call)
+    seen = set()
+    for own, shared, options in (
+        ("a", "a", ""),
+        ("b", "b", ""),
+        ("a", "ab", ""),
+        ("b", "ab", ""),
+        ("a", "a", "o"),
+    ):
+        started = store.fill(
+            spec, keys.model_copy(update={"options": options}), WeightsIdentity(weights=own), shared
+        )
+        (made,) = link.parent.iterdir()
+        assert (started.argv[1], made.readlink(), started.env) == (str(made), model, {"TAG": f"x{made.name}"})
+        assert started.digest == spec.digest
+        after_restart = Identities(tmp_path, pytest.fail)
+        assert json.loads(after_restart.fill_call(spec, call).body["config"]) == {"tag": made.name}
+        seen.add(made.name)
+    assert len(seen) == 5

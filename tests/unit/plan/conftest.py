@@ -1,6 +1,0 @@
-"""The test directories are no packages; this lets these tests say ``from plan_lab import plan``."""
-
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent))

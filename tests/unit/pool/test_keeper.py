@@ -1,0 +1,79 @@
+"""The shell around the tier's machine: what a purge that fails says, and how long a quiesce waits."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+
+from kvtierd.base.events import EventLog
+from kvtierd.errors import MemcacheError
+from kvtierd.memcache.health import ExpectedPool
+from kvtierd.memcache.rest import MetaClient
+from kvtierd.plan.model import MetaAddress, NodePlan
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import TierMachine
+
+ADDRESS = MetaAddress(
+    client_meta_url="tcp://127.0.0.1:1", client_config_store_url="tcp://127.0.0.1:2",
+    server_meta_url="tcp://127.0.0.1:1", server_config_store_url="tcp://127.0.0.1:2",
+    metrics_url="http://127.0.0.1:3",
+)  # fmt: skip
+
+
+def keeper(tmp_path, *argv, endpoint=None):
+    return TierKeeper(
+        NodePlan(node="n", series="A3", meta=ADDRESS),
+        TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
+        state_file=tmp_path / "tier.json",
+        endpoint=endpoint,
+        purge_argv=argv,
+        purge_env={"PATH": "/usr/bin:/bin"},
+        events=EventLog(tmp_path),
+    )
+
+
+def test_a_purge_without_a_wheel_says_which_interpreter_lacks_it_and_what_to_write(tmp_path):
+    lacks = "echo many lines; echo 'kvtierd-purge: /usr/bin/python3 has no usable memcache_hybrid: no' >&2; exit 78"
+    with pytest.raises(MemcacheError, match="/usr/bin/python3 has no usable memcache_hybrid") as raised:
+        asyncio.run(keeper(tmp_path, "sh", "-c", lacks).purge())
+    assert "[meta] python" in raised.value.hint
+
+
+def test_a_purge_that_the_meta_service_refuses_blames_no_interpreter(tmp_path):
+    with pytest.raises(MemcacheError, match="exit 1: refused") as raised:
+        asyncio.run(keeper(tmp_path, "sh", "-c", "echo refused >&2; exit 1").purge())
+    assert not raised.value.hint
+
+
+def metrics(evicted=5, running=0, removed=0):
+    return (
+        f"memcache_evict_operations_total {evicted}\nmemcache_evict_running {running}\n"
+        f"memcache_batch_remove_requests_total {removed}\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("answers", "shortened"),
+    [
+        ([metrics()] * 3, True),
+        ([metrics(evicted=1)] + [metrics()] * 3, True),
+        ([metrics(), metrics(), metrics(evicted=6)], False),
+        ([metrics(), metrics(), metrics(running=1)], False),
+        ([metrics(), metrics(), metrics(removed=1)], False),
+        ([metrics(), metrics(), MemcacheError("no answer")], False),
+        ([metrics(evicted=n) for n in range(9)], False),
+        ([metrics(running=1)] * 9, False),
+        (["other_metrics 1\n"] * 9, False),
+    ],
+)
+async def test_replication_is_waited_for_in_full_unless_nothing_was_removed(
+    tmp_path, monkeypatch, answers, shortened
+):
+    monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(side_effect=answers))
+    monkeypatch.setattr("kvtierd.pool.keeper.NO_REMOVAL_SECONDS", 0)
+    endpoint = AsyncMock()
+    tier = keeper(tmp_path, endpoint=endpoint)
+    assert await tier.quiesce(await tier.wait_for_no_removals())
+    assert ("settled_seconds" in endpoint.quiesce.call_args.kwargs) == shortened
