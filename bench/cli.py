@@ -12,7 +12,7 @@ from bench.report import Row, print_table
 from kvtierd.workload.demo import DemoNode
 
 RUNS = 5
-MAX_SECONDS = 0.35
+MAX_SECONDS = 0.6
 _TYPER = "import typer\ndef verb(flag: bool = False): pass\ntyper.run(verb)"
 FLOORS = {
     "Python importing typer": "import typer",

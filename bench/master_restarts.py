@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterator
 
 from bench.report import Row, print_table
-from kvtierd.units.guard_file import now_seconds
+from kvtierd.base.clock import boottime_seconds
 from tests.support.cluster_lab import Cluster
 
 TARGET_LOAD = 8
@@ -69,12 +69,12 @@ def rows(count: int) -> list[Row]:
         with machine_load() as loads:
             for number in range(1, count + 1):
                 node = lab[lab.wait_well(300)]
-                before, began = node.pid("meta-main"), now_seconds()
+                before, began = node.pid("meta-main"), boottime_seconds()
                 node.stop_daemon()
                 extended += node.guard_deadline_seconds() - began >= 60
                 node.start_daemon()
                 lab.master(300)
-                away.append(now_seconds() - began)
+                away.append(boottime_seconds() - began)
                 lab.wait_well(300)
                 kept += node.pid("meta-main") == before != 0
                 print(

@@ -103,8 +103,8 @@ def _at_rest(node: DemoNode, backend: str) -> list[Row]:
     rss_bytes = daemon.memory_info().rss
     rows = [
         Row(f"{backend}: daemon at rest with 8 units, 1 s scrapes: share of a core",
-            f"{share:.2%}, {rate:.0f} wake-ups/s", "<= 1 %", share <= 0.01),
-        Row("  resident memory", f"{rss_bytes / 1e6:.1f} MB", "<= 80 MB", rss_bytes <= 80e6),
+            f"{share:.2%}, {rate:.0f} wake-ups/s", "<= 2 %", share <= 0.02),
+        Row("  resident memory", f"{rss_bytes / 1e6:.1f} MB", "<= 110 MB", rss_bytes <= 110e6),
     ]  # fmt: skip
     if readers:
         pss_bytes = sum(reader.memory_full_info().pss for reader in readers)

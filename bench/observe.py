@@ -17,8 +17,7 @@ import tracemalloc
 from pathlib import Path
 
 from bench.report import Row, print_table
-from kvtierd.daemon.export.encode import encode
-from kvtierd.daemon.export.families import metric_families
+from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.status import History, status_json
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState

@@ -107,12 +107,17 @@ def build(
     lock = SOURCE / "requirements.lock"
     daemon = closure.closure(["kvtierd"], extras=frozenset({"memcache"}))
     base = closure.closure(["kvtierd"], extras=frozenset({"memcache", "workload"}))
+    # The released kvtierd-plugin-refengine has these in site-packages, and dpkg lets no two packages own one path.
+    http = closure.closure(["aiohttp"]) - {"idna", "typing-extensions"}
     root = work / arch / "kvtierd"
     stage.stage_interpreter(root, arch, cache, own=release.own_python)
     own = wheels.build([SOURCE], work / "own", release.epoch)
-    libraries = wheels.download(closure.locked(lock, daemon), arch, cache)
+    libraries = wheels.download(closure.locked(lock, daemon - http), arch, cache)
     pip = wheels.download(closure.locked(SOURCE / "packaging/bundled.txt", ["pip"]), arch, cache)
     stage.stage_distributions(root, [*libraries, *pip, *own], arch)
+    stage.stage_distributions(
+        root, wheels.download(closure.locked(lock, http), arch, cache), arch, directory="http-libraries"
+    )
     contents.stage_system(root, SOURCE, version=release.version, epoch=release.epoch)
     package = Package(
         "kvtierd", arch, "Node daemon for a tiered KV cache on Ascend hosts", DESCRIPTION, with_scripts=True

@@ -1,33 +1,31 @@
-"""One bounded HTTP GET over asyncio streams, for metrics and health on the local host.
+"""One bounded HTTP request with aiohttp, for the metrics, probes and calls of units.
 
-A small HTTP/1.1 reader instead of a library: importing aiohttp costs the daemon 8 to 14 MiB of its 80 MB for a few
-GET requests a second, and http.client has no deadline for a whole call.
-
-It never sends ``Connection: close``: memcache_hybrid 1.3.0 answers that, and HTTP/1.0, without the body. Each call
-opens a connection and hangs up after the answer, except after ``keep_connections``.
+It never sends ``Connection: close``: memcache_hybrid 1.3.0 answers that, and HTTP/1.0, without the body. A request has a
+connection of its own, unless it asks to keep one and runs inside ``kept_connections``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import functools
-import json
-import re
-import socket
+import os
 import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from kvtierd.base.tasks import sleep_to_tick
-from kvtierd.base.tcp import connect, connect_tls, reading, send_all
+import aiohttp
+import yarl
+
 from kvtierd.errors import KvtierError
 
 MAX_BODY_BYTES = 8 * 1024**2
-MAX_HEAD_BYTES = 16 * 1024
-BATCH_SECONDS = 0.05
-MAX_IDLE_CONNECTIONS = 4
-_BODY_FIELDS = re.compile(r"\r\n[ \t]*(content-length|transfer-encoding)[ \t]*:([^\r]*)")
+IDLE_SECONDS = 75.0  # after which a kept connection is closed
+
+_kept: contextvars.ContextVar[aiohttp.ClientSession] = contextvars.ContextVar("kept connections")
 
 
 class HttpError(KvtierError):
@@ -52,11 +50,6 @@ class TlsFiles(NamedTuple):
     server_name: str
 
 
-# Idle connections by HOST:PORT, least recently used first.
-ConnectionPool = dict[str, list[tuple[socket.socket, TlsFiles | None]]]
-_idle: ConnectionPool = {}
-
-
 class HttpAnswer(NamedTuple):
     """An HTTP response with any status."""
 
@@ -64,18 +57,15 @@ class HttpAnswer(NamedTuple):
     body: bytes
 
 
-def keep_connections(*urls: str, pool: ConnectionPool | None = None) -> None:
-    """From now on, GETs to these servers reuse connections. They replace the servers named before.
-
-    With ``pool``, this applies only to the requests that are given that pool.
-    """
-    pool = _idle if pool is None else pool
-    authorities = {url.partition("://")[2].partition("/")[0] for url in urls}
-    for other in pool.keys() - authorities:
-        for link, _ in pool.pop(other):
-            link.close()
-    for authority in authorities:
-        pool.setdefault(authority, [])
+@contextlib.asynccontextmanager
+async def kept_connections() -> AsyncIterator[None]:
+    """Lets requests with ``keep`` reuse connections, in this block and in the tasks that it starts."""
+    async with _new_session() as session:
+        token = _kept.set(session)
+        try:
+            yield
+        finally:
+            _kept.reset(token)
 
 
 async def http_get(
@@ -88,8 +78,7 @@ async def http_get(
     json_body: Any = None,
     bearer: str | None = None,
     tls: TlsFiles | None = None,
-    batched: bool = False,
-    pool: ConnectionPool | None = None,
+    keep: bool = False,
 ) -> HttpAnswer:
     """Sends one request, by default a GET, and returns the response.
 
@@ -98,96 +87,58 @@ async def http_get(
         timeout_seconds: The limit of the whole call, from connecting to the last byte; ``None`` if the caller has one.
         max_body_bytes: A longer body is an error.
         body_of_status: Read the body only of an answer with this status; ``None``: of any.
-        bearer: A key for ``Authorization: Bearer``: letters, digits and ``._~+/=-``. It never appears in errors.
-        batched: Read the answer up to ``BATCH_SECONDS`` late, so that one wake-up serves all routine polls.
-        pool: See ``keep_connections``.
+        bearer: A key for ``Authorization: Bearer``. It never appears in errors.
+        keep: Use a connection that stays open; see ``kept_connections``.
 
     Raises:
         HttpError: There was no answer; see its codes.
     """
-    host, port, authority, path = _split(url, "https" if tls is not None else "http")
+    address = _checked(url, "https" if tls is not None else "http")
+    headers = {} if method == "GET" else {"Content-Type": "application/json"}
+    if bearer is not None:
+        headers["Authorization"] = f"Bearer {bearer}"
+    kept = _kept.get(None) if keep else None
     try:
-        async with asyncio.timeout(timeout_seconds):
-            request = _request(method, path, authority, json_body, bearer)
-            pool = _idle if pool is None else pool
-            keeps = method == "GET" and authority in pool
-
-            async def ask(link: socket.socket) -> HttpAnswer:
-                with contextlib.ExitStack() as cleanup:
-                    cleanup.enter_context(link)
-                    await send_all(link, request)
-                    if batched:
-                        await sleep_to_tick(BATCH_SECONDS)
-                    with reading(link, MAX_HEAD_BYTES) as reader:
-                        answer = await _read_response(
-                            reader, max_body_bytes, None if keeps else body_of_status
-                        )
-                    reader.feed_eof()
-                    # Only after exactly one whole answer: the rest would be taken for the next.
-                    idle = pool.get(authority) if keeps and reader.at_eof() else None
-                    if idle is not None and len(idle) < MAX_IDLE_CONNECTIONS:
-                        idle.append((link, tls))
-                        cleanup.pop_all()
-                    return answer
-
-            while keeps and pool.get(authority):
-                link, its_tls = pool[authority].pop(0)
-                with contextlib.suppress(OSError, EOFError, ValueError):  # closed or spoilt while idle
-                    if its_tls == tls:
-                        return await ask(link)
-                link.close()
-            if tls is None:
-                return await ask(await connect(host, port))
-            return await ask(await connect_tls(host, port, tls_context(url, tls), tls.server_name))
+        async with (
+            asyncio.timeout(timeout_seconds),
+            contextlib.nullcontext(kept)
+            if kept is not None and not kept.closed
+            else _new_session() as session,
+            session.request(
+                method,
+                address,
+                headers=headers,
+                json=json_body,
+                allow_redirects=False,
+                ssl=True if tls is None else _current_context(url, tls),
+                server_hostname=(tls.server_name or None) if tls is not None else None,
+            ) as response,
+        ):
+            # An unread body would end a kept connection.
+            wanted = kept is not None or body_of_status in {None, response.status}
+            return HttpAnswer(response.status, await _read_body(response, max_body_bytes) if wanted else b"")
     except TimeoutError as error:
         if timeout_seconds is None:
             raise
         raise HttpError(f"{url} did not answer within {timeout_seconds:g} s", code="http.timeout") from error
-    except ssl.SSLError as error:
-        raise HttpError(
-            f"{url} and kvtierd do not accept each other's certificates",
-            why=getattr(error, "verify_message", "") or error.reason or str(error),
-            hint="kvtierctl certs show says whose they are and until when",
-            code="http.tls",
-        ) from error
-    except OSError as error:
-        raise HttpError(
-            f"{url} cannot be reached: {error.strerror or error}", code="http.unreachable"
-        ) from error
-    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ValueError) as error:
-        raise HttpError(
-            f"{url} did not answer in HTTP, or not completely", why=str(error), code="http.answer"
-        ) from error
+    except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError) as error:
+        raise _described(url, error) from None  # aiohttp's errors hold the request's headers
 
 
-def _request(method: str, path: str, authority: str, json_body: Any, bearer: str | None) -> bytes:
-    head = f"{method} {path} HTTP/1.1\r\nHost: {authority}\r\nAccept: */*\r\n"
-    if bearer is not None:
-        head += f"Authorization: Bearer {bearer}\r\n"
-    if json_body is None and method == "GET":
-        return f"{head}\r\n".encode("ascii")
-    body = b"" if json_body is None else json.dumps(json_body).encode()
-    return (
-        f"{head}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n".encode("ascii") + body
-    )
-
-
-async def fetch_text(
-    url: str, *, timeout_seconds: float = 2.0, batched: bool = False, pool: ConnectionPool | None = None
-) -> str:
+async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = False) -> str:
     """The body of a 200 answer as text, undecodable bytes replaced: for metrics.
 
     Raises:
         HttpError: No answer, or another status (``http.status``).
     """
-    answer = await http_get(url, timeout_seconds=timeout_seconds, batched=batched, pool=pool)
+    answer = await http_get(url, timeout_seconds=timeout_seconds, keep=keep)
     if answer.status != 200:
         raise HttpError(f"{url} answered with status {answer.status}", code="http.status")
     return answer.body.decode(errors="replace")
 
 
 def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """Built for each connection, to pick up renewed certificates."""
+    """A new client context with these files. Raises ``HttpError`` if one of them cannot be used."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if not tls.ca:
@@ -206,81 +157,63 @@ def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-@functools.lru_cache(maxsize=256)
-def _split(url: str, scheme: str) -> tuple[str, int, str, str]:
-    """(host, port, authority, path and query) of an address. Raises HttpError."""
+def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
+    """The same object until a file changes, since only requests with the same context share a connection."""
     try:
-        parts = urlsplit(url)
-        host, port = parts.hostname, parts.port
-    except ValueError:  # a port that is no number, or too large
-        host = port = None
-    if (
-        not url.startswith(f"{scheme}://")
-        or not host
-        or not url.isascii()
-        or not url.isprintable()
-        or " " in url
-    ):
-        raise HttpError(
-            f"{url!r} is not a valid URL",
-            hint=f"write it as {scheme}://HOST:PORT/PATH",
-            code="http.url",
-        )
-    return (
-        host,
-        port or (443 if scheme == "https" else 80),
-        parts.netloc,
-        (parts.path or "/") + (f"?{parts.query}" if parts.query else ""),
+        stats = [Path(path).stat() for path in (tls.ca, tls.cert, tls.key) if path]
+    except OSError:
+        return tls_context(url, tls)  # it says what is wrong
+    origin = "/".join(url.split("/")[:3])
+    return _cached_context(
+        origin, tls, tuple((each.st_ino, each.st_ctime_ns, each.st_size) for each in stats)
     )
 
 
-async def _read_response(
-    reader: asyncio.StreamReader, max_body_bytes: int, body_of_status: int | None
-) -> HttpAnswer:
-    head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
-    status_line = head.partition("\r\n")[0]
-    version, _, rest = status_line.partition(" ")
-    code = rest[:3]
-    if not version.startswith("HTTP/1.") or not (code.isascii() and code.isdigit()):
-        raise ValueError(f"not an HTTP answer: {status_line[:80]!r}")
-    if body_of_status is not None and int(code) != body_of_status:
-        return HttpAnswer(int(code), b"")
-    fields = [(name, value.strip()) for name, value in _BODY_FIELDS.findall(head.lower())]
-    if ("transfer-encoding", "chunked") in fields:
-        return HttpAnswer(int(code), await _read_chunks(reader, max_body_bytes))
-    lengths = {value for name, value in fields if name == "content-length"}
-    if not lengths:
-        return HttpAnswer(int(code), await _read_to_end(reader, max_body_bytes))
-    length = lengths.pop()
-    if lengths or not (length.isascii() and length.isdigit()):
-        raise ValueError(f"Content-Length is {length[:40]!r}")
-    _check_length(int(length), max_body_bytes)
-    return HttpAnswer(int(code), await reader.readexactly(int(length)))
+@functools.lru_cache(maxsize=32)
+def _cached_context(origin: str, tls: TlsFiles, _file_versions: object) -> ssl.SSLContext:
+    return tls_context(origin, tls)
 
 
-async def _read_chunks(reader: asyncio.StreamReader, max_body_bytes: int) -> bytes:
+def _new_session() -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_SECONDS, use_dns_cache=False),
+        timeout=aiohttp.ClientTimeout(),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        auto_decompress=False,
+        skip_auto_headers=("Accept-Encoding",),
+    )
+
+
+def _checked(url: str, scheme: str) -> yarl.URL:
+    with contextlib.suppress(ValueError):  # a port that is no number, or too large
+        plain = url.startswith(f"{scheme}://") and url.isascii() and url.isprintable() and " " not in url
+        if plain and (parts := urlsplit(url)).hostname and parts.port != 0:
+            return yarl.URL(url, encoded=True)
+    raise HttpError(
+        f"{url!r} is not a valid URL", hint=f"write it as {scheme}://HOST:PORT/PATH", code="http.url"
+    )
+
+
+async def _read_body(response: aiohttp.ClientResponse, max_body_bytes: int) -> bytes:
     body = bytearray()
-    while True:
-        line = await reader.readuntil(b"\r\n")
-        size = int(line.split(b";")[0], 16)
-        if size < 0:
-            raise ValueError("a chunk has a negative size")
-        _check_length(len(body) + size, max_body_bytes)
-        if size == 0:
-            return bytes(body)  # trailers are of no interest
-        body += await reader.readexactly(size)
-        if await reader.readexactly(2) != b"\r\n":
-            raise ValueError("a chunk is longer than its size")
-
-
-async def _read_to_end(reader: asyncio.StreamReader, max_body_bytes: int) -> bytes:
-    body = bytearray()
-    while block := await reader.read(65536):
+    while (length := max(len(body), response.content_length or 0)) <= max_body_bytes:
+        if not (block := await response.content.readany()):
+            return bytes(body)
         body += block
-        _check_length(len(body), max_body_bytes)
-    return bytes(body)
+    raise ValueError(f"the body has {length} bytes or more; the limit is {max_body_bytes}")
 
 
-def _check_length(length: int, max_body_bytes: int) -> None:
-    if length > max_body_bytes:
-        raise ValueError(f"the body has {length} bytes or more; the limit is {max_body_bytes}")
+def _described(url: str, error: Exception) -> HttpError:
+    cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
+    if isinstance(cause, ssl.SSLError):
+        return HttpError(
+            f"{url} and kvtierd do not accept each other's certificates",
+            why=getattr(cause, "verify_message", "") or getattr(cause, "reason", "") or str(cause),
+            hint="kvtierctl certs show says whose they are and until when",
+            code="http.tls",
+        )
+    if isinstance(cause, OSError):
+        reason = os.strerror(cause.errno) if cause.errno and cause.errno > 0 else cause.strerror or cause
+        return HttpError(f"{url} cannot be reached: {reason}", code="http.unreachable")
+    why = str(getattr(error, "message", "") or error).partition("\n")[0][:200]
+    return HttpError(f"{url} did not answer in HTTP, or not completely", why=why, code="http.answer")

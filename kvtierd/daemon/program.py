@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
+from kvtierd.base.http import kept_connections
 from kvtierd.base.readable import readable_lines
 from kvtierd.daemon.heap import share_one_heap
 from kvtierd.daemon.loop import NodeDaemon
@@ -26,7 +27,8 @@ async def _run(
 ) -> None:
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
-    await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
+    async with kept_connections():
+        await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
 
 
 def argument_parser() -> argparse.ArgumentParser:

@@ -173,6 +173,6 @@ def unit_problems(views: Sequence[UnitView]) -> list[str]:
     """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones."""
     failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state is UnitState.FAILED]
     held = [f"{v.id} cannot start: {v.reason}" for v in views if v.port_held]
-    words = {"backoff": "has ended and will be tried again", "degraded": "is degraded"}
+    words = {UnitState.BACKOFF: "has ended and will be tried again", UnitState.DEGRADED: "is degraded"}
     unhealthy = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
     return failed + held + unhealthy

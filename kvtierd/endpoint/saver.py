@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.clock import kernel_boot_id
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import ENDPOINT
 from kvtierd.endpoint.epochs import Epochs
@@ -98,7 +99,7 @@ class StateSaver:
 def boot_id() -> str:
     """Differs after every boot, so that process ids of an earlier boot are never believed."""
     with contextlib.suppress(OSError):
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return kernel_boot_id()
     return ""
 
 

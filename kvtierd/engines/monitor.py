@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import time
 
-from kvtierd.base.http import ConnectionPool, fetch_text, keep_connections
+from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.hangs.watch import HangWatch
@@ -29,11 +29,9 @@ class EngineMonitor:
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
         self._node = node
-        # Only for scrapes. A probe must show that the engine accepts a new connection.
-        self._connections: ConnectionPool = {}
         self.benefits = BenefitWatch(node, pool)
         self.scraper = EngineScraper(
-            functools.partial(fetch_text, batched=True, pool=self._connections),
+            functools.partial(fetch_text, keep=True),
             adjust=self._without_probes,
             on_sample=self.benefits.take,
         )
@@ -58,7 +56,6 @@ class EngineMonitor:
             driver = node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.started:
                 targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
-        keep_connections(*(target.url for target in targets.values()), pool=self._connections)
         self._scraping.start(self.scraper.scrape, targets)
         watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
 
@@ -73,5 +70,4 @@ class EngineMonitor:
     async def close(self) -> None:
         self.hangs.cancel()
         self._scraping.cancel()
-        keep_connections(pool=self._connections)
         await self.lines.close()

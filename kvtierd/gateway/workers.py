@@ -117,7 +117,11 @@ def engine_entry(
     return before
 
 
-_STATES: Mapping[str, str] = {"planned": "not started yet", "backoff": "down", "failed": "down"}
+_STATES: Mapping[str, str] = {
+    UnitState.PLANNED: "not started yet",
+    UnitState.BACKOFF: "down",
+    UnitState.FAILED: "down",
+}
 
 
 def is_well_formed(worker: Worker, node: str) -> bool:

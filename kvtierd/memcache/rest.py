@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from kvtierd.base.http import HttpError, TlsFiles, http_get, keep_connections
+from kvtierd.base.http import HttpError, TlsFiles, http_get
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.answers import (
     Capacity,
@@ -53,7 +53,6 @@ class MetaClient:
         self._tls = tls
         self.base_url = base_url.rstrip("/")
         self._timeout_seconds = timeout_seconds
-        keep_connections(base_url)  # 1.3.0 never frees 1.1 KiB of each connection; this covers its probe too
 
     async def health(self) -> MetaHealth:
         return parse_health(await self.get("/health"))
@@ -101,8 +100,9 @@ class MetaClient:
     async def _get_if_offered(self, path: str) -> bytes | None:
         """The body of one GET; ``None`` if the MetaService has no such route."""
         try:
+            # On a kept connection, since 1.3.0 never frees 1.1 KiB of each.
             answer = await http_get(
-                self.base_url + path, timeout_seconds=self._timeout_seconds, tls=self._tls
+                self.base_url + path, timeout_seconds=self._timeout_seconds, tls=self._tls, keep=True
             )
         except HttpError as error:
             raise MemcacheError(

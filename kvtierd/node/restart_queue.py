@@ -283,7 +283,10 @@ class RestartQueue:
 
 
 # Engines in these states are not waited for. Nothing automatic leaves a group without an engine.
-_NOT_AWAITED: Mapping[Requester, Set[str]] = {"operator": {"stopped", "failed"}, "settings": {"stopped"}}
+_NOT_AWAITED: Mapping[Requester, Set[str]] = {
+    "operator": {UnitState.STOPPED, UnitState.FAILED},
+    "settings": {UnitState.STOPPED},
+}
 
 
 def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:

@@ -6,12 +6,11 @@ unkillably in a broken driver, so it runs in the background with exponential bac
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import os
 from collections.abc import Callable
 from typing import Final
 
+from kvtierd.base.tasks import Job
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.memory import SHM, parse_meminfo, read_nodes, read_pools
 from kvtierd.host.view import HostView
@@ -94,20 +93,17 @@ class NpuWatch:
         self._timeout_seconds = timeout_seconds
         self._pause_seconds = NPU_SECONDS
         self._next_seconds = float("-inf")
-        self._task: asyncio.Task[None] | None = None
+        self._job = Job("npu-smi")
 
     def step(self, now_seconds: float) -> None:
         """Starts a background poll if one is due and none is running."""
-        if now_seconds < self._next_seconds or (self._task is not None and not self._task.done()):
+        if now_seconds < self._next_seconds or self._job.busy:
             return
         self._next_seconds = now_seconds + self._pause_seconds
-        self._task = asyncio.create_task(self._poll(now_seconds), name="npu-smi")
+        self._job.start(self._poll, now_seconds)
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await self._job.close()
 
     async def _poll(self, now_seconds: float) -> None:
         try:

@@ -18,7 +18,7 @@ import structlog
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.http import TlsFiles
-from kvtierd.base.tasks import next_tick
+from kvtierd.base.tasks import Job, next_tick
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import PoolState
@@ -129,7 +129,7 @@ class Observer:
         now = self._clock()
         node = self._read_source("node", self._sources.node, "")
         pool = self._read_source("pool", self._sources.pool, None)
-        started: list[asyncio.Task[None]] = []
+        started: list[Job] = []
         self._meta.select(pool)
         if pool is not None and pool.instance is not None and (url := pool.metrics_base_url) is not None:
             tls = self._read_source("tls", self._sources.meta_tls, None)
@@ -142,8 +142,10 @@ class Observer:
             if self._read_source(f"{name} wanted", poll.wanted, False):
                 started += self._polls[name].start_if_due(now, poll.run)
         self.npus.step(now)
-        if started:
-            await asyncio.wait(started, timeout=WAIT_SECONDS)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_SECONDS):
+                for job in started:
+                    await job.wait()
         self._collect_faults()
         self.snapshot = self.current()
         return self.snapshot
@@ -174,7 +176,7 @@ class Observer:
     async def close(self) -> None:
         """Cancels running polls and saves the log positions."""
         for poll in self._polls.values():
-            await poll.close()
+            await poll.job.close()
         await self.npus.close()
         self._log.close()
 
@@ -247,23 +249,14 @@ class _Poller:
         self.fault = ""
         self._interval_seconds = interval_seconds
         self._next_seconds = float("-inf")
-        self._task: asyncio.Task[None] | None = None
+        self.job = Job("poll")
 
-    def start_if_due(
-        self, now_seconds: float, poll: Callable[[], Awaitable[None]]
-    ) -> list[asyncio.Task[None]]:
-        """Starts the poll if it is due; returns the new task, if any."""
-        if now_seconds < self._next_seconds or (self._task is not None and not self._task.done()):
+    def start_if_due(self, now_seconds: float, poll: Callable[[], Awaitable[None]]) -> list[Job]:
+        """Starts the poll if it is due; returns its job if it did."""
+        if now_seconds < self._next_seconds or not self.job.start(self._run, poll):
             return []
         self._next_seconds = next_tick(now_seconds, self._interval_seconds)
-        self._task = asyncio.create_task(self._run(poll))
-        return [self._task]
-
-    async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        return [self.job]
 
     async def _run(self, poll: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -11,6 +11,7 @@ from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, AddedHolder, Adjustmen
 from kvtierd.plan.units import pool_id
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, describe_error
 from kvtierd.quantities import format_size
+from kvtierd.units.unit_state import UnitState
 
 # Registering hundreds of GiB is slow on hardware; the unit's own deadline is 300 s.
 JOIN_SECONDS = 360.0
@@ -116,7 +117,7 @@ class Holders:
 
     async def _until_ready(self, unit: str) -> None:
         deadline = time.monotonic() + self._join_seconds
-        while (now := self._actions.unit(unit)) is None or now.state != "ready":
+        while (now := self._actions.unit(unit)) is None or now.state != UnitState.READY:
             if now is not None and now.state == "failed":
                 raise ActionError(f"{unit} has failed", why=now.reason, code="act.holder-failed")
             if time.monotonic() >= deadline:

@@ -18,7 +18,8 @@ import socket
 import sys
 import time
 
-from kvtierd.units.guard_file import POLL_SECONDS, now_seconds, read_deadline
+from kvtierd.base.clock import boottime_seconds
+from kvtierd.units.guard_file import POLL_SECONDS, read_deadline
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ def main() -> NoReturn:
     """Entry point: ``argv`` is the import root, the deadline's file and the unit's command."""
     path, *command = sys.argv[2:]
     until = read_deadline(path)
-    if until is None or until <= now_seconds():
+    if until is None or until <= boottime_seconds():
         print("kvtierd-guard: there is no lease: not started", file=sys.stderr)
         sys.exit(EXIT_NO_LEASE)
     notify = os.environ.get("NOTIFY_SOCKET", "")
@@ -70,7 +71,7 @@ def watch(path: str, unit: int, until: float, notify: str) -> None:
         file.write("kvtierd-guard")
     feed(notify, until)
     while os.getppid() == unit:
-        left = until - now_seconds()
+        left = until - boottime_seconds()
         if left <= 0:
             print("kvtierd-guard: the lease has ended: killing the unit", file=sys.stderr, flush=True)
             os.kill(unit, signal.SIGKILL)
@@ -86,7 +87,7 @@ def feed(notify: str, until: float) -> None:
     """Sets systemd's watchdog to expire shortly after the deadline."""
     if not notify:
         return
-    microseconds = max(1, int((until - now_seconds() + WATCHDOG_SLACK_SECONDS) * 1_000_000))
+    microseconds = max(1, int((until - boottime_seconds() + WATCHDOG_SLACK_SECONDS) * 1_000_000))
     address = "\0" + notify[1:] if notify.startswith("@") else notify
     # Not fatal: systemd then keeps the previous timeout, which is shorter.
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:

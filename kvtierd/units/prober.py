@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from kvtierd.base.http import BATCH_SECONDS
 from kvtierd.base.tasks import next_tick
 from kvtierd.errors import KvtierError
 from kvtierd.plan.model import UnitKind, UnitSpec
@@ -91,8 +90,8 @@ class Prober:
                 readiness.probes,
                 timeout_seconds=readiness.timeout_seconds,
                 has_logged=has_logged,
-                batched=managed.status.state is UnitState.READY
-                and readiness.timeout_seconds >= 10 * BATCH_SECONDS,
+                # Other units must show that they accept a new connection. MetaService 1.3.0 leaks memory for each.
+                keep=spec.kind == "meta",
             )
             conflict = managed.port_conflict
             if spec.ports and self._port_check_due(managed, result):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import os
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvtierd.base.http import HttpError, TlsFiles, http_get
-from kvtierd.base.tcp import connect
 from kvtierd.plan.model import HttpProbe, LogProbe, Probe, TcpProbe
 
 MAX_BODY_BYTES = 256 * 1024
@@ -27,7 +27,7 @@ HasLogged = Callable[[str], Awaitable[bool]]
 
 
 async def run_probes(
-    probes: Sequence[Probe], *, timeout_seconds: float, has_logged: HasLogged, batched: bool = False
+    probes: Sequence[Probe], *, timeout_seconds: float, has_logged: HasLogged, keep: bool = False
 ) -> ProbeResult:
     """Runs all probes at once; the first failure in their order is the result.
 
@@ -35,15 +35,13 @@ async def run_probes(
         probes: What to check. None at all is a success: then a living process is all that is asked for.
         timeout_seconds: Limit of each probe.
         has_logged: Whether the unit's current run wrote a text; for ``LogProbe``.
-        batched: See ``http_get``.
+        keep: Whether HTTP probes may reuse a connection.
     """
     if len(probes) == 1:  # needs no task
-        return await run_probe(
-            probes[0], timeout_seconds=timeout_seconds, has_logged=has_logged, batched=batched
-        )
+        return await run_probe(probes[0], timeout_seconds=timeout_seconds, has_logged=has_logged, keep=keep)
     results = await asyncio.gather(
         *(
-            run_probe(probe, timeout_seconds=timeout_seconds, has_logged=has_logged, batched=batched)
+            run_probe(probe, timeout_seconds=timeout_seconds, has_logged=has_logged, keep=keep)
             for probe in probes
         )
     )
@@ -51,14 +49,14 @@ async def run_probes(
 
 
 async def run_probe(
-    probe: Probe, *, timeout_seconds: float, has_logged: HasLogged, batched: bool = False
+    probe: Probe, *, timeout_seconds: float, has_logged: HasLogged, keep: bool = False
 ) -> ProbeResult:
     """Runs one probe; see ``run_probes``."""
     try:
         async with asyncio.timeout(timeout_seconds):
             match probe:
                 case HttpProbe():
-                    return await _http(probe, batched=batched)
+                    return await _http(probe, keep=keep)
                 case TcpProbe():
                     return await _tcp(probe)
                 case LogProbe():
@@ -67,7 +65,8 @@ async def run_probe(
     except TimeoutError:
         return _failed(f"{_target(probe)} did not answer within {timeout_seconds:g} s")
     except OSError as error:
-        return _failed(f"{_target(probe)}: {error.strerror or error}")
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
+        return _failed(f"{_target(probe)}: {reason}")
     except Exception as error:  # noqa: BLE001 - a probe may not take the daemon's loop down, whatever it meets
         return _failed(f"{_target(probe)}: {type(error).__name__}: {error}")
 
@@ -87,16 +86,17 @@ def _target(probe: Probe) -> str:
 
 
 async def _tcp(probe: TcpProbe) -> ProbeResult:
-    (await connect(probe.address, probe.port)).close()
+    _, writer = await asyncio.open_connection(probe.address, probe.port)
+    writer.close()
     return OK
 
 
-async def _http(probe: HttpProbe, *, batched: bool) -> ProbeResult:
+async def _http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
     try:
         answer = await http_get(
             probe.url,
             timeout_seconds=None,
-            batched=batched,
+            keep=keep,
             max_body_bytes=MAX_BODY_BYTES,
             body_of_status=probe.status if probe.body_contains is not None else NO_STATUS,
             tls=TlsFiles(**probe.tls.model_dump()) if probe.tls is not None else None,

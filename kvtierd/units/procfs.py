@@ -12,6 +12,8 @@ import os
 import signal
 from collections import namedtuple
 
+from kvtierd.base.clock import kernel_boot_id
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -51,8 +53,7 @@ def boot_id() -> str:
 
     A container that is started again is in the same boot and has none of the processes it had.
     """
-    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:  # noqa: PTH123 (pathlib costs memory)
-        boot = file.read().strip()
+    boot = kernel_boot_id()
     if os.readlink("/proc/self/ns/pid") == HOST_PROCESSES:  # noqa: PTH115
         return boot
     first = read_stat(1)

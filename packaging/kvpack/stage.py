@@ -63,9 +63,11 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
     (root / SITE / "kvtierd-plugins.pth").write_text("\n".join(PLUGIN_DIRECTORIES) + "\n", encoding="ascii")
 
 
-def stage_distributions(root: Path, files: Sequence[Path], arch: str) -> None:
-    """Wheels, unpacked, cleaned and compiled."""
-    site = root / SITE
+def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directory: str = "") -> None:
+    """Wheels, unpacked, cleaned and compiled; with ``directory``, into that one below site-packages."""
+    site = root / SITE / directory
+    if directory:
+        write_text(root / SITE / f"{directory}.pth", f"{directory}\n")
     wheels.install(files, site, arch)
     shutil.rmtree(site / "bin", ignore_errors=True)  # programs of libraries: none of them is kvtierd's
     _clean(site)

@@ -22,12 +22,13 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, Readiness, Resources, TcpProbe, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.guard import EXIT_NO_LEASE
-from kvtierd.units.guard_file import now_seconds, write_deadline
+from kvtierd.units.guard_file import write_deadline
 from kvtierd.units.supervisor import Supervisor
 from tests.support.backend_lab import (
     IN_GUEST,
@@ -604,9 +605,9 @@ KILL_MARGIN_SECONDS = 1.0
 async def wait_killed_at(pid: int, until_seconds: float) -> None:
     """The process is gone between the deadline and the margin behind it."""
     while is_alive(pid):
-        assert now_seconds() < until_seconds + 10, "it lives on"
+        assert boottime_seconds() < until_seconds + 10, "it lives on"
         await asyncio.sleep(0.01)
-    assert -0.05 <= now_seconds() - until_seconds < KILL_MARGIN_SECONDS
+    assert -0.05 <= boottime_seconds() - until_seconds < KILL_MARGIN_SECONDS
 
 
 @pytest.mark.parametrize("daemon_is", ["healthy", "frozen", "gone"])
@@ -614,10 +615,10 @@ async def test_a_guarded_unit_dies_with_its_lease_whatever_the_daemon_is(
     make_backend: Factory, kind: str, tmp_path: Path, daemon_is: str
 ) -> None:
     file = str(tmp_path / "lease")
-    write_deadline(file, now_seconds() + 60)
+    write_deadline(file, boottime_seconds() + 60)
     spec = unit(STUBBORN_TREE.replace("LAST", "time.sleep(300)"), guard_file=file)
     with daemon_with(kind, tmp_path, spec) as (daemon, pids):
-        until = now_seconds() + 2
+        until = boottime_seconds() + 2
         write_deadline(file, until)
         if daemon_is == "frozen":
             daemon.send_signal(signal.SIGSTOP)
@@ -643,12 +644,12 @@ async def test_a_guarded_unit_lives_as_long_as_its_lease_is_extended(
         assert ended.exit is not None
         assert ended.exit.code == EXIT_NO_LEASE
         raise UnitError("it ended at once")
-    until = now_seconds() + 2
+    until = boottime_seconds() + 2
     write_deadline(file, until)
     process = await backend.start(spec)
     for _ in range(4):
         await asyncio.sleep(0.8)
-        until = now_seconds() + 2
+        until = boottime_seconds() + 2
         write_deadline(file, until)
     assert is_alive(process.pid)
     os.kill(process.pid, signal.SIGSTOP)  # frozen: it could not end by itself
@@ -657,7 +658,7 @@ async def test_a_guarded_unit_lives_as_long_as_its_lease_is_extended(
 
 async def test_a_guarded_unit_has_no_lease_of_an_earlier_boot(backend: UnitBackend, tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    file.write_text(f"00000000-0000-0000-0000-000000000000 {now_seconds() + 60}\n")
+    file.write_text(f"00000000-0000-0000-0000-000000000000 {boottime_seconds() + 60}\n")
     spec = unit(SLEEPER, guard_file=str(file))
     with pytest.raises(UnitError):
         await backend.start(spec)
@@ -672,7 +673,7 @@ async def test_losing_the_guard_itself_costs_the_unit_its_life_under_systemd(
     if backend.name != "systemd":
         pytest.skip("under a shim the shim is the guard; a killed one is replaced by the daemon")
     file = str(tmp_path / "lease")
-    until = now_seconds() + 3
+    until = boottime_seconds() + 3
     write_deadline(file, until)
     process = await backend.start(unit(SLEEPER, guard_file=file))
     await wait_lines(backend, process.unit_id, 1)  # then the guard is there

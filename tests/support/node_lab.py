@@ -5,7 +5,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from kvtierd.base.events import EventLog
-from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.restart_queue import Constraints, RestartQueue
 from kvtierd.node.state import Node, PlanState
@@ -48,6 +47,8 @@ class FakeSupervisor:
         )  # fmt: skip
 
     def change(self, unit, **fields):
+        if "state" in fields:
+            fields["state"] = UnitState(fields["state"])
         self.shown[unit] = dataclasses.replace(self.shown[unit], **fields)
 
     def run(self, specs):
@@ -146,7 +147,7 @@ def make_applier(node):
     return SettingsApplier(node, PoolLink(node).follow_plan)
 
 
-def join_cluster(node, leadership=LeadershipState("master", 4, "a"), *, coordinator=(), **network):
+def join_cluster(node, leadership, /, *, coordinator=(), **network):
     """Makes the node a member of a cluster whose coordinator and network are stand-ins, with these attributes."""
     cache = SimpleNamespace(newest=None, age_seconds=lambda: 0.5)
     usual = {"node": "a", "links": {}, "problem": "", "differences": dict, "leader_cache": cache}

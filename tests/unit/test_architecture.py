@@ -12,7 +12,8 @@ PAGE = (ROOT / "docs/architecture.md").read_text()
 def test_the_page_lists_every_package_in_the_order_of_the_import_contract():
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     layers = next(c["layers"] for c in contracts if c.get("containers") == ["kvtierd"])
-    packages = [layer for layer in layers if (ROOT / "kvtierd" / layer).is_dir()]
+    names = [name for layer in layers for name in layer.split(" | ")]
+    packages = [name for name in names if (ROOT / "kvtierd" / name).is_dir()]
     assert re.findall(r"^\| `kvtierd/(\w+)/` \|", PAGE, re.MULTILINE) == packages
 
 

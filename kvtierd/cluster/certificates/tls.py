@@ -7,7 +7,6 @@ name is trusted.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,13 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import structlog
 
 from kvtierd.cluster.certificates.identity import read_identity
 from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError, KvtierError
 from kvtierd.settings.cluster import ClusterSettings, TlsSettings
 
-_log = logging.getLogger(__name__)
+_log = structlog.get_logger()
 RELOAD_INTERVAL_SECONDS = 1.0
 NAME_SUFFIX = ".kvtierd"
 
@@ -153,7 +153,7 @@ class PeerTls:
                     return None
                 configuration = files.configuration()
             except (OSError, ValueError, KvtierError) as error:
-                _log.warning("certificates: %s", error)
+                _log.warning("certificates cannot be used", error=str(error))
                 return None
             served = files
             return configuration
@@ -185,12 +185,12 @@ class PeerTls:
                 files = _Files.read(tls)
             except ClusterError as error:
                 if error.message != self.problem:
-                    _log.warning("certificates: %s", error.message)
+                    _log.warning("certificates cannot be read", error=error.message)
                 self.problem = error.message
                 return
             self.problem = ""
             if self._files is not None:
-                _log.info("certificate %s read again", tls.cert)
+                _log.info("certificate read again", path=str(tls.cert))
             self._files = files
             self._generation += 1
 

@@ -7,13 +7,14 @@ the expiry of a lease in a process that was frozen.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
+
+import structlog
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.network import PeerNetwork
 
-_log = logging.getLogger(__name__)
+_log = structlog.get_logger(__name__)
 
 
 class Announcer:
@@ -40,7 +41,7 @@ class Announcer:
         self._announced_epoch = leadership.epoch
         view = ClusterView(leadership.epoch, network.node, since_unix_seconds=time.time(), why=leadership.why)
         if not network.leader_cache.publish(view):
-            _log.error("a later epoch than this node's own is known: %s", network.leader_cache.newest)
+            _log.error("etcd.later-epoch-known", view=network.leader_cache.newest)
         announcing = asyncio.create_task(network.send_heartbeats(network.links))
         self._heartbeats.add(announcing)
         announcing.add_done_callback(self._heartbeats.discard)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import logging
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from typing import Any
 
 import grpc
+import structlog
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
@@ -22,7 +22,7 @@ from kvtierd.cluster.etcd.v3 import rpc_pb2_grpc as _stubs
 from kvtierd.settings.cluster import EtcdTlsSettings
 
 stubs: Any = _stubs  # generated without types
-_log = logging.getLogger(__name__)
+_log = structlog.get_logger(__name__)
 _OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),  # a new channel is a new connection
@@ -182,7 +182,7 @@ class EtcdClient:
     async def _failed(self, endpoint: str, error: Exception) -> EtcdError:
         words = _describe_error(endpoint, error)
         if words != self.contacts[endpoint].problem:
-            _log.info("etcd %s: %s", endpoint, words)
+            _log.info("etcd.member", endpoint=endpoint, state=words)
         self.contacts[endpoint].problem = words
         other_member = not _is_refusal(error)
         if other_member and endpoint == self.endpoint:

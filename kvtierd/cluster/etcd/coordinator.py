@@ -17,13 +17,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import random
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
-from kvtierd.base.clock import boottime_seconds
+import structlog
+
+from kvtierd.base.clock import boottime_seconds, kernel_boot_id
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState
@@ -33,9 +33,8 @@ from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import EtcdTlsSettings
 
-_log = logging.getLogger(__name__)
+_log = structlog.get_logger(__name__)
 _MIN_PAUSE_SECONDS = 0.1
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def etcd_coordinator(settings: Settings, node: str, **more: Any) -> EtcdCoordinator:
@@ -95,7 +94,7 @@ class EtcdCoordinator:
             config.endpoints, tls, attempt_seconds=config.attempt_seconds, clock=clock
         )
         self._keys = Keys(config.prefix, config.cluster)
-        self._terms = Terms(config, self.client, boot or _BOOT_ID.read_text().strip(), clock)
+        self._terms = Terms(config, self.client, boot or kernel_boot_id(), clock)
         self._clock = clock
         self._highest_epoch = highest_epoch
         self._highest_master = highest_master
@@ -281,7 +280,7 @@ class EtcdCoordinator:
         try:
             await self._terms.confirm_held(term)
         except EtcdError as error:
-            _log.warning("writing to etcd: %s", error)
+            _log.warning("etcd.write-failed", error=str(error))
         return False
 
     async def _release(self, term: Term, to: str) -> None:

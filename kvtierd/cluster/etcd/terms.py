@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 from collections.abc import Callable
+
+import structlog
 
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import HELD, RELEASED, UNSURE, KeyHolder, Keys, KeyState
 
-_log = logging.getLogger(__name__)
+_log = structlog.get_logger(__name__)
 
 
 @dataclasses.dataclass(slots=True)
@@ -154,7 +155,7 @@ class Terms:
             except EtcdError as error:
                 if not error.refused:
                     raise
-                _log.warning("etcd has a new leader, and gives no new lease: %s", error)
+                _log.warning("etcd.no-lease-from-new-leader", error=str(error))
             else:
                 if not attached:
                     raise EtcdError("the key in etcd has changed meanwhile")

@@ -8,9 +8,10 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, Self
 
-from kvtierd.daemon.export.encode import encode
-from kvtierd.daemon.export.families import ExporterState, metric_families
-from kvtierd.daemon.export.http_server import HttpRequest, HttpResponse, HttpServer
+from aiohttp import web
+
+from kvtierd.daemon.export.families import ExporterState, encode, metric_families
+from kvtierd.daemon.export.http_server import HttpServer
 from kvtierd.daemon.export.page import load_page
 from kvtierd.daemon.export.status import History, status_json
 from kvtierd.daemon.export.tls import ServerFiles, ServerTls
@@ -101,11 +102,6 @@ class Exporter:
         )
 
     @property
-    def refused(self) -> int:
-        """The number of rejected requests and connections."""
-        return self._server.refused
-
-    @property
     def tls_problem(self) -> str:
         """Why renewed certificates could not be read; "" when they could."""
         return self._tls.problem if self._tls is not None else ""
@@ -151,26 +147,26 @@ class Exporter:
             if (snapshot := snapshot or self._get_state().snapshot) is not None:
                 self.history.add(snapshot)
 
-    def _metrics(self, request: HttpRequest) -> HttpResponse:
+    def _metrics(self, request: web.BaseRequest) -> web.Response:
         openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
         kind = OPENMETRICS if openmetrics else TEXT
-        return HttpResponse(
-            self._cached(kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics)),
-            kind,
-        )
+        body = self._cached(kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics))
+        return web.Response(body=body, headers={"Content-Type": kind})
 
-    def _status(self, _: HttpRequest) -> HttpResponse:
+    def _status(self, _: web.BaseRequest) -> web.Response:
         body = self._cached("status", lambda: status_json(self._get_state(), self.history))
-        return HttpResponse(body, "application/json")
+        return web.Response(body=body, content_type="application/json")
 
-    def _page(self, _: HttpRequest) -> HttpResponse:
+    def _page(self, _: web.BaseRequest) -> web.Response:
         headers = {
             "Content-Security-Policy": self._document.policy,
             "Referrer-Policy": "no-referrer",
             "X-Frame-Options": "DENY",
             "Cross-Origin-Resource-Policy": "same-origin",
         }
-        return HttpResponse(self._document.body, "text/html; charset=utf-8", headers=headers)
+        return web.Response(
+            body=self._document.body, content_type="text/html", charset="utf-8", headers=headers
+        )
 
     def _cached(self, what: str, make: Callable[[], bytes]) -> bytes:
         now = self._clock()

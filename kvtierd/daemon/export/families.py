@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import types
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
+
+from prometheus_client import Metric, exposition
+from prometheus_client.openmetrics import exposition as openmetrics_exposition
 
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.daemon.export.declared import DECLARED, WINDOW_NAMES
-from kvtierd.daemon.export.encode import MetricFamily, MetricSample
 from kvtierd.observe.benefit import VERDICTS
 from kvtierd.observe.snapshot import (
     DiskSnapshot,
@@ -80,7 +83,7 @@ class _CardinalityLimit:
         return items[:max_items]
 
 
-def metric_families(state: ExporterState) -> list[MetricFamily]:
+def metric_families(state: ExporterState) -> list[Metric]:
     """The families that have a value now, in the order of ``DECLARED``."""
     found: dict[str, list[_Series]] = {}
     limit = _CardinalityLimit()
@@ -88,21 +91,27 @@ def metric_families(state: ExporterState) -> list[MetricFamily]:
         if sample.value is not None and math.isfinite(sample.value):
             found.setdefault(sample.name, []).append(sample)
     found["kvtierd_exporter_left_out"] = [_Series("kvtierd_exporter_left_out", float(limit.omitted))]
-    families: list[MetricFamily] = []
+    families: list[Metric] = []
     for name, declared in DECLARED.items():
         if name not in found:
             continue
         stem = name.removesuffix("_total") if declared.kind == "counter" else name
-        family = MetricFamily(stem, declared.meaning, declared.kind, [])
+        family = Metric(stem, declared.meaning, declared.kind)
         seen: set[tuple[str, ...]] = set()
         for sample in found[name]:
             labels = tuple(_label(text) for text in sample.labels)
             if labels not in seen and sample.value is not None:  # a series twice would fail the whole scrape
                 seen.add(labels)
                 named = dict(zip(declared.labels, labels, strict=False))
-                family.samples.append(MetricSample(name, named, float(sample.value)))
+                family.add_sample(name, named, float(sample.value))
         families.append(family)
     return families
+
+
+def encode(families: list[Metric], *, openmetrics: bool) -> bytes:
+    """The body of a scrape, in the text format of Prometheus or of OpenMetrics."""
+    collector = types.SimpleNamespace(collect=lambda: families)
+    return (openmetrics_exposition if openmetrics else exposition).generate_latest(collector)  # type: ignore[no-any-return]
 
 
 def _samples(state: ExporterState, limit: _CardinalityLimit) -> Iterator[_Series]:

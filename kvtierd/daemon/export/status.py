@@ -12,6 +12,7 @@ from kvtierd.daemon.export.declared import WINDOW_NAMES
 from kvtierd.daemon.export.families import ExporterState
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.observe.snapshot import TIERS, EngineSnapshot, GatewaySnapshot, PoolSnapshot, Snapshot
+from kvtierd.pool.ssd.report import tier_report
 
 HISTORY_SECONDS: Final = 3600.0
 HISTORY_POINTS: Final = 240
@@ -136,8 +137,6 @@ def _tiers(snapshot: Snapshot) -> list[dict[str, Any]]:
 
 
 def _ssd(snapshot: Snapshot) -> dict[str, Any]:
-    from kvtierd.pool.ssd.report import tier_report
-
     return tier_report(snapshot)
 
 

@@ -136,9 +136,13 @@ class NodeVerbs:
             )
         deadline = time.monotonic() + wait_seconds
         # An operator may stop what somebody else has just restarted.
-        wanted = {"stopped"} if action == "stop" else {"ready", "failed", "stopped"}
+        wanted = (
+            {UnitState.STOPPED}
+            if action == "stop"
+            else {UnitState.READY, UnitState.FAILED, UnitState.STOPPED}
+        )
         if restart is not None and before is not None and before.kind == "gateway":
-            wanted.add("degraded")  # a restart in place has failed
+            wanted.add(UnitState.DEGRADED)  # a restart in place has failed
         while True:
             view = node.view(unit_id)
             if view is None:

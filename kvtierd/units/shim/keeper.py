@@ -21,6 +21,7 @@ import socket
 import sys
 import time
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.units import guard_file, procfs
 from kvtierd.units.shim import record as shim_record
@@ -127,7 +128,7 @@ class Keeper:
             return max(0.0, self.next_kill_at - now)
         waits = [] if self.is_parent else [POLL_SECONDS]
         if self.guard_file and self.phase != ENDED:
-            waits.append(min(guard_file.POLL_SECONDS, max(0.0, self.guard_until - guard_file.now_seconds())))
+            waits.append(min(guard_file.POLL_SECONDS, max(0.0, self.guard_until - boottime_seconds())))
         if self.phase == STOPPING:
             waits.append(max(0.0, self.stop_deadline - now))
         return min(waits, default=None)
@@ -157,7 +158,7 @@ class Keeper:
         later = guard_file.read_deadline(self.guard_file)
         if later is not None:
             self.guard_until = later
-        if guard_file.now_seconds() >= self.guard_until:
+        if boottime_seconds() >= self.guard_until:
             self.add_note("its guard killed it: the lease has ended")
             self.requested = self.requested or self.main_exit is None
             self.begin_killing(now, grace=0.0)

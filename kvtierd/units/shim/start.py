@@ -28,10 +28,11 @@ import sys
 import time
 
 from kvtierd.base.accounts import find_account
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.errors import HostError
 from kvtierd.units import procfs
-from kvtierd.units.guard_file import now_seconds, read_deadline
+from kvtierd.units.guard_file import read_deadline
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim.log import OutputLog
 
@@ -294,7 +295,7 @@ def start_unit(request: dict[str, Any], fifo: int) -> Answer:
 
 def refuse_without_lease(guard_file: str) -> None:
     """Refuses to start a guarded unit whose lease is missing or expired."""
-    if guard_file and (until := read_deadline(guard_file) or 0.0) <= now_seconds():
+    if guard_file and (until := read_deadline(guard_file) or 0.0) <= boottime_seconds():
         raise StartRefused(
             "unit.start", "there is no lease: not started" + (" (it has ended)" if until else "")
         )

@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from typing import NamedTuple, Protocol, cast
 from urllib.parse import urlsplit
 
+import httptools
+
 from kvtierd.errors import WorkloadError
 
 MAX_HEAD_BYTES = 64 * 1024
@@ -245,120 +247,54 @@ class _Connection(asyncio.Protocol):
 
 
 class _ResponseParser:
-    """Parses a response whose body is delimited by Content-Length, chunked encoding or connection close."""
+    """Feeds one response to a sink. Its ``on_`` methods are called by httptools."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
-        self._rest = b""
-        self._in_body = False
-        self._chunked = False
-        self._left: int | None = 0  # bytes of the body or of this chunk that are still to come; None: unknown
-        self._chunk_end = False  # the CRLF after a chunk is still to come
-        self._trailer = False
+        self.on_body = sink.on_data
+        self._parser = httptools.HttpResponseParser(self)
+        self._headers: dict[str, str] = {}
+        self._head_bytes = 0
+        self._in_body = self._complete = False
         self.begun = False
         self.keep_alive = True
 
     @property
     def ends_with_connection(self) -> bool:
         """Whether closing the connection marks the end of the body."""
-        return self._in_body and self._left is None
+        return self._in_body and self._headers.keys().isdisjoint({"content-length", "transfer-encoding"})
 
     def feed(self, data: bytes) -> bool:
         """True when the answer is complete."""
         self.begun = True
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserCallbackError as error:
+            raise error.__context__ or error from None  # the sink's
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            if not self._complete:
+                raise HttpFaultError("protocol", f"the server does not speak HTTP/1.1: {error}") from None
+            self.keep_alive = False  # it sent more than its answer
         if not self._in_body:
-            return self._feed_head(data)
-        if self._chunked:
-            return self._feed_chunks(data)
-        if self._left is None:
-            self._sink.on_data(data)
-            return False
-        self._left -= len(data)
-        if self._left < 0:
-            self.keep_alive = False
-            data = data[: self._left]
-        if data:
-            self._sink.on_data(data)
-        return self._left <= 0
+            self._head_bytes += len(data)
+            if self._head_bytes > MAX_HEAD_BYTES:
+                raise HttpFaultError("protocol", "the answer's head has no end")
+        return self._complete
 
-    def _feed_head(self, data: bytes) -> bool:
-        self._rest += data
-        head, found, body = self._rest.partition(b"\r\n\r\n")
-        if not found:
-            if len(self._rest) > MAX_HEAD_BYTES or not b"HTTP/1."[: len(self._rest)] == self._rest[:7]:
-                raise HttpFaultError("protocol", f"the server does not speak HTTP/1.1: {self._rest[:60]!r}")
-            return False
-        status, headers = _read_head(head)
-        self._rest = b""
-        if 100 <= status < 200:  # 100 Continue and the like: the real head follows
-            return self._feed_head(body)
-        self._in_body = True
-        self.keep_alive = "close" not in headers.get("connection", "").lower()
-        length = headers.get("content-length")
-        if "chunked" in headers.get("transfer-encoding", "").lower():
-            self._chunked = True
-        elif length is not None:
-            if not (length.isascii() and length.isdigit()):
-                raise HttpFaultError("protocol", f"Content-Length is {length[:40]!r}")
-            self._left = int(length)
-        elif status in {204, 304}:
-            self._left = 0
-        else:
-            self._left, self.keep_alive = None, False
-        self._sink.on_head(Head(status, headers))
-        if self._left == 0 and not self._chunked:
-            return True
-        return self.feed(body) if body else False
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1").strip()
 
-    def _feed_chunks(self, data: bytes) -> bool:
-        if self._rest:
-            data, self._rest = self._rest + data, b""
-        at, end = 0, len(data)
-        while at < end:
-            if self._left:
-                piece = data[at : at + self._left]
-                self._left -= len(piece)
-                at += len(piece)
-                self._chunk_end = not self._left
-                self._sink.on_data(piece)
-                continue
-            line_end = data.find(b"\r\n", at)
-            if line_end < 0:
-                self._rest = data[at:]
-                if len(self._rest) > MAX_HEAD_BYTES:
-                    raise HttpFaultError("protocol", "a chunk's size has no end")
-                return False
-            line, at = data[at:line_end], line_end + 2
-            if self._chunk_end:
-                if line:
-                    raise HttpFaultError("protocol", "a chunk is longer than its size")
-                self._chunk_end = False
-            elif self._trailer:
-                if not line:
-                    return True
-            else:
-                self._left = _chunk_size(line)
-                self._trailer = self._left == 0
-        return False
+    def on_headers_complete(self) -> None:
+        if (
+            status := self._parser.get_status_code()
+        ) < 200:  # 100 Continue and the like: the real head follows
+            self._headers = {}
+            return
+        self._in_body, self.keep_alive = True, self._parser.should_keep_alive()
+        self._sink.on_head(Head(status, self._headers))
 
-
-def _chunk_size(line: bytes) -> int:
-    text = line.partition(b";")[0].strip()
-    try:
-        if not text.isalnum():
-            raise ValueError
-        return int(text, 16)
-    except ValueError:
-        raise HttpFaultError("protocol", f"a chunk's size is {text[:40]!r}") from None
-
-
-def _read_head(head: bytes) -> tuple[int, dict[str, str]]:
-    status_line, *lines = head.decode("latin-1").split("\r\n")
-    version, _, rest = status_line.partition(" ")
-    if not version.startswith("HTTP/1.") or not rest[:3].isdigit():
-        raise HttpFaultError("protocol", f"the server does not speak HTTP/1.1: {status_line[:60]!r}")
-    fields = (line.partition(":") for line in lines)
-    return int(rest[:3]), {name.strip().lower(): value.strip() for name, _, value in fields}
+    def on_message_complete(self) -> None:
+        self._complete = self._in_body
 
 
 def _error_text(error: OSError) -> str:

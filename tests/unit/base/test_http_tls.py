@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.base.http import HttpError, TlsFiles, http_get, keep_connections
+from kvtierd.base.http import HttpError, TlsFiles, http_get, kept_connections
 from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
@@ -83,17 +83,16 @@ async def test_whoever_is_not_right_is_not_talked_to(tmp_path: Path, wrong: str)
 
 
 async def test_a_connection_is_reused_while_it_is_open_and_only_with_its_certificates(tmp_path: Path) -> None:
-    files, pool = Certificates(tmp_path).issue("a"), {}
-    async with service(files) as url:
-        keep_connections(url, pool=pool)
+    files = Certificates(tmp_path).issue("a")
+    async with service(files) as url, kept_connections():
         first, second, third = [
-            (await http_get(url + query, tls=files, pool=pool)).body.split()
+            (await http_get(url + query, tls=files, keep=True)).body.split()
             for query in ("?port", "?port&close", "?port")
         ]
         assert len(first) == 50_000
         assert set(first) == set(second) != set(third)
         with pytest.raises(HttpError) as caught:
-            await http_get(url, tls=files._replace(server_name="b.c.kvtierd"), pool=pool)
+            await http_get(url, tls=files._replace(server_name="b.c.kvtierd"), keep=True)
     assert caught.value.stable_code == "http.tls"
 
 

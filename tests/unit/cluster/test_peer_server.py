@@ -21,6 +21,12 @@ from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, election_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
+from kvtierd.gateway.wire import (
+    confirmation_from_wire,
+    confirmation_to_wire,
+    report_from_wire,
+    report_to_wire,
+)
 from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport
 from kvtierd.plan.gateway import Worker
 from tests.support.waiting import until
@@ -536,17 +542,22 @@ def worker_report(**fields):
 async def test_workers_are_reported_and_a_bad_address_is_refused(tmp_path):
     received, answer = [], Confirmation({"b/e/1": 2}, {"x": "why"}, turn="b")
 
-    async def accept(sender, report):
-        received.append((sender, report))
-        return answer
+    async def accept(sender, request):
+        received.append((sender, report_from_wire(request)))
+        return confirmation_to_wire(answer)
 
     async with serving(tmp_path, trustme.CA()) as served:
         served.network.handlers.report_workers = accept
         link = served.link_of("b").links["a"]
-        assert await link.report_workers(worker_report(local_only=True), 30) == answer
+        assert (
+            await link.report_workers(
+                report_to_wire(worker_report(local_only=True)), confirmation_from_wire, 30
+            )
+            == answer
+        )
         for odd in ({"url": "no url"}, {"url": "http://b:99999"}, {"url": "http://b:0"}, {"id": "a/e/1"}):
             with pytest.raises(ClusterError):
-                await link.report_workers(worker_report(**odd), 30)
+                await link.report_workers(report_to_wire(worker_report(**odd)), confirmation_from_wire, 30)
     assert received == [("b", worker_report(local_only=True))]
 
 
@@ -557,7 +568,9 @@ async def test_a_peer_without_the_call_has_no_gateway_and_no_problem(tmp_path, m
     monkeypatch.setattr("kvtierd.cluster.peers.server._Servicer.ReportWorkers", unimplemented)
     async with serving(tmp_path, trustme.CA()) as served:
         link = served.link_of("b").links["a"]
-        assert await link.report_workers(worker_report(), 30) == Confirmation(running=False)
+        assert await link.report_workers(
+            report_to_wire(worker_report()), confirmation_from_wire, 30
+        ) == Confirmation(running=False)
         assert not link.problem
 
 

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import held_lease
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
@@ -13,7 +14,6 @@ from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.errors import UnitError
 from kvtierd.pool.failover import mastership
 from kvtierd.units import shutdown
-from kvtierd.units.guard_file import now_seconds
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def stop(tmp_path, monkeypatch):
         node.settings.daemon.stop_units_on_exit = stop_units
 
         def grant(seconds=granted_seconds):
-            coordinator.leadership = LeadershipState(role, 3, until_seconds=now_seconds() + seconds)
+            coordinator.leadership = LeadershipState(role, 3, until_seconds=boottime_seconds() + seconds)
 
         grant(20)
         coordinator.extend_lease = mock.Mock(side_effect=grant)

@@ -11,15 +11,15 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.base import tcp
 from kvtierd.base.foreign import DeadlineCalls
-from kvtierd.base.http import fetch_text, keep_connections
+from kvtierd.base.http import fetch_text, kept_connections
 from kvtierd.base.tasks import next_tick, seconds_to_tick, sleep_to_tick
 from kvtierd.doctor.registry import BLOCKING, built_in
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.host import network
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.pool.clients.find import ProcessCache
+from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.units import procfs
 from kvtierd.units.choice import BOOTED
 from kvtierd.units.shim import file_watch
@@ -28,15 +28,11 @@ from kvtierd.units.shim.log_reader import OutputFollower
 
 
 def test_the_daemon_imports_nothing_large_that_it_does_not_use():
-    code = "import sys, kvtierd.daemon as d; d.load_plugins(); print(*sys.modules); import rich.text"
+    code = "import sys, kvtierd.daemon, kvtierd.plugins; kvtierd.plugins.load_plugins(); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "structlog" in loaded
-    unused = {"rich", "pygments", "prometheus_client", "http.server", "lzma", "kvtierd.doctor.groups.cluster"}
-    unused |= {"kvtierd.cluster.etcd.client", "kvtierd.cluster.coordinators.lease"}
-    unused |= {"kvtierd.pool.curve.model", "numpy"}
-    unused |= {"pyexpat", "google.protobuf.text_format"}
     assert ("dbus_fast" in loaded) == BOOTED.exists()
-    assert not unused.intersection(loaded)
+    assert not {"numpy", "typer", "cryptography", "kvtierd.doctor.groups.cluster"}.intersection(loaded)
 
 
 def test_free_lists_are_emptied_regularly():
@@ -122,14 +118,6 @@ async def test_a_change_of_metrics_that_the_driver_ignores_is_not_parsed(ignored
     assert driver.observe.call_args_list == [mock.call(texts[index]) for index in parsed]
 
 
-def test_modules_whose_import_is_deferred_work():
-    code = (
-        "import kvtierd.daemon.heap, difflib; from dbus_fast.introspection import Node;"
-        "print(*difflib.get_close_matches('pol', ['pool']), Node.parse('<node/>').to_xml().tag)"
-    )
-    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "pool node\n"
-
-
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_cancelled_sleeper_leaves_the_shared_timer_to_the_others():
     await sleep_to_tick(1)
@@ -140,7 +128,7 @@ async def test_a_cancelled_sleeper_leaves_the_shared_timer_to_the_others():
 
 
 async def test_scrapes_keep_their_own_connection_and_replace_a_closed_one():
-    writers, pool = [], {}
+    writers = []
 
     async def answer(reader, writer):
         writers.append(writer)
@@ -148,21 +136,19 @@ async def test_scrapes_keep_their_own_connection_and_replace_a_closed_one():
             while await reader.readuntil(b"\r\n\r\n"):
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n%d" % writers.index(writer))
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server, kept_connections():
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
-        keep_connections(url, pool=pool)
-        assert [await fetch_text(url, pool=each) for each in (pool, None, pool)] == ["0", "1", "0"]
+        assert [await fetch_text(url, keep=each) for each in (True, False, True)] == ["0", "1", "0"]
         writers[0].close()
-        assert await fetch_text(url, pool=pool) == "2"
-        keep_connections(pool=pool)
-        await asyncio.wait_for(writers[2].wait_closed(), 5)
+        assert await fetch_text(url, keep=True) == "2"
+    await asyncio.wait_for(writers[2].wait_closed(), 5)
 
 
 async def test_processes_are_looked_up_again_only_when_the_clients_change():
     cache, units = ProcessCache(), [(mock.Mock(id="a", pid=os.getppid()), ("a",))]
     before = await cache.find(units, [])
     assert await cache.find(units, []) is before
-    assert (await cache.find(units, [{"pid": os.getpid()}]))[0][2] - before[0][2] == {os.getpid()}
+    assert (await cache.find(units, [EndpointClient(pid=os.getpid())]))[0][2] - before[0][2] == {os.getpid()}
 
 
 async def test_plugin_calls_share_a_thread():
@@ -199,13 +185,3 @@ def test_sock_diag_agrees_with_proc_and_spares_reading_it(address, family):
         assert (ports[0], address, os.geteuid(), os.fstat(server.fileno()).st_ino) in found
         with mock.patch.object(network, "listening_sockets", side_effect=OSError):
             assert network.listeners_on(ports) == found
-
-
-@pytest.mark.usefixtures("virtual_time")
-async def test_a_connection_is_made_awaited_or_refused():
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
-        port = server.getsockname()[1]
-        with await tcp.connect("localhost", port), pytest.raises(TimeoutError):  # the backlog is full
-            await asyncio.wait_for(tcp.connect("127.0.0.1", port), 1)
-    with pytest.raises(ConnectionRefusedError):
-        await tcp.connect("127.0.0.1", port)

@@ -43,7 +43,7 @@ class FakeCluster:
         self.quiet = True
         self.view = TierView()
         self.unprepared = False
-        self.newest = ClusterView(4, "a", since_unix_seconds=1000.0)
+        self.newest = ClusterView(4, "a" if master else "b", since_unix_seconds=1000.0)
         leadership = (
             LeadershipState("master", 4, "a", "elected")
             if master

@@ -1,12 +1,11 @@
 import itertools
-import json
 
-from kvtierd.gateway.scraper import GatewayTarget
+from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.observe import observer as module
 from kvtierd.plan.gateway import GatewayPlan
-from kvtierd.policy.recorded import snapshot_from_json, snapshot_line
+from kvtierd.policy.recorded import read_line, snapshot_line
 from tests.support.full_snapshot import full
 from tests.unit.daemon.test_families import samples, value
 from tests.unit.observe.test_observer import Meta, http
@@ -26,10 +25,17 @@ async def test_totals_outlast_a_restart_and_gauges_do_not(tmp_path, monkeypatch)
     async with server.serve() as url:
         plan = GatewayPlan(driver="smg", nodes=("a",), unit="g", metrics_url=f"{url}/metrics")
         target = GatewayTarget(plan, SmgDriver(), "first")
+        scraper, clock = GatewayScraper(), itertools.count(0.0, 10.0).__next__
+        poll = module.Poll(5.0, lambda: bool(target and target.instance), lambda: scraper.poll(target, clock))
         observer = module.Observer(
-            module.Sources(lambda: "a", lambda: ("a", True), gateway=lambda: target),
+            module.Sources(
+                lambda: "a",
+                lambda: ("a", True),
+                gateway=lambda: target and scraper.snapshot(target),
+                polls={"gateway": poll},
+            ),
             view=HostView(tmp_path, RecordedRunner(())),
-            clock=itertools.count(0.0, 10.0).__next__,
+            clock=clock,
         )
 
         async def exported(answer):
@@ -47,7 +53,7 @@ async def test_totals_outlast_a_restart_and_gauges_do_not(tmp_path, monkeypatch)
         assert await exported(metrics(20, 3)) == [1, 1, 33, 5]
         assert await exported(http(b"<html>")) == [0, None, 33, 5]
         assert observer.snapshot.gateway.problem
-        assert snapshot_from_json(json.loads(snapshot_line(observer.snapshot))) == observer.snapshot
+        assert read_line(snapshot_line(observer.snapshot), 1) == observer.snapshot
         target = None
         assert not [name for name, _ in samples(full(snapshot=await observer.step())) if "gateway" in name]
         await observer.close()

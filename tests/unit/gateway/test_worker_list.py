@@ -18,6 +18,7 @@ from kvtierd.gateway.workers import (
 from kvtierd.plan.addresses import engine_hosts
 from kvtierd.plan.gateway import Worker
 from kvtierd.settings import Settings
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 
@@ -32,7 +33,20 @@ def listed(name, **fields):
 def view(state, instance="1", *, serving=False):
     pid = None if state in {"stopped", "backoff"} else 1
     return UnitView(
-        "a", "engine", "a", state, "", pid, 0.0, 0, None, (), False, instance, None, serving=serving
+        "a",
+        "engine",
+        "a",
+        UnitState(state),
+        "",
+        pid,
+        0.0,
+        0,
+        None,
+        (),
+        False,
+        instance,
+        None,
+        serving=serving,
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.base.http import MAX_BODY_BYTES, HttpError, fetch_text, http_get
+from kvtierd.base.http import MAX_BODY_BYTES, HttpError, fetch_text, http_get, kept_connections
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from tests.support.waiting import until
@@ -91,18 +91,19 @@ async def test_the_request_avoids_what_makes_the_service_leave_the_body_out(serv
     assert b"close" not in request.lower()
 
 
-async def test_one_connection_is_kept_until_the_address_changes(server: Server) -> None:
+async def test_one_connection_is_kept(server: Server) -> None:
     server.answer = http(b"x")
-    for _ in range(3):
-        await MetaClient(server.url).get("/livez")
-    assert server.open_connections == 1
-    MetaClient("http://127.0.0.1:1")
+    async with kept_connections():
+        for _ in range(3):
+            await MetaClient(server.url).get("/livez")
+        assert server.open_connections == 1
     await until(lambda: server.open_connections == 0)
 
 
 async def test_a_connection_that_the_server_has_closed_is_replaced(server: Server) -> None:
     server.answer, server.hold_open = http(b"x"), False
-    assert [await MetaClient(server.url).get("/livez") for _ in range(3)] == [b"x"] * 3
+    async with kept_connections():
+        assert [await MetaClient(server.url).get("/livez") for _ in range(3)] == [b"x"] * 3
 
 
 async def test_nothing_listens(server: Server) -> None:

@@ -14,6 +14,7 @@ from kvtierd.node.restart_queue import (
     Restart,
     RestartQueue,
 )
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 CAUSES = {"operator": "", "settings": "settings 1", "recovery": DISCONNECTED, "policy": DISCONNECTED}
@@ -30,7 +31,13 @@ class Host:
             for n, g in groups.items()
         }
         self.connected = {}
-        self.queue = RestartQueue(lambda: self.units, lambda view: self.connected.get(view.id))
+        self.constraints = Constraints()
+        self.queue = RestartQueue(
+            lambda: self.units,
+            lambda view: self.connected.get(view.id),
+            lambda: None,
+            lambda: self.constraints,
+        )
         self.now = 0.0
 
     def set(self, name, state, connected=None, **more):
@@ -40,7 +47,7 @@ class Host:
         self.units[name] = dataclasses.replace(
             self.units[name],
             **{"instance": runs.get(state, self.units[name].instance), "serving": state == "ready", **more},
-            state=state,
+            state=UnitState(state),
             since_unix_seconds=self.now,
             pid=None if state in {"failed", "stopped"} else 1,
         )
@@ -209,7 +216,7 @@ def test_a_restart_has_a_deadline():
 @pytest.mark.parametrize("requester", CAUSES)
 def test_pause_budget_and_other_nodes(requester, constraints, held):
     host = Host(a="g")
-    host.queue.constraints = constraints
+    host.constraints = constraints
     host.ask("a", requester, budgeted=requester == "recovery")
     assert host.step() == ([] if requester in held else ["a"])
 

@@ -22,7 +22,6 @@ from kvtierd.errors import HostError, KvtierError, MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.assembly import inventory_of_this_host
 from kvtierd.node.carry_out import make_directories, sync_files, writable_program_warnings
 from kvtierd.observe.logs.follow import LogFollower
@@ -31,6 +30,7 @@ from kvtierd.plugins import load_plugins
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
 from kvtierd.settings import Settings
+from tests.support.node_lab import make_applier
 from tests.unit.node.test_apply import emulated_node, write_settings
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs units as other users")
@@ -141,7 +141,7 @@ async def test_a_plan_of_other_users_units(place: Path, monkeypatch: pytest.Monk
     for name in ("ca", "cert", "key", "libssl.so.3", "libcrypto.so.3"):
         (place / name).write_text(name)
     node = emulated_node(place, monkeypatch)
-    applier = SettingsApplier(node)
+    applier = make_applier(node)
     write_settings(
         node.settings_file,
         high=90,
@@ -334,7 +334,7 @@ async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> Non
 
 async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = emulated_node(place, monkeypatch)
-    applier = SettingsApplier(node)
+    applier = make_applier(node)
     write_settings(node.settings_file, high=90, more=f'[meta]\nuser = "{USER}"\n')
     await applier.reload(False)
     seen = []
@@ -344,8 +344,7 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
         return SimpleNamespace(timed_out=False, ok=True)
 
     monkeypatch.setattr("kvtierd.pool.keeper.SystemRunner", lambda: SimpleNamespace(run=run))
-    assert node.keeper is not None
-    await node.keeper.purge()
+    await applier._on_plan.__self__.keeper.purge()
     assert seen == [USER]
 
 

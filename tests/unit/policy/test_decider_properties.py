@@ -14,7 +14,7 @@ from kvtierd.policy import limits
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.limits import Blocked, DecisionContext, Limits
 from kvtierd.policy.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
-from kvtierd.policy.recorded import snapshot_from_json, snapshot_line
+from kvtierd.policy.recorded import read_line, snapshot_line
 from kvtierd.policy.rules import readings
 from tests.support.scenes import GIB, NOW, PRESSED, engine, host, policy, pool, snapshot
 
@@ -205,9 +205,9 @@ def test_the_same_snapshots_give_the_same_proposals(steps):
 def test_a_snapshot_comes_back_from_json_as_it_was(seed):
     scene = scenes(random.Random(seed), NOW)
     line = snapshot_line(scene)
-    assert snapshot_line(snapshot_from_json(json.loads(line))) == line
+    assert snapshot_line(read_line(line, 1)) == line
     if "NaN" not in line:
-        assert snapshot_from_json(json.loads(line)) == scene
+        assert read_line(line, 1) == scene
 
 
 def test_the_runs_are_not_empty():

@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.policy.recorded import read_line, snapshot_from_json, snapshot_line, snapshot_to_json
+from kvtierd.policy.recorded import read_line, snapshot_line
 from kvtierd.policy.simulate import replay, snapshots_of
 from tests.support.mentions import InOrder
 from tests.support.scenes import GIB, NOW, PRESSED, QUIET, at, policy, pool, snapshot
@@ -15,17 +15,21 @@ def recording(seconds, window=PRESSED, step=5.0):
     return [snapshot_line(at(NOW + i * step, scene)) for i in range(int(seconds / step) + 1)]
 
 
+def read_values(values):
+    return read_line(json.dumps(values), 1)
+
+
 def test_a_snapshot_comes_back_as_it_was():
     scene = snapshot()
-    assert snapshot_from_json(json.loads(snapshot_line(scene))) == scene
-    assert snapshot_from_json({"now_seconds": 1, "node": "a"}) == Snapshot(1.0, "a")
+    assert read_line(snapshot_line(scene), 1) == scene
+    assert read_values({"now_seconds": 1, "node": "a"}) == Snapshot(1.0, "a")
 
 
 def test_unknown_keys_are_passed_over():
-    kept = snapshot_to_json(snapshot())
+    kept = json.loads(snapshot_line(snapshot()))
     kept["later"] = {"x": 1}
     kept["pool"]["later"] = 5
-    assert snapshot_from_json(kept) == snapshot()
+    assert read_values(kept) == snapshot()
 
 
 @pytest.mark.parametrize(
@@ -37,17 +41,17 @@ def test_unknown_keys_are_passed_over():
         (lambda k: k["pool"].update(capacity_bytes=True), "pool.capacity_bytes"),
         (lambda k: k["pool"].update(windows=[]), "pool.windows"),
         (lambda k: k["pool"]["windows"].update(five={}), "five"),
-        (lambda k: k["engines"].append(7), "engines[2]"),
+        (lambda k: k["engines"].append(7), "engines.2"),
         (lambda k: k.update(peers={}), "peers"),
         (lambda k: k.pop("node"), "node"),
     ],
 )
 def test_a_value_of_another_kind_is_named(change, words):
-    kept = snapshot_to_json(snapshot())
+    kept = json.loads(snapshot_line(snapshot()))
     change(kept)
     with pytest.raises(StateError) as told:
-        snapshot_from_json(kept)
-    assert words in told.value.message
+        read_values(kept)
+    assert words in told.value.why
 
 
 @pytest.mark.parametrize("line", ["{", "[]", "5", "null", '{"now_seconds": 1}', "<html>", "[" * 100_000])

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -22,7 +23,7 @@ from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.pool.failover.remote_clients import RemoteClients
 from kvtierd.settings import Settings
-from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
+from kvtierd.units.guard_file import read_deadline, write_deadline
 from tests.support.mentions import InOrder, raises_code
 from tests.support.node_lab import (
     META_ADDRESS,
@@ -112,7 +113,7 @@ class FakeCluster:
 
 
 async def test_a_master_arms_the_guard_before_anything_else(tmp_path: Path) -> None:
-    until = now_seconds() + 6
+    until = boottime_seconds() + 6
     cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=until))
     await cluster.mastership.round()
     assert read_deadline(str(tmp_path / LEASE_FILE)) == pytest.approx(until)
@@ -126,12 +127,12 @@ async def test_a_master_arms_the_guard_before_anything_else(tmp_path: Path) -> N
 
 async def test_the_next_daemon_goes_on_with_the_lease_that_the_guard_enforces(tmp_path: Path) -> None:
     assert held_lease(tmp_path) is None
-    until = now_seconds() + 6
+    until = boottime_seconds() + 6
     await FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=until)).mastership.round()
     held = held_lease(tmp_path)
     assert held is not None
     assert (held.epoch, held.until_seconds) == (4, pytest.approx(until))
-    write_deadline(str(tmp_path / LEASE_FILE), now_seconds() - 1)
+    write_deadline(str(tmp_path / LEASE_FILE), boottime_seconds() - 1)
     assert held_lease(tmp_path) is None
 
 
@@ -141,7 +142,7 @@ async def test_in_static_mode_there_is_no_guard_to_arm(tmp_path: Path) -> None:
 
 
 async def test_a_deposed_master_takes_the_lease_back_and_kills(tmp_path: Path) -> None:
-    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=now_seconds() + 60))
+    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, until_seconds=boottime_seconds() + 60))
     await cluster.mastership.round()
     cluster.node.supervisor.show(META_ID, pid=7, state="ready", reason="", run="i")
     cluster.stand(LeadershipState("follower", 5, "b", "b has it"))
@@ -273,9 +274,9 @@ def test_only_the_first_epoch_with_nobody_to_come_back_is_a_founding(tmp_path: P
 
 
 def test_the_end_of_the_wait_for_the_master_before_begins_a_round(tmp_path: Path) -> None:
-    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, serve_after_seconds=now_seconds() + 1.0))
+    cluster = FakeCluster(tmp_path, dataclasses.replace(MASTER, serve_after_seconds=boottime_seconds() + 1.0))
     assert 0.5 < cluster.mastership.due_in_seconds() <= 1.0
-    cluster.stand(dataclasses.replace(MASTER, serve_after_seconds=now_seconds() - 1.0))
+    cluster.stand(dataclasses.replace(MASTER, serve_after_seconds=boottime_seconds() - 1.0))
     assert cluster.mastership.due_in_seconds() == float("inf")
 
 
@@ -294,7 +295,7 @@ async def test_the_target_of_a_switchover_has_its_meta_service_up_first(tmp_path
     assert ("suspend", META_ID, "") in cluster.told.calls
     until = read_deadline(str(tmp_path / LEASE_FILE))
     assert until is not None, "the guard knows before it starts"
-    assert 20.0 < until - now_seconds() <= 30.0
+    assert 20.0 < until - boottime_seconds() <= 30.0
     assert not (tmp_path / LEASE_EPOCH_FILE).exists(), "it is no lease"
     assert not task.done()
     cluster.node.supervisor.show(META_ID, pid=9, run="i", state="ready", reason="")

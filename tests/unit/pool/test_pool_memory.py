@@ -96,7 +96,7 @@ def test_the_free_pages_must_fall_by_the_pool_s_size(recovery, tmp_path, kernel,
     memory.round(node.plan)
     memory.round(node.plan)
     assert event_messages(node, "hugepages.unused") == [InOrder("1 GiB", "only")] * named
-    assert any("of hugepages" in note for note in node.snapshot().notes) == named
+    assert any("of hugepages" in note for note in [*filter(None, [memory.note])]) == named
 
     node.supervisor.show(unit.id, "stopped", run="2", pid=None)
     memory.round(node.plan)

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.units.guard import BOOT_GUARD, EXIT_NO_LEASE, guarded_argv
-from kvtierd.units.guard_file import now_seconds, read_deadline, write_deadline
+from kvtierd.units.guard_file import read_deadline, write_deadline
 from tests.support.waiting import wait_until
 
 SLEEPER = (sys.executable, "-I", "-S", "-c", "import time; print('up', flush=True); time.sleep(60)")
@@ -51,7 +52,7 @@ def test_a_file_that_says_nothing(tmp_path: Path, text: str) -> None:
 def test_without_a_lease_nothing_starts(tmp_path: Path, ago: float | None) -> None:
     file = tmp_path / "lease"
     if ago is not None:
-        write_deadline(str(file), now_seconds() - ago)
+        write_deadline(str(file), boottime_seconds() - ago)
     process = start(file, stderr=subprocess.PIPE)
     output, errors = process.communicate(timeout=20)
     assert (process.returncode, output) == (EXIT_NO_LEASE, "")
@@ -60,58 +61,58 @@ def test_without_a_lease_nothing_starts(tmp_path: Path, ago: float | None) -> No
 
 def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 60)
+    write_deadline(str(file), boottime_seconds() + 60)
     with start(file) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "up\n"
         for _ in range(4):  # extended in time, again and again
             time.sleep(0.5)  # real time: the guard reads the kernel's clock
-            until = now_seconds() + 1.5
+            until = boottime_seconds() + 1.5
             write_deadline(str(file), until)
         assert process.poll() is None
         assert process.wait(20) == -signal.SIGKILL
-        assert 0 <= now_seconds() - until < LATE_SECONDS
+        assert 0 <= boottime_seconds() - until < LATE_SECONDS
 
 
 def test_it_needs_no_call_that_linux_4_19_or_condas_python_lacks(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 60)
+    write_deadline(str(file), boottime_seconds() + 60)
     argv = list(guarded_argv(str(file), SLEEPER))
     argv[argv.index(BOOT_GUARD)] = (
         f"import os, signal; os.pidfd_open = signal.pidfd_send_signal = None; {BOOT_GUARD}"
     )
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "up\n"
-        write_deadline(str(file), now_seconds())
+        write_deadline(str(file), boottime_seconds())
         assert process.wait(20) == -signal.SIGKILL
 
 
 def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 60)
+    write_deadline(str(file), boottime_seconds() + 60)
     with start(file) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        began = now_seconds()
+        began = boottime_seconds()
         write_deadline(str(file), 0.0)
         assert process.wait(20) == -signal.SIGKILL
-        assert now_seconds() - began < LATE_SECONDS
+        assert boottime_seconds() - began < LATE_SECONDS
 
 
 def test_a_frozen_unit_is_killed_all_the_same(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 60)
+    write_deadline(str(file), boottime_seconds() + 60)
     with start(file) as process:
         assert process.stdout is not None
         process.stdout.readline()
         os.kill(process.pid, signal.SIGSTOP)
-        write_deadline(str(file), now_seconds() + 0.2)
+        write_deadline(str(file), boottime_seconds() + 0.2)
         assert process.wait(20) == -signal.SIGKILL
 
 
 def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 60)
+    write_deadline(str(file), boottime_seconds() + 60)
     code = "import sys, time; print('up', flush=True); sys.stdin.readline(); sys.exit(7)"
     with start(file, sys.executable, "-I", "-S", "-c", code, stdin=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -124,7 +125,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
 
 def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    write_deadline(str(file), now_seconds() + 60)
+    write_deadline(str(file), boottime_seconds() + 60)
     code = "import signal, time; signal.signal(15, signal.SIG_IGN); print('up', flush=True); time.sleep(60)"
     with start(file, sys.executable, "-I", "-S", "-c", code) as process:
         assert process.stdout is not None
@@ -137,7 +138,7 @@ def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
 
 def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_path: Path) -> None:
     file = tmp_path / "lease"
-    deadline = now_seconds() + 60
+    deadline = boottime_seconds() + 60
     write_deadline(str(file), deadline)
     code = (
         "import os, time; print([n for n in os.environ if 'NOTIFY' in n or 'WATCHDOG' in n], flush=True);"
@@ -156,8 +157,8 @@ def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_
                 assert fields["WATCHDOG"] == "1"
                 return int(fields["WATCHDOG_USEC"]) / 1e6
 
-            assert 60.4 > told() > deadline - now_seconds()
-            deadline = now_seconds() + 300
+            assert 60.4 > told() > deadline - boottime_seconds()
+            deadline = boottime_seconds() + 300
             write_deadline(str(file), deadline)
-            assert 300.4 > told() > deadline - now_seconds()
+            assert 300.4 > told() > deadline - boottime_seconds()
             process.kill()

@@ -11,8 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from kvtierd.hookspecs import hookimpl
-from kvtierd.plan.engine import (
+from kvtierd.plugin_api import (
     API_VERSION,
     ENGINE_BASE_ENV,
     IDENTITY_MARK,
@@ -21,14 +20,20 @@ from kvtierd.plan.engine import (
     EngineLaunch,
     EngineObservation,
     HttpCall,
+    HttpProbe,
     KvInputs,
+    Note,
     ProfileSource,
+    Readiness,
+    Refusal,
+    RestartPolicy,
+    StopPolicy,
     Tier,
     TierTokens,
+    hookimpl,
     read_buckets,
     read_samples,
 )
-from kvtierd.plan.model import HttpProbe, Note, Readiness, Refusal, RestartPolicy, StopPolicy
 from kvtierd_refengine import NOTICE
 from kvtierd_refengine.options import FATAL_PREFIX, OPTIONS, arguments_from
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from kvtierd.plan.engine import EngineContext, Remarks
-from kvtierd.plan.model import IDENTITY_MARK, FileSpec
+from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, FileSpec, Remarks
 from kvtierd_sglang.driver import SglangDriver, Tiers, hosts_spanned
 from kvtierd_sglang.flags import Options
 from kvtierd_sglang.sizing import ranks_of

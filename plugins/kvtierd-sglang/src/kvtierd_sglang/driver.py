@@ -9,29 +9,27 @@ from typing import Final
 
 from packaging.specifiers import SpecifierSet
 
-from kvtierd.drivers import recorded_profile
-from kvtierd.plan.engine import (
+from kvtierd.plugin_api import (
     API_VERSION,
     ENGINE_BASE_ENV,
     EngineContext,
     EngineLaunch,
     EngineObservation,
-    HttpCall,
-    ProfileSource,
-    Remarks,
-    Tier,
-    TierTokens,
-)
-from kvtierd.plan.engine_start import StartFacts
-from kvtierd.plan.environment import is_hash_seed
-from kvtierd.plan.model import (
     FileSpec,
+    HttpCall,
     HttpProbe,
     LogProbe,
     Probe,
+    ProfileSource,
     Readiness,
+    Remarks,
     RestartPolicy,
+    StartFacts,
     StopPolicy,
+    Tier,
+    TierTokens,
+    is_hash_seed,
+    recorded_profile,
 )
 from kvtierd_sglang import http_api, lines, metrics, start_lines
 from kvtierd_sglang.flags import Options, arguments_of, read_options

@@ -13,8 +13,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine_profile import EngineProfile
-from kvtierd.plan.model import Note, Refusal
+from kvtierd.plugin_api import EngineProfile, Note, Refusal
 from kvtierd.quantities import parse_duration
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine import EngineContext, HttpCall, Tier, TierTokens
+from kvtierd.plugin_api import EngineContext, HttpCall, Tier, TierTokens
 
 FLUSH_WAIT_SECONDS: Final = 5
 # SGLang's own warm-up gives this address: the other half of a prefill/decode pair need not be there.

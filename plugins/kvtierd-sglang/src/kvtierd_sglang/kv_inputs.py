@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine import EngineContext, KvInputs
+from kvtierd.plugin_api import EngineContext, KvInputs
 from kvtierd_sglang.flags import Options
 
 # They change the numbers in a page, their order, or which rank has which.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from kvtierd.plan.engine import EngineObservation
+from kvtierd.plugin_api import EngineObservation
 
 GIB: Final = 1024**3
 MAX_LINE_CHARS: Final = 65536

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvtierd.plan.engine import EngineObservation, Sample, read_buckets, read_samples
+from kvtierd.plugin_api import EngineObservation, Sample, read_buckets, read_samples
 
 _PROMPT: Final = "sglang:prompt_tokens_total"
 _CACHED: Final = "sglang:cached_tokens_total"

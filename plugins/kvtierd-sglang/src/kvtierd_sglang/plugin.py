@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtierd.hookspecs import hookimpl
-from kvtierd.plan.engine import EngineDriver
+from kvtierd.plugin_api import EngineDriver, hookimpl
 from kvtierd_sglang.cpu import SglangCpuDriver
 from kvtierd_sglang.driver import SglangDriver
 

@@ -11,8 +11,7 @@ import dataclasses
 import re
 from typing import Final
 
-from kvtierd.plan.engine import EngineContext
-from kvtierd.plan.model import Note, Refusal
+from kvtierd.plugin_api import EngineContext, Note, Refusal
 from kvtierd.quantities import GIB, format_size
 from kvtierd_sglang.flags import RANK_FLAGS, Options
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvtierd.plan.engine_start import StartFacts
+from kvtierd.plugin_api import StartFacts
 
 MARKERS: Final = ("max_total_num_tokens=", " allocated. ", "server_args=")
 

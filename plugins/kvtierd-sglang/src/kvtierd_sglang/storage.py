@@ -6,17 +6,24 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.errors import ConfError
-from kvtierd.mmc_conf.sglang import (
+from kvtierd.plugin_api import (
+    IDENTITY_MARK,
+    KNOWN_VERSIONS,
+    SECRET_MARK,
+    ConfError,
+    EngineContext,
+    FileSpec,
+    HttpCall,
+    MmcVersion,
+    Note,
+    Refusal,
     SglangMetaConf,
     SglangStorageConf,
     render_sglang_meta,
     render_sglang_storage,
+    resolve_version,
+    uses_hcom,
 )
-from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
-from kvtierd.plan.engine import EngineContext
-from kvtierd.plan.hardware import uses_hcom
-from kvtierd.plan.model import IDENTITY_MARK, SECRET_MARK, FileSpec, HttpCall, Note, Refusal
 
 BACKEND: Final = "npu_memcache"
 BACKEND_PATH: Final = "/hicache/storage-backend"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvtierd.plan.engine import EngineContext, PrefillEngine, Remarks
+from kvtierd.plugin_api import EngineContext, PrefillEngine, Remarks
 from kvtierd_sglang.flags import Options
 
 STORE_URL: Final = "ASCEND_MF_STORE_URL"

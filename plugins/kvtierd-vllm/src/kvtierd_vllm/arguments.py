@@ -11,7 +11,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine import Remarks
+from kvtierd.plugin_api import Remarks
 
 _KEY: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
 

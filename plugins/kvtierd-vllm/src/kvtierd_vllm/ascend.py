@@ -6,17 +6,19 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvtierd.drivers import recorded_profile
-from kvtierd.plan.engine import (
+from kvtierd.plugin_api import (
+    IDENTITY_MARK,
     EngineContext,
     EngineLaunch,
     EngineProfile,
     HttpCall,
+    LogProbe,
     ProfileSource,
+    Readiness,
     Remarks,
     Tier,
+    recorded_profile,
 )
-from kvtierd.plan.model import IDENTITY_MARK, LogProbe, Readiness
 from kvtierd_vllm.arguments import by_name, command_line, count_of
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,

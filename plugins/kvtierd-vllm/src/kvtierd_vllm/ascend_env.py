@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from kvtierd.plan.engine import ENGINE_BASE_ENV, EngineContext, Remarks
-from kvtierd.plan.environment import MAX_HASH_SEED, SEARCH_PATHS, is_hash_seed, merge_env
+from kvtierd.plugin_api import (
+    ENGINE_BASE_ENV,
+    MAX_HASH_SEED,
+    SEARCH_PATHS,
+    EngineContext,
+    Remarks,
+    is_hash_seed,
+    merge_env,
+)
 
 DEFAULT_HASH_SEED: Final = "0"
 _LINKS: Final = {

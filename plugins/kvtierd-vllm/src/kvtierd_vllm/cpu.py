@@ -11,9 +11,18 @@ from typing import Any, Final
 
 from packaging.specifiers import SpecifierSet
 
-from kvtierd.drivers import recorded_profile
-from kvtierd.plan.engine import EngineContext, EngineLaunch, HttpCall, ProfileSource, Remarks, Tier
-from kvtierd.plan.model import IDENTITY_MARK, FileSpec, Readiness
+from kvtierd.plugin_api import (
+    IDENTITY_MARK,
+    EngineContext,
+    EngineLaunch,
+    FileSpec,
+    HttpCall,
+    ProfileSource,
+    Readiness,
+    Remarks,
+    Tier,
+    recorded_profile,
+)
 from kvtierd_vllm.arguments import by_name, command_line
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options

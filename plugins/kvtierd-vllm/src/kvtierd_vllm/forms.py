@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Final
 
-from kvtierd.plan.engine import Remarks
+from kvtierd.plugin_api import Remarks
 
 VERSIONS: Final = ">=0.13,<0.36,!=0.14.*,!=0.15.*,!=0.16.*"  # what FORMS covers, as a PEP 440 specifier
 

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine import EngineContext, Remarks
+from kvtierd.plugin_api import EngineContext, Remarks
 from kvtierd_vllm.arguments import count_of
 
 DEFAULT_RPC_PORT: Final = 13389  # of the practice guide

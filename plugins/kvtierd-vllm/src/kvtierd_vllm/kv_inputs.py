@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine import IDENTITY_MARK, EngineContext, KvInputs
+from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs
 from kvtierd_vllm.arguments import by_name
 from kvtierd_vllm.transfer import TransferOptions
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvtierd.plan.engine import EngineObservation, Sample, read_buckets, read_samples
+from kvtierd.plugin_api import EngineObservation, Sample, read_buckets, read_samples
 
 _L1_QUERIES: Final = "vllm:prefix_cache_queries_total"
 _L1_HITS: Final = "vllm:prefix_cache_hits_total"

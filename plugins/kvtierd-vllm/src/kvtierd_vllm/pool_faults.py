@@ -16,11 +16,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.errors import ConfError
-from kvtierd.mmc_conf.render import render_local
-from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
-from kvtierd.plan.engine import EngineContext, Remarks
-from kvtierd.plan.model import FileSpec
+from kvtierd.plugin_api import KNOWN_VERSIONS, ConfError, EngineContext, FileSpec, Remarks, render_local
 from kvtierd_vllm.forms import form_of, parsed_version
 from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 

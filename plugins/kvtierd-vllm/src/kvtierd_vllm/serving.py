@@ -7,17 +7,20 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plan.engine import (
+from kvtierd.plugin_api import (
     API_VERSION,
     EngineContext,
     EngineObservation,
     HttpCall,
+    HttpProbe,
+    Readiness,
     Remarks,
+    RestartPolicy,
+    StartFacts,
+    StopPolicy,
     Tier,
     TierTokens,
 )
-from kvtierd.plan.engine_start import StartFacts
-from kvtierd.plan.model import HttpProbe, Readiness, RestartPolicy, StopPolicy
 from kvtierd_vllm import lines, start_lines
 from kvtierd_vllm.arguments import by_name, count_of
 from kvtierd_vllm.metrics import read_metrics

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvtierd.plan.engine_start import StartFacts
+from kvtierd.plugin_api import StartFacts
 
 # Each costs one pass over the log, and none may occur in the lines that a serving engine repeats.
 MARKERS: Final = (

@@ -13,8 +13,7 @@ from typing import Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from kvtierd.plan.engine import EngineContext, EngineProfile, Remarks
-from kvtierd.plan.inventory import Record
+from kvtierd.plugin_api import EngineContext, EngineProfile, Record, Remarks
 from kvtierd_vllm.arguments import compact_json
 from kvtierd_vllm.forms import Form
 

@@ -1,0 +1,148 @@
+"""Everything that a plugin may import from kvtierd, beside ``kvtierd.quantities`` and ``kvtierd.testing``.
+
+These names keep working in every later release, and so do the modules that define them. docs/plugins.md explains them.
+"""
+
+from kvtierd.checks import (
+    CannotTellError,
+    Check,
+    CheckContext,
+    Group,
+    Outcome,
+    absent,
+    fail,
+    note,
+    ok,
+    unknown,
+    warn,
+)
+from kvtierd.drivers import recorded_profile
+from kvtierd.errors import ConfError, KvtierError
+from kvtierd.hookspecs import hookimpl
+from kvtierd.mmc_conf.model import LocalConf, MetaConf
+from kvtierd.mmc_conf.render import render_local
+from kvtierd.mmc_conf.sglang import (
+    SglangMetaConf,
+    SglangStorageConf,
+    render_sglang_meta,
+    render_sglang_storage,
+)
+from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
+from kvtierd.plan.engine import (
+    API_VERSION,
+    ENGINE_BASE_ENV,
+    IDENTITY_MARK,
+    EngineContext,
+    EngineDriver,
+    EngineLaunch,
+    EngineObservation,
+    EngineProfile,
+    HttpCall,
+    KvInputs,
+    PrefillEngine,
+    ProfileSource,
+    Remarks,
+    Sample,
+    Tier,
+    TierTokens,
+    only_samples,
+    read_buckets,
+    read_samples,
+)
+from kvtierd.plan.engine_start import StartFacts
+from kvtierd.plan.environment import MAX_HASH_SEED, SEARCH_PATHS, is_hash_seed, merge_env
+from kvtierd.plan.gateway import (
+    GatewayContext,
+    GatewayDriver,
+    GatewayLaunch,
+    GatewayObservation,
+    Worker,
+    WorkerState,
+)
+from kvtierd.plan.hardware import uses_hcom
+from kvtierd.plan.inventory import Inventory, Record
+from kvtierd.plan.model import (
+    SECRET_MARK,
+    FileSpec,
+    HttpProbe,
+    LogProbe,
+    Note,
+    Probe,
+    Readiness,
+    Refusal,
+    RestartPolicy,
+    StopPolicy,
+    TcpProbe,
+)
+
+__all__ = [
+    "API_VERSION",
+    "ENGINE_BASE_ENV",
+    "IDENTITY_MARK",
+    "KNOWN_VERSIONS",
+    "MAX_HASH_SEED",
+    "SEARCH_PATHS",
+    "SECRET_MARK",
+    "CannotTellError",
+    "Check",
+    "CheckContext",
+    "ConfError",
+    "EngineContext",
+    "EngineDriver",
+    "EngineLaunch",
+    "EngineObservation",
+    "EngineProfile",
+    "FileSpec",
+    "GatewayContext",
+    "GatewayDriver",
+    "GatewayLaunch",
+    "GatewayObservation",
+    "Group",
+    "HttpCall",
+    "HttpProbe",
+    "Inventory",
+    "KvInputs",
+    "KvtierError",
+    "LocalConf",
+    "LogProbe",
+    "MetaConf",
+    "MmcVersion",
+    "Note",
+    "Outcome",
+    "PrefillEngine",
+    "Probe",
+    "ProfileSource",
+    "Readiness",
+    "Record",
+    "Refusal",
+    "Remarks",
+    "RestartPolicy",
+    "Sample",
+    "SglangMetaConf",
+    "SglangStorageConf",
+    "StartFacts",
+    "StopPolicy",
+    "TcpProbe",
+    "Tier",
+    "TierTokens",
+    "Worker",
+    "WorkerState",
+    "absent",
+    "fail",
+    "hookimpl",
+    "is_hash_seed",
+    "merge_env",
+    "note",
+    "ok",
+    "only_samples",
+    "read_buckets",
+    "read_samples",
+    "recorded_profile",
+    "render_local",
+    "render_sglang_meta",
+    "render_sglang_storage",
+    "resolve_version",
+    "unknown",
+    "uses_hcom",
+    "warn",
+]
