@@ -22,9 +22,10 @@ from kvtierd_refengine.l3tier import L3Tier, TierOptions
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.stats import EngineStats
 from kvtierd_refengine.tokenizer import decode, encode
-from mentions import Mentions
 from refengine_fakes import FakeStore
-from waiting import wait_for
+
+from tests.support.mentions import Mentions
+from tests.support.waiting import wait_until
 
 BLOCK = 16
 BLOCK_BYTES = PRESETS["tiny"].kv_bytes_per_token * BLOCK
@@ -95,13 +96,13 @@ class Engine:
                 events=self.stats,
             )
             self.tier.start()
-            wait_for(lambda: self.tier is not None and self.tier.settled, "attached")
+            wait_until(lambda: self.tier is not None and self.tier.settled, what="attached")
         self.core.start(self.stats, self.tier)
 
     def ask(self, prompt: list[int] = PROMPT, max_tokens: int = 8) -> Result:
         result = Request(self.core, prompt, max_tokens).result()
         if self.tier is not None:
-            wait_for(self.tier.drained, "saved")
+            wait_until(self.tier.drained, what="saved")
         return result
 
     def metric(self, name: str, **labels: str) -> float | None:
@@ -207,7 +208,7 @@ def test_a_hanging_pool_does_not_stop_the_others(start: Callable[..., Engine]) -
     store.gates["exists"] = gate = threading.Event()
     engine.core.pool.reset()
     stuck = Request(engine.core, PROMPT)
-    wait_for(lambda: "exists" in store.calls[-1:], "the lookup hangs")
+    wait_until(lambda: "exists" in store.calls[-1:], what="the lookup hangs")
     other = Request(engine.core, PROMPT[:10])  # too short for L3: must not wait for the first
     assert isinstance(other.next(), Token)
     answer = stuck.result()
@@ -240,7 +241,7 @@ def test_waiting_for_blocks_then_for_room_in_the_queue(start: Callable[..., Engi
     first = Request(engine.core, PROMPT, max_tokens=1500)  # 104 blocks
     assert isinstance(first.next(), Token)
     second = Request(engine.core, PROMPT[1:], max_tokens=600)  # 47 blocks: must wait
-    wait_for(lambda: engine.core.load().waiting == 1, "it waits")
+    wait_until(lambda: engine.core.load().waiting == 1, what="it waits")
     with pytest.raises(QueueFullError):
         Request(engine.core, PROMPT)
     assert engine.core.load().used_ratio == 104 / 130
@@ -261,7 +262,7 @@ def test_cancelling_gives_every_block_back(start: Callable[..., Engine], when: s
         runner.result()
         store.gates["exists"] = gate = threading.Event()
         loading = Request(engine.core, PROMPT)
-        wait_for(lambda: engine.core.load().running == 1, "it loads")
+        wait_until(lambda: engine.core.load().running == 1, what="it loads")
         loading.cancel()
         gate.set()
         assert loading.result().reason == "abort"
@@ -274,7 +275,7 @@ def test_cancelling_gives_every_block_back(start: Callable[..., Engine], when: s
         runner.cancel()
         assert runner.result().reason == "abort"
         assert len(runner.tokens) < 1500
-    wait_for(lambda: engine.core.pool.owned == 0, "all blocks are back")
+    wait_until(lambda: engine.core.pool.owned == 0, what="all blocks are back")
     assert engine.core.load().running == engine.core.load().waiting == 0
 
 

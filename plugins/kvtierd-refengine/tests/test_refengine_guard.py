@@ -6,8 +6,9 @@ import threading
 
 import pytest
 from kvtierd_refengine.l3guard import CallGuard, TierUnavailableError
-from mentions import Mentions
-from waiting import wait_for
+
+from tests.support.mentions import Mentions
+from tests.support.waiting import wait_until
 
 
 class Clock:
@@ -38,7 +39,7 @@ def test_a_result_comes_through() -> None:
     assert guard.call("exist", lambda: [1, 0]) == [1, 0]
     assert not guard.skipping
     assert trips == []
-    wait_for(lambda: guard.in_flight == 0, "the call is over")
+    wait_until(lambda: guard.in_flight == 0, what="the call is over")
 
 
 def test_a_hanging_call_lets_the_caller_go_and_opens_the_breaker() -> None:
@@ -55,7 +56,7 @@ def test_a_hanging_call_lets_the_caller_go_and_opens_the_breaker() -> None:
     assert (guard.stuck, guard.in_flight) == (1, 1)
     assert late == []
     gate.set()
-    wait_for(lambda: late == ["late"], "what the call held is given back")
+    wait_until(lambda: late == ["late"], what="what the call held is given back")
     assert (guard.stuck, guard.in_flight) == (0, 0)
 
 
@@ -71,7 +72,9 @@ def test_stuck_calls_are_bounded() -> None:
         guard.call("get", gate.wait)
     assert threading.active_count() == before
     gate.set()
-    wait_for(lambda: not guard.skipping and len(late) == CallGuard.MAX_STUCK, "the calls have returned")
+    wait_until(
+        lambda: not guard.skipping and len(late) == CallGuard.MAX_STUCK, what="the calls have returned"
+    )
 
 
 def test_a_call_that_raises_is_an_error_and_opens_the_breaker() -> None:

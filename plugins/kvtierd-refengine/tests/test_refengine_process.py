@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from mentions import Mentions
-from waiting import wait_for
+
+from tests.support.mentions import Mentions
+from tests.support.waiting import wait_until
 
 Start = Callable[..., "Server"]
 
@@ -78,9 +79,9 @@ def start(tmp_path: Path) -> Iterator[Start]:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_it_serves_says_what_it_is_and_stops_cleanly(start: Start, number: signal.Signals) -> None:
     server = start("--stats-interval", "100ms")
-    wait_for(server.ready, "ready")
+    wait_until(server.ready, what="ready")
     assert server.ask(3)[0] == 200
-    wait_for(lambda: "Engine 000: Avg prompt throughput:" in server.output(), "the hit-rate line")
+    wait_until(lambda: "Engine 000: Avg prompt throughput:" in server.output(), what="the hit-rate line")
     server.process.send_signal(number)
     assert server.process.wait(5) == 0
     assert "not for serving" in server.output()
@@ -89,11 +90,11 @@ def test_it_serves_says_what_it_is_and_stops_cleanly(start: Start, number: signa
 
 def test_a_running_request_is_finished_before_the_end(start: Start) -> None:
     server = start("--drain", "60s")
-    wait_for(server.ready, "ready")
+    wait_until(server.ready, what="ready")
     answers: list[tuple[int, str]] = []
     asking = threading.Thread(target=lambda: answers.append(server.ask(800)))
     asking.start()
-    wait_for(server.running, "it runs")
+    wait_until(server.running, what="it runs")
     server.process.send_signal(signal.SIGTERM)
     assert server.process.wait(90) == 0
     asking.join(5)
@@ -102,7 +103,7 @@ def test_a_running_request_is_finished_before_the_end(start: Start) -> None:
 
 def test_a_second_signal_ends_it_at_once(start: Start) -> None:
     server = start("--max-model-len", "10000")
-    wait_for(server.ready, "ready")
+    wait_until(server.ready, what="ready")
     cut_off: list[OSError] = []
 
     def ask() -> None:
@@ -113,9 +114,9 @@ def test_a_second_signal_ends_it_at_once(start: Start) -> None:
 
     asking = threading.Thread(target=ask)
     asking.start()
-    wait_for(server.running, "it runs")
+    wait_until(server.running, what="it runs")
     server.process.send_signal(signal.SIGTERM)
-    wait_for(lambda: "stopping: finishing" in server.output(), "it drains")
+    wait_until(lambda: "stopping: finishing" in server.output(), what="it drains")
     assert server.process.poll() is None
     server.process.send_signal(signal.SIGTERM)
     assert server.process.wait(5) == 0

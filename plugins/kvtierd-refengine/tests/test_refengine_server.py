@@ -14,7 +14,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from kvtierd_refengine.app import EngineServer
 from kvtierd_refengine.options import options
 from refengine_fakes import FakeStore
-from waiting import until
+
+from tests.support.waiting import until
 
 SMALL: dict[str, Any] = {
     "preset": "tiny", "block_size": 16, "max_model_len": 4096, "l1": 2 * 1024**2, "max_num_seqs": 2, "max_queue": 2,

@@ -13,7 +13,8 @@ from kvtierd_refengine.l3attach import Attachment
 from kvtierd_refengine.l3store import Span
 from kvtierd_refengine.l3tier import FloatArray, L3Tier, LoadJob, SaveJob, TierBusyError, TierOptions
 from refengine_fakes import CountingEvents, FakeStore
-from waiting import wait_for
+
+from tests.support.waiting import wait_until
 
 MODEL = b"m" * 32
 SHAPE = (2, 2, 1, 4, 8)
@@ -39,19 +40,19 @@ class Lab:
         )
         self.released: list[int] = []
         self.tier.start()
-        wait_for(lambda: self.tier.settled, "attached")
+        wait_until(lambda: self.tier.settled, what="attached")
 
     def save(self, hashes: list[bytes] = HASHES) -> None:
         blocks = [BLOCKS[HASHES.index(h)] for h in hashes]
         self.tier.submit_save(SaveJob(hashes, blocks, self.released.append))
-        wait_for(self.tier.drained, "saved")
+        wait_until(self.tier.drained, what="saved")
 
     def load(self, count: int = COUNT) -> tuple[int, list[FloatArray]]:
         blocks = [np.full(SHAPE, -1, dtype=np.float32) for _ in range(count)]
         results: list[int] = []
         if not self.tier.submit_load(LoadJob(HASHES[:count], blocks, results.append)):
             return 0, blocks
-        wait_for(lambda: results, "loaded")
+        wait_until(lambda: results, what="loaded")
         return results[0], blocks
 
     def key(self, index: int) -> str:
@@ -139,7 +140,7 @@ def test_an_unreachable_pool_is_skipped_and_tried_again(lab: Lab, call: str, cod
     assert lab.events.refused == 3
     assert (lab.events.lookups, lab.events.failed) == ((1, {}) if call == "exists" else (0, {"error": 1}))
     lab.store.answers.clear()
-    wait_for(lambda: not lab.tier.skipping, "the cool-down is over")
+    wait_until(lambda: not lab.tier.skipping, what="the cool-down is over")
     assert lab.load()[0] == COUNT
 
 
@@ -150,14 +151,14 @@ def test_a_hanging_call_costs_its_limit_and_keeps_its_memory(lab: Lab, call: str
     loaded, blocks = lab.load()
     assert loaded == 0
     assert lab.tier.skipping
-    wait_for(lambda: not lab.tier.skipping, "the cool-down is over")
+    wait_until(lambda: not lab.tier.skipping, what="the cool-down is over")
     del lab.store.gates[call]
     assert lab.load()[0] == COUNT  # the stuck call's lane is its own; the others do
     lanes = lab.tier._free_lanes
     assert lanes.qsize() == (3 if call == "get" else 4)
     gate.set()
-    wait_for(lambda: lanes.qsize() == 4, "the lane is back")
-    wait_for(lambda: lab.tier._guard.in_flight == 0, "the call is over")
+    wait_until(lambda: lanes.qsize() == 4, what="the lane is back")
+    wait_until(lambda: lab.tier._guard.in_flight == 0, what="the call is over")
     assert all((block == -1).all() for block in blocks)  # a late answer reaches nobody
 
 
@@ -165,13 +166,13 @@ def test_every_lane_stuck_means_no_tier_and_no_harm(lab: Lab) -> None:
     lab.save()
     lab.store.gates["get"] = gate = threading.Event()
     for _ in range(3):
-        wait_for(lambda: not lab.tier.skipping, "the cool-down is over")
+        wait_until(lambda: not lab.tier.skipping, what="the cool-down is over")
         assert lab.load()[0] == 0
     time.sleep(0.25)  # real time: longer than the cool-down
     assert lab.tier.skipping  # for as long as they hang
     gate.set()
     del lab.store.gates["get"]
-    wait_for(lambda: not lab.tier.skipping, "the calls have returned")
+    wait_until(lambda: not lab.tier.skipping, what="the calls have returned")
     assert lab.load()[0] == COUNT
 
 
@@ -200,7 +201,7 @@ def test_the_save_queue_is_bounded() -> None:
     assert lab.events.refused == COUNT - 4
     del lab.store.gates["exists"]
     gate.set()
-    wait_for(lab.tier.drained, "saved")
+    wait_until(lab.tier.drained, what="saved")
     assert lab.events.took == 4
     assert sorted(lab.released) == sorted([*range(COUNT), *range(4)])
     lab.tier.close(1)
@@ -213,7 +214,7 @@ def test_an_unexpected_fault_costs_a_hit_not_the_tier(lab: Lab) -> None:
     assert lab.load()[0] == 0
     del lab.store.exists
     lab.store.answers.clear()
-    wait_for(lambda: not lab.tier.skipping, "the cool-down is over")
+    wait_until(lambda: not lab.tier.skipping, what="the cool-down is over")
     assert lab.load()[0] == COUNT
 
 
@@ -240,7 +241,7 @@ def test_nothing_is_asked_of_a_pool_that_was_never_joined() -> None:
         store, TierOptions("test"), model_identity=MODEL, block_bytes=BLOCK_BYTES, events=CountingEvents()
     )
     tier.start()
-    wait_for(lambda: tier.settled, "the first attempt")
+    wait_until(lambda: tier.settled, what="the first attempt")
     assert tier.state == "failed"
     assert "-1" in tier.problem
     assert not tier.submit_load(LoadJob(HASHES, BLOCKS, lambda _: None))
@@ -268,7 +269,7 @@ def test_a_failed_init_is_tried_again() -> None:
     store = FakeStore()
     store.open_codes = [-1, -3000]
     attachment, changes = attach(store)
-    wait_for(lambda: attachment.state == "attached", "the third attempt")
+    wait_until(lambda: attachment.state == "attached", what="the third attempt")
     assert changes == ["failed", "failed", "attached"]
     assert store.registered == [Span(1, 2)]
     attachment.close(1)
@@ -278,13 +279,13 @@ def test_a_hanging_init_is_not_tried_again_and_may_still_come() -> None:
     store = FakeStore()
     gate = store.gates["open"] = threading.Event()
     attachment, changes = attach(store, deadline_seconds=0.1)
-    wait_for(lambda: attachment.settled, "the deadline")
+    wait_until(lambda: attachment.settled, what="the deadline")
     assert attachment.state == "hung"
     time.sleep(0.2)  # real time: no thread may try again
     assert store.calls == ["open"]  # a second init beside it would do nothing
     gate.set()
-    wait_for(lambda: attachment.state == "attached", "it came after all")
-    wait_for(lambda: changes == ["hung", "attached"], "both were reported")
+    wait_until(lambda: attachment.state == "attached", what="it came after all")
+    wait_until(lambda: changes == ["hung", "attached"], what="both were reported")
     attachment.close(1)
 
 
@@ -292,18 +293,18 @@ def test_closing_does_not_wait_for_a_hanging_init() -> None:
     store = FakeStore()
     store.gates["open"] = gate = threading.Event()
     attachment, _ = attach(store)
-    wait_for(lambda: store.calls, "the init began")
+    wait_until(lambda: store.calls, what="the init began")
     assert attachment.close(60)
     assert attachment.busy
     gate.set()
-    wait_for(lambda: not attachment.busy, "its thread has ended")
+    wait_until(lambda: not attachment.busy, what="its thread has ended")
     assert attachment.state == "closed"
 
 
 def test_a_hanging_close_is_bounded() -> None:
     store = FakeStore()
     attachment, _ = attach(store)
-    wait_for(lambda: attachment.state == "attached", "attached")
+    wait_until(lambda: attachment.state == "attached", what="attached")
     store.gates["close"] = gate = threading.Event()
     assert not attachment.close(0.1)
     gate.set()
@@ -318,8 +319,8 @@ def test_a_missing_library_is_said_once() -> None:
 
     store.open = missing  # type: ignore[method-assign]
     attachment, _ = attach(store)
-    wait_for(lambda: attachment.state == "failed", "it failed")
-    wait_for(lambda: not attachment.busy, "its thread has ended")
+    wait_until(lambda: attachment.state == "failed", what="it failed")
+    wait_until(lambda: not attachment.busy, what="its thread has ended")
     assert store.calls == ["open"]
     assert "memcache_hybrid" in attachment.problem
 
@@ -328,7 +329,7 @@ def test_memory_that_cannot_be_registered_is_not_used() -> None:
     store = FakeStore()
     store.answers["register"] = -1
     attachment, _ = attach(store)
-    wait_for(lambda: attachment.state == "failed", "it failed")
+    wait_until(lambda: attachment.state == "failed", what="it failed")
     assert "register_buffer" in attachment.problem
 
 
@@ -347,7 +348,7 @@ def test_detached_it_is_not_asked_and_attached_again_it_has_what_was_saved(lab: 
         lab.store.closed = False
         lab.tier.attach()
         lab.tier.attach()
-        wait_for(lambda: lab.tier.usable, "attached again")
+        wait_until(lambda: lab.tier.usable, what="attached again")
         loaded, blocks = lab.load()
         assert loaded == COUNT
         assert all((block == index).all() for index, block in enumerate(blocks))
@@ -360,14 +361,14 @@ def test_a_load_under_way_ends_before_the_client_is_closed(lab: Lab) -> None:
     results: list[int] = []
     blocks = [np.full(SHAPE, -1, dtype=np.float32) for _ in range(COUNT)]
     assert lab.tier.submit_load(LoadJob(HASHES, blocks, results.append))
-    wait_for(lambda: "get" in lab.store.calls, "the get began")
+    wait_until(lambda: "get" in lab.store.calls, what="the get began")
     leaving = threading.Thread(target=lab.tier.detach)
     leaving.start()
     time.sleep(0.1)  # real time: the other thread must not close it
     assert not lab.store.closed, "never under a call"
     gate.set()
     leaving.join(10)
-    wait_for(lambda: results, "the request went on")
+    wait_until(lambda: results, what="the request went on")
     assert lab.store.closed
     assert results[0] < COUNT, "the rest is computed"
 
@@ -381,7 +382,7 @@ def test_with_a_call_stuck_it_stays_as_it_is() -> None:
         lab.tier.detach(0.1)
     assert (lab.tier.state, lab.store.closed) == ("attached", False)
     gate.set()
-    wait_for(lambda: lab.tier.usable, "used again")
+    wait_until(lambda: lab.tier.usable, what="used again")
     assert lab.load()[0] == COUNT
     lab.tier.detach()
     assert lab.store.closed
@@ -393,12 +394,12 @@ def test_an_init_that_hangs_is_neither_left_nor_repeated() -> None:
     options = TierOptions(namespace="test", init_deadline_seconds=0.1)
     tier = L3Tier(store, options, model_identity=MODEL, block_bytes=BLOCK_BYTES, events=CountingEvents())
     tier.start()
-    wait_for(lambda: tier.state == "hung", "hung")
+    wait_until(lambda: tier.state == "hung", what="hung")
     with pytest.raises(TierBusyError, match="init"):
         tier.detach()
     tier.attach()
     gate.set()
-    wait_for(lambda: tier.state == "attached", "attached late")
+    wait_until(lambda: tier.state == "attached", what="attached late")
     tier.detach()
     assert (store.closed, store.calls.count("open")) == (True, 1)
 
@@ -410,7 +411,7 @@ def test_it_does_not_join_again_while_the_old_client_is_being_closed(lab: Lab) -
     with pytest.raises(TierBusyError, match="closed its client"):
         lab.tier.attach()
     gate.set()
-    wait_for(lambda: lab.store.closed, "closed")
+    wait_until(lambda: lab.store.closed, what="closed")
 
     def attached() -> bool:
         try:
@@ -419,7 +420,7 @@ def test_it_does_not_join_again_while_the_old_client_is_being_closed(lab: Lab) -
             return False
         return lab.tier.usable
 
-    wait_for(attached, "attached again")
+    wait_until(attached, what="attached again")
 
 
 def test_one_that_joins_after_it_was_told_to_leave_leaves() -> None:
@@ -427,9 +428,9 @@ def test_one_that_joins_after_it_was_told_to_leave_leaves() -> None:
     gate = store.gates["open"] = threading.Event()
     attachment = Attachment(store, [], deadline_seconds=0.05)
     attachment.start()
-    wait_for(lambda: attachment.state == "hung", "hung")
+    wait_until(lambda: attachment.state == "hung", what="hung")
     assert attachment.close(0.1)
     gate.set()
-    wait_for(lambda: store.closed, "closed")
-    wait_for(lambda: not attachment.busy, "done")
+    wait_until(lambda: store.closed, what="closed")
+    wait_until(lambda: not attachment.busy, what="done")
     assert attachment.state == "closed"

@@ -25,7 +25,8 @@ from kvtierd_vllm.connector.planning import BlockRef, LoadJob, Planner, Schedule
 from kvtierd_vllm.connector.signals import kept_handlers
 from kvtierd_vllm.connector.store import KEY_GONE, SIZE_DIFFERS, Span
 from kvtierd_vllm.connector.transfers import FinishedLoad, Transfers
-from waiting import PATIENCE_SECONDS, wait_for
+
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 BLOCK = 4  # tokens
 BLOCK_BYTES = 16
@@ -129,13 +130,13 @@ class Worker:
     def load(self, *blocks: BlockRef) -> FinishedLoad:
         self.transfers.submit_load(LoadJob("r", blocks))
         found: list[FinishedLoad] = []
-        wait_for(lambda: found.extend(self.transfers.finished_loads()) or found)
+        wait_until(lambda: found.extend(self.transfers.finished_loads()) or found)
         assert len(found) == 1
         return found[0]
 
     def save(self, *blocks: BlockRef) -> None:
         assert self.transfers.save(blocks) == 0
-        wait_for(lambda: all(block.key in self.store.objects for block in blocks))
+        wait_until(lambda: all(block.key in self.store.objects for block in blocks))
 
 
 def make_worker(*, lane_count: int = 2, rank: int = 0, ranks: int = 1) -> Worker:
@@ -481,10 +482,10 @@ def test_a_hang_costs_one_caller_and_a_probe_brings_the_tier_back() -> None:
     guard = TierGuard("test", limit_seconds=1, probe=probe, probe_seconds=0.005)
     guard.trip("it broke")
     guard.trip("it broke again")  # one prober is enough
-    wait_for(lambda: len(probes) >= 2)
+    wait_until(lambda: len(probes) >= 2)
     assert guard.skipping
     broken.clear()
-    wait_for(lambda: not guard.skipping)
+    wait_until(lambda: not guard.skipping)
     assert guard.call("fine", lambda: 1) == 1
 
 
@@ -495,7 +496,7 @@ def test_no_more_than_so_many_calls_are_left_behind() -> None:
     time.sleep(0.3)  # real time: no further probe may start
     assert guard.in_flight <= TierGuard.MAX_LATE + 1
     release.set()
-    wait_for(lambda: not guard.skipping)
+    wait_until(lambda: not guard.skipping)
     guard.shut()
 
 
@@ -562,7 +563,7 @@ def test_a_hanging_get_ends_the_load_in_time_and_writes_to_no_block(worker: Work
     assert worker.load(*refs(("k1", 11))).failed_block_ids == {11}
     worker.cache.blocks[11] = content(7)  # computed meanwhile
     worker.store.release.set()  # now the old call goes on and finds its lane
-    wait_for(lambda: worker.guard.in_flight == 0)
+    wait_until(lambda: worker.guard.in_flight == 0)
     assert worker.cache.blocks[11] == content(7)
 
 
@@ -571,10 +572,10 @@ def test_a_hanging_put_stores_what_was_there_when_it_was_saved(worker: Worker) -
     worker.store.hang, worker.guard.limit_seconds = True, 0.15
     assert worker.transfers.save(refs(("k1", 1))) == 0
     worker.cache.blocks[1] = content(9)  # the block serves another request
-    wait_for(lambda: worker.guard.skipping)
+    wait_until(lambda: worker.guard.skipping)
     worker.store.release.set()
     worker.store.hang, worker.guard.limit_seconds = False, PATIENCE_SECONDS
-    wait_for(lambda: "k1" in worker.store.objects)
+    wait_until(lambda: "k1" in worker.store.objects)
     assert worker.store.objects["k1"] == seal("k1") + content(1) + seal("k1")
 
 
@@ -583,7 +584,7 @@ def test_a_pool_that_takes_nothing_is_left_alone_for_a_moment_but_still_read(wor
     worker.save(*refs(("k1", 1)))
     worker.store.codes["put"] = [-3000]
     assert worker.transfers.save(refs(("k2", 2))) == 0
-    wait_for(lambda: worker.transfers.save(refs(("k2", 2))) == 1)
+    wait_until(lambda: worker.transfers.save(refs(("k2", 2))) == 1)
     assert not worker.guard.skipping
     assert worker.load(*refs(("k1", 11))).failed_block_ids == frozenset()
 
@@ -593,7 +594,7 @@ def test_every_lane_comes_back(worker: Worker) -> None:
     worker.load(*refs(("k1", 11)))
     worker.store.release.set()
     worker.store.hang, worker.guard.limit_seconds = False, PATIENCE_SECONDS
-    wait_for(lambda: not worker.guard.skipping and worker.guard.in_flight == 0)
+    wait_until(lambda: not worker.guard.skipping and worker.guard.in_flight == 0)
     lanes = [worker.load_lanes.take(1), worker.load_lanes.take(1)]
     assert None not in lanes
     assert worker.load_lanes.take(0) is None
@@ -609,7 +610,7 @@ def test_a_rank_has_its_own_object() -> None:
     worker = make_worker(rank=1, ranks=2)
     worker.cache.blocks = {1: content(1)}
     worker.transfers.save(refs(("k", 1)))
-    wait_for(lambda: list(worker.store.objects) == ["k@1.2"])
+    wait_until(lambda: list(worker.store.objects) == ["k@1.2"])
     assert worker.load(*refs(("k", 11))).failed_block_ids == frozenset()
 
 
@@ -657,7 +658,9 @@ def test_a_slow_lookup_is_asked_for_again_and_given_up_in_time() -> None:
     scheduler.store.hang, scheduler.guard.limit_seconds = True, 0.1
     started = time.monotonic()
     answers: list[int | None] = []
-    wait_for(lambda: answers.append(scheduler.lookups.loadable_blocks("r", 17, 0)) or answers[-1] is not None)
+    wait_until(
+        lambda: answers.append(scheduler.lookups.loadable_blocks("r", 17, 0)) or answers[-1] is not None
+    )
     assert answers[0] is None
     assert answers[-1] == 0
     assert scheduler.store.calls == ["exists"]  # one call, however often it is asked for
@@ -693,7 +696,7 @@ def test_joining_registers_and_leaving_closes() -> None:
     store = FakeStore()
     membership = Membership("test", store, [Span(0, 64)], deadline_seconds=5)
     membership.start()
-    wait_for(lambda: membership.state == "joined")
+    wait_until(lambda: membership.state == "joined")
     assert membership.leave(5)
     assert store.calls == ["open", "register 64", "close"]
 
@@ -703,9 +706,9 @@ def test_a_failed_join_is_tried_again() -> None:
     store.open_code = -1
     membership = Membership("test", store, [], deadline_seconds=5, first_retry_seconds=0.01)
     membership.start()
-    wait_for(lambda: store.calls.count("open") >= 2)
+    wait_until(lambda: store.calls.count("open") >= 2)
     store.open_code = 0
-    wait_for(lambda: membership.state == "joined")
+    wait_until(lambda: membership.state == "joined")
 
 
 def test_a_hanging_join_is_named_and_may_still_succeed() -> None:
@@ -713,9 +716,9 @@ def test_a_hanging_join_is_named_and_may_still_succeed() -> None:
     store.hang = True
     membership = Membership("test", store, [], deadline_seconds=0.01)
     membership.start()
-    wait_for(lambda: membership.state == "hung")
+    wait_until(lambda: membership.state == "hung")
     store.release.set()
-    wait_for(lambda: membership.state == "joined")
+    wait_until(lambda: membership.state == "joined")
 
 
 def test_leaving_while_joining_hangs_does_not_wait() -> None:
@@ -732,7 +735,7 @@ def test_leaving_waits_only_so_long() -> None:
     store = FakeStore()
     membership = Membership("test", store, [], deadline_seconds=5)
     membership.start()
-    wait_for(lambda: membership.state == "joined")
+    wait_until(lambda: membership.state == "joined")
     store.hang = True
     assert not membership.leave(0.01)
     store.release.set()

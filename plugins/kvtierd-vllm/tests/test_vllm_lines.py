@@ -11,9 +11,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from kvtierd_vllm import lines
 from kvtierd_vllm.ascend import VllmAscendDriver
-from mentions import Mentions
 
 from kvtierd.plan.engine import EngineObservation
+from tests.support.mentions import Mentions
 
 LOGS = Path(__file__).parents[3] / "tests/fixtures/engines/vllm"
 DRIVER = VllmAscendDriver()
