@@ -125,7 +125,7 @@ class Coordinator(Protocol):
         """Makes this node the master on an operator's request. Only for modes without elections.
 
         Raises:
-            ClusterError: ``cluster.cannot_promote_error``: this mode elects its master itself.
+            ClusterError: ``cluster.elects``: this mode elects its master itself.
         """
         ...
 

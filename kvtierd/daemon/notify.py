@@ -72,11 +72,11 @@ class ServiceManager:
             os.environ.pop(name, None)
 
     def ready(self) -> None:
-        """The daemon answers its control socket."""
+        """Tells systemd that the daemon answers on its control socket."""
         self._notifier.notify("READY=1")
 
     def status(self, text: str) -> None:
-        """One line for ``systemctl status``."""
+        """Sets the line that ``systemctl status`` shows."""
         if text != self._status:
             self._status = text
             self._notifier.notify(f"STATUS={text}")
@@ -88,9 +88,9 @@ class ServiceManager:
             self._notifier.notify("WATCHDOG=1")
 
     def reloading(self, monotonic_seconds: float) -> None:
-        """A reload began; ``ready`` ends it."""
+        """Tells systemd that a reload has begun; ``ready`` ends it."""
         self._notifier.notify(f"RELOADING=1\nMONOTONIC_USEC={int(monotonic_seconds * 1_000_000)}")
 
     def stopping(self) -> None:
-        """The daemon is about to end."""
+        """Tells systemd that the daemon is about to end."""
         self._notifier.notify("STOPPING=1")

@@ -44,7 +44,10 @@ class UnitOperations:
         return await drain(lambda: self._scraper.observe_now(unit_id), deadline_seconds=deadline_seconds)
 
     async def stop(self, unit_id: str, *, persist: bool = True) -> None:
-        """Lets the pool's clients finish, then requests the stop. ``persist``: the next daemon leaves it stopped too."""
+        """Lets the pool's clients finish, then requests the unit's stop.
+
+        With ``persist``, the next daemon leaves it stopped too.
+        """
         self._node.restarts.drop(unit_id, "it was stopped")
         await self._pool.quiesce(unit_id)
         self._node.supervisor.request_stop(unit_id, persist=persist)

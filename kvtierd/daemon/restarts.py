@@ -34,7 +34,10 @@ class Restarter:
         self._tasks.cancel()
 
     def round(self, controller: PolicyController | None) -> None:
-        """Begins what is due and returns at once. ``controller`` has the budgets; there is none before the first plan."""
+        """Starts the restarts that are due, in the background.
+
+        ``controller`` holds the budgets, and is ``None`` before the first plan.
+        """
         node = self._node
         pending = [r for r in node.restarts.requests if r.pending]
         for restart in node.restarts.step(time.monotonic()):

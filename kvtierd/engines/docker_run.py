@@ -105,7 +105,7 @@ class _Run:
         self._docker.remove(found.id)
 
     def _arguments(self) -> list[str]:
-        """Those of ``docker create``."""
+        """Returns the arguments of ``docker create``."""
         words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
         words = _without_missing(words, self._options.if_present)
         if self._options.owner is None:
@@ -118,7 +118,10 @@ class _Run:
         return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
 
     def _shell_preload(self, image: str) -> list[str]:
-        """The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads."""
+        """Finds the library that the image preloads for shells.
+
+        The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads.
+        """
         shell = (
             "run",
             "--rm",
@@ -197,7 +200,7 @@ class _Run:
 
 
 def _exit_status(state: ContainerState) -> int:
-    """That of a container that does not run, after saying what its own output cannot."""
+    """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show."""
     if _NO_INIT.search(state.error):
         raise HostError(state.error)
     if state.error:
@@ -249,7 +252,7 @@ def _strict_mounts(options: list[str]) -> list[str]:
 
 
 def _joined(option: str, image_env: Mapping[str, str]) -> str:
-    """An ``--env=NAME=VALUE`` for a search path gets the image's directories behind its own."""
+    """Appends the image's directories to the value of an ``--env=NAME=VALUE`` that sets a search path."""
     match = re.fullmatch(r"--env=(PATH|LD_LIBRARY_PATH|PYTHONPATH)=(.*)", option)
     if match is None:
         return option
@@ -259,7 +262,7 @@ def _joined(option: str, image_env: Mapping[str, str]) -> str:
 
 
 def _report(text: str) -> None:
-    """In the form in which the supervisor recognises the cause of a failure."""
+    """Prints an error in the form in which the supervisor recognises the cause of a failure."""
     print(f"kvtierd docker: {text}", file=sys.stderr)
 
 

@@ -29,7 +29,7 @@ class Drained:
 
     @property
     def complete(self) -> bool:
-        """Nothing was cut off, as far as the engine says."""
+        """Whether the drain cut off no request, as far as the engine's metrics tell."""
         return self.left == 0
 
     def describe(self) -> str:

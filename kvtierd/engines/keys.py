@@ -45,7 +45,7 @@ class KeyKeeper:
         self._checks: dict[str, Job] = {}
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
-        """The specification to start the unit with."""
+        """Returns the unit's specification with the identity of its weights filled in."""
         if spec.kv_keys is None or not spec.kv_keys.weights:
             return spec
         own = await self._identities.read(spec.kv_keys, spec.user)
@@ -94,7 +94,10 @@ class KeyKeeper:
         return bool(running) and any(p.running not in {"", OLD_KEYS, running} for p in self._partners(spec))
 
     def _shared(self, spec: UnitSpec) -> str:
-        """The id of the weights that compute the engine's KV. A mixture of unequal copies is a model of its own."""
+        """Returns the id of the weights that compute the engine's KV.
+
+        If its parts have unequal copies, that mixture gets an id of its own.
+        """
         own = self._on_disk[spec.id]
         ids = sorted({own, *(other.on_disk for other in self._partners(spec))} - {""})
         return short_hash(ids) if own and len(ids) > 1 else own

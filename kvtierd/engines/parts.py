@@ -31,7 +31,7 @@ class EngineParts:
         return next((part for part in facts.engine_parts if part.unit == unit), None) if facts else None
 
     def publish(self, parts: dict[EnginePart, tuple[str, ...]]) -> None:
-        """Takes this node's parts, each with the nodes of its engine."""
+        """Records this node's parts of engines for the next heartbeat, each with the nodes of its engine."""
         network = self._node.membership.network
         before, self.own = self.own, tuple(parts)
         changed = before != self.own

@@ -65,7 +65,7 @@ class _Wait:
 
 
 def _problem(use: PoolUse, why_no_pool: str | None, *, has_other_parts: bool) -> str:
-    """Why an engine that runs is without the pool, or "" if that is not so or is for its head to say."""
+    """Returns why a running engine has no pool; "" if it has one, or if the engine's head on another node reports it."""
     if use is PoolUse.L3_OFF:
         if why_no_pool:
             return f"{why_no_pool}; it is restarted when the pool is ready"
@@ -94,7 +94,7 @@ class PoolWait:
         self.parts = EngineParts(node)
 
     def why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """The start gate of an engine."""
+        """Returns why the engine must still wait for the pool before it starts."""
         why, plan = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec), self._node.plan
         if why is None or spec.awaits_pool:
             return None
@@ -197,7 +197,10 @@ class PoolWait:
         return f"its part on {', '.join(names)} is stopped or does not answer" if names else None
 
     def _is_unjoined(self, spec: UnitSpec) -> bool:
-        """Whether it serves and has never passed the endpoint. Other engines join before they serve."""
+        """Whether the engine serves although it has never connected through the endpoint.
+
+        Only engines that join late can be in this state.
+        """
         node, wait = self._node, self._waits[spec.id]
         client = self._pool.recovery.clients.get(spec.id)
         if (

@@ -35,7 +35,7 @@ class GenerationProof:
         self._failed: dict[str, tuple[str, str, float]] = {}  # unit -> instance, why, when
 
     async def check(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        """``None`` when this instance has generated a token (or need not), else what it waits for."""
+        """Returns ``None`` once this instance has generated a token or need not; before that, what it waits for."""
         if spec.talk is None or spec.talk.generation is None:
             return None
         if self._proved.get(spec.id) == process.instance:

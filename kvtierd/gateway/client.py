@@ -29,7 +29,7 @@ async def list_workers(
 
 
 async def remove_worker(plan: GatewayPlan, removal: HttpCall, *, timeout_seconds: float = 2.0) -> None:
-    """Makes a driver's call, with the key of the control plane. Raises GatewayError."""
+    """Sends the driver's request to remove a worker, with the admin key. Raises ``GatewayError``."""
     key_file = plan.workers_call.bearer_file if plan.workers_call else None
     await _ask(plan.url, removal.model_copy(update={"bearer_file": key_file}), bytes, timeout_seconds)
 

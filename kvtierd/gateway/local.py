@@ -76,11 +76,11 @@ class LocalGateway:
 
     @functools.cached_property
     def reports(self) -> dict[str, WorkerReport]:
-        """By node; restored on first use."""
+        """The latest report of each node's engines. The saved ones are restored on first use."""
         return self._file.load(lambda content: _stored().validate_python(content["nodes"]), {})
 
     def why_not_start(self) -> str | None:
-        """The gateway's only start condition."""
+        """Returns why the gateway may not start yet."""
         return self._write_problem or None
 
     async def accept_from_peer(self, sender: str, request: pb.ReportWorkersRequest) -> pb.ReportWorkersReply:
@@ -149,7 +149,7 @@ class LocalGateway:
                     )
 
     async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:
-        """Also repairs a file that somebody else has changed or removed."""
+        """Writes the gateway's list of workers. This also repairs a file that somebody else has changed or removed."""
         choose = functools.partial(
             worker_list, reports, self.name, plan.model, engine_hosts(self._node.settings)
         )
@@ -197,7 +197,10 @@ class LocalGateway:
             await self._remove_unlisted(plan, states)
 
     async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:
-        """Whoever has the admin key can add a worker, which then gets prompts and the clients' key."""
+        """Removes workers that kvtierd did not list.
+
+        Whoever has the admin key can add one, and it would get prompts and the clients' key.
+        """
         if self._write_problem or time.monotonic() - self._started_seconds < UNLISTED_SECONDS:
             return  # the gateway may still have an earlier list
         by_name = {state.url or name: state for name, state in states.items()}

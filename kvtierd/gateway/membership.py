@@ -181,7 +181,10 @@ class GatewayMembership:
             return Confirmation(problem=describe_exception(error))
 
     async def close(self) -> None:
-        """Sends a last report, in which engines whose drain ends with this daemon are back in."""
+        """Sends a last report.
+
+        Engines that were being drained are listed again in it, since their drain ends with this daemon.
+        """
         self._withdrawn = []
         self.round()
         self._closed = True
@@ -227,7 +230,10 @@ class GatewayMembership:
         return bool(entry and entry.listing == "in" and self._is_recent(unit) and self._unconfirmed(unit))
 
     def why_not_our_turn(self) -> str:
-        """The first gateway's node that answers decides; when none does, the restart goes ahead."""
+        """Returns why this node may not restart an engine now.
+
+        The first gateway's node that answers decides; if none answers, the restart goes ahead.
+        """
         if not self._node.membership.clustered:
             return ""
         for name, gateway in self._gateways().items():
@@ -322,7 +328,10 @@ class GatewayMembership:
         )
 
     def explain(self, unit: str) -> list[pb.GatewayWorker]:
-        """For ``why``: one engine of this node; for the gateway or no unit, all engines that are not in."""
+        """Explains for ``kvtierctl why`` whether an engine is listed.
+
+        For the gateway or no unit, it covers all engines that are not listed.
+        """
         status = self.status()
         if status is None or self._plan is None:
             return []
@@ -340,7 +349,7 @@ class GatewayMembership:
 
 
 def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
-    """One engine as the gateways see it; ``answers`` are theirs, by node."""
+    """Describes one engine as the gateways see it. ``answers`` holds the gateways' confirmations by node."""
     state, reason = worker_state(entry, answers)
     message = pb.GatewayWorker(node=node, unit=entry.unit, state=state, reason=reason)
     if (worker := entry.worker) is not None:

@@ -172,7 +172,7 @@ class Launcher:
 
 
 def _read_key(path: str) -> str:
-    """Follows the rules of ``kvtierd.base.secrets.files``."""
+    """Reads a key from its file, by the same rules as ``kvtierd.base.secrets.files``."""
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
@@ -337,7 +337,10 @@ def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
 
 
 def main() -> None:
-    """A child has further arguments: the descriptors of its channel and of the listening sockets."""
+    """Runs the launcher, or SMG in a child of it.
+
+    A child also gets the descriptors of its channel and of the listening sockets as arguments.
+    """
     config_path, fds = sys.argv[1], [int(word) for word in sys.argv[2:]]
     channel = socket.socket(fileno=fds[0]) if fds else None
     try:

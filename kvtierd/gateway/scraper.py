@@ -41,7 +41,10 @@ class GatewayScraper:
         self._instance = target.instance
 
     def snapshot(self, target: GatewayTarget) -> GatewaySnapshot:
-        """Gauges are unknown unless the last scrape succeeded and was of the running instance."""
+        """Returns the gateway's figures.
+
+        Gauges are unknown unless the last scrape succeeded and was of the running instance.
+        """
         scraped = target.instance is not None and target.instance == self._instance
         up = scraped and not self._problem
         return GatewaySnapshot(

@@ -92,7 +92,7 @@ class SmgDriver:
 
 
 def _entry(worker: Worker) -> dict[str, Any]:
-    """Has no model: SMG asks the engine for the name that it serves."""
+    """Returns a worker's entry in SMG's list. It names no model, since SMG asks the engine for the name that it serves."""
     entry: dict[str, Any] = {"id": worker.id, "url": worker.url}
     if worker.role != "both":
         entry["worker_type"] = worker.role
@@ -102,7 +102,7 @@ def _entry(worker: Worker) -> dict[str, Any]:
 
 
 def _options(context: GatewayContext) -> dict[str, Any]:
-    """Fields of SMG's ``RouterArgs``."""
+    """Returns SMG's options, as fields of its ``RouterArgs``."""
     settings = context.settings
     return {
         "host": settings.host,

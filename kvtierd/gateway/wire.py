@@ -32,7 +32,10 @@ def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
 
 
 def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
-    """Raises ``ClusterError`` ``cluster.malformed``: one bad worker would make a gateway refuse its whole list."""
+    """Converts and validates a peer's report.
+
+    Raises ``ClusterError`` if it is malformed, since one bad worker would make a gateway refuse its whole list.
+    """
     ids = [wire.id for wire in request.engines if wire.id]
     if len(set(ids)) != len(ids):
         raise malformed("two workers with one id")
@@ -60,7 +63,7 @@ def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
 
 
 def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
-    """Raises ``ClusterError`` ``cluster.malformed``."""
+    """Converts and validates a peer's confirmation. Raises ``ClusterError`` if it is malformed."""
     excluded = {worker: text("reason", why) for worker, why in reply.excluded.items()}
     return Confirmation(
         dict(reply.routed), excluded, reply.running, text("problem", reply.problem), text("turn", reply.turn)

@@ -132,7 +132,7 @@ def is_well_formed(worker: Worker, node: str) -> bool:
 
 
 def _host_and_port(worker: Worker) -> tuple[str, int]:
-    """The same for all spellings of an address; the port is 0 if the URL is none."""
+    """Returns a URL's host and port, the same for all spellings of an address. The port is 0 if the text is no URL."""
     url = _URL.fullmatch(worker.url)
     return (canonical_host(url["host"]), int(url["port"])) if url else (worker.url, 0)
 

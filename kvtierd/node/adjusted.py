@@ -11,7 +11,7 @@ from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 
 
 def adjustments_file(state: Path, warn: Callable[[str], object] = lambda _: None) -> StateFile:
-    """``warn`` is called once if the file cannot be used."""
+    """Returns the file that stores the policy's adjustments. ``warn`` is called once if it cannot be used."""
     return StateFile(state / ADJUSTMENTS.name, ADJUSTMENTS, warn)
 
 
@@ -21,7 +21,7 @@ def read_adjustments(file: StateFile) -> Adjustments:
 
 
 def write_adjustments(file: StateFile, adjustments: Adjustments) -> None:
-    """Stores them durably. Raises ``StateError``."""
+    """Writes the adjustments and syncs them to disk. Raises ``StateError``."""
     if adjustments == NO_ADJUSTMENTS:
         file.remove()
     else:

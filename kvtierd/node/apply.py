@@ -60,7 +60,7 @@ class _Candidate:
 
     @property
     def gaps(self) -> int:
-        """How many things could not be found out. Emulated hosts always lack a driver."""
+        """Counts the facts about the host that could not be found out. Emulated hosts always lack a driver."""
         return 0 if self.plan.emulated else len(self.inventory.problems)
 
 
@@ -201,7 +201,7 @@ class SettingsApplier:
         return reply
 
     async def _reserve_early(self, new: _Candidate) -> None:
-        """Reserves once for a plan that lacks its cards, if the number of pages is known."""
+        """Reserves hugepages before all cards have appeared, once, if the number of pages is already known."""
         if (
             self.accepted
             or self._reserved_early
@@ -363,7 +363,10 @@ class SettingsApplier:
         return plan.pool if plan is not None and self.node.pool_members() else None
 
     def _running_digests(self, plan: NodePlan) -> dict[str, str]:
-        """A unit that differs from ``plan`` only by an upgrade, or by a start without the pool, counts as unchanged."""
+        """Returns the digests of the running units.
+
+        One that differs from ``plan`` only by an upgrade, or by a start without the pool, counts as unchanged.
+        """
         running = dict(self.node.supervisor.running_digests())
         for unit in plan.units:
             if unit.accepts(running.get(unit.id, "")):
@@ -468,6 +471,9 @@ class SettingsApplier:
 
 
 def _software(plugins: PluginSet) -> str:
-    """Names the code that plans. The interpreter is a part of it, since units' command lines have its path."""
+    """Identifies the version of the code that plans.
+
+    The interpreter counts too, since its path is in units' command lines.
+    """
     versions = sorted(f"{plugin.distribution} {plugin.version}" for plugin in plugins.plugins)
     return ", ".join([f"kvtierd {__version__} in {sys.prefix}", *versions])

@@ -65,7 +65,10 @@ def emulation_root(settings: Settings) -> Path:
 
 
 def make_toolchain(settings: Settings) -> Toolchain:
-    """Paths of our own programs. Nothing is built here: the driver's directory is known by its name."""
+    """Returns the paths of kvtierd's own programs.
+
+    It builds nothing, since the emulated driver's directory is known by its name.
+    """
     scripts = resources.files("kvtierd.memcache")
     emulation = None
     if settings.node.series == "emulated":
@@ -135,7 +138,7 @@ def prepare_emulation(settings: Settings) -> None:
 
 
 def interpreter_users(settings: Settings) -> dict[str, str]:
-    """Interpreter of this host that the settings name -> the user whose unit it runs, where there is one."""
+    """Maps each interpreter of this host that the settings name to the user of the unit that it runs, if there is one."""
     units: list[MetaSettings | EngineSettings] = [*settings.engine, settings.meta]
     return {u.python: u.user for u in units if u.python and u.user and u.runner == "host"}
 

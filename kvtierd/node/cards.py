@@ -69,7 +69,10 @@ class Cards:
         self._observed_problem = ""
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None, *, due: bool) -> str | None:
-        """Why the unit may not start. ``due``: nothing else holds it back, so it needs a fresh reading."""
+        """Returns why the unit's cards keep it from starting.
+
+        ``due`` means that nothing else holds it back, so the cards must be read afresh.
+        """
         settings, plan = self._node.settings, self._node.plan
         self._waiting.pop(spec.id, None)
         if (
@@ -116,7 +119,7 @@ class Cards:
             self._observed_problem = self._npu_smi_problem = watch.problem
 
     def problems(self) -> list[str]:
-        """Lines for the status."""
+        """Describes the cards' problems for the status."""
         waiting = {
             v.id: v.reason for v in self._node.supervisor.views() if v.reason == self._waiting.get(v.id)
         }

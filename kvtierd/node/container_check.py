@@ -89,7 +89,10 @@ def with_container_problems(plan: NodePlan, problems: dict[str, HostError]) -> N
 
 
 def despite_docker(plan: NodePlan) -> NodePlan:
-    """The plan with docker's refusals as notes: for settings that are in force anyway, and whose other units can run."""
+    """Returns the plan with docker's refusals turned into notes.
+
+    This is for settings that are in force anyway, so that their other units can run.
+    """
     of_docker = [one for one in plan.refusals if one.code.startswith(CODE_PREFIX)]
     others = tuple(one for one in plan.refusals if one not in of_docker)
     return plan.model_copy(update={"refusals": others, "notes": (*plan.notes, *_as_notes(of_docker))})

@@ -28,7 +28,7 @@ class DetachedEngines:
         return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def by(self, unit_id: str) -> str:
-        """Who detached it: ``OPERATOR`` or ``POLICY``."""
+        """Returns who detached the engine's L3: ``OPERATOR`` or ``POLICY``."""
         return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def mark(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:

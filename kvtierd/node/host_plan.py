@@ -61,7 +61,7 @@ async def plan_this_host(
 
 
 def beside_last_plan(plan: NodePlan, settings: Settings, inventory: Inventory) -> NodePlan:
-    """Withdraws the refusals of what this host runs already."""
+    """Withdraws the refusals that are about something which this host already runs under its last plan."""
     if not plan.refusals:
         return plan
     return accept_known_collisions(plan, last_plan(settings, lambda _: None), inventory.npus)

@@ -50,12 +50,12 @@ class Identities:
         self._stored = self._file.load(_Stored.from_stored, _Stored())
 
     def started(self, spec: UnitSpec) -> WeightsIdentity:
-        """Of the unit's last start, if that was with this specification."""
+        """Returns the identity at the unit's last start, if it was started with this specification."""
         digest, identity = self._stored.started.get(spec.id, ("", WeightsIdentity()))
         return identity if digest == spec.digest else WeightsIdentity()
 
     async def read(self, keys: KeyPlan, user: str | None) -> WeightsIdentity:
-        """The weights as they are now. A child process reads them, with the engine's rights and a deadline."""
+        """Samples the weights as they are now. A child process reads them, with the engine's rights and a deadline."""
         if keys.stated or not keys.weights:
             return WeightsIdentity(weights=keys.stated and short_hash(keys.stated))
         files: dict[str, dict[str, str]] = {path: {} for path in keys.weights if path.startswith("/")}
@@ -91,7 +91,10 @@ class Identities:
                 child.kill()
 
     def fill(self, spec: UnitSpec, keys: KeyPlan, own: WeightsIdentity, shared: str) -> UnitSpec:
-        """Records a start and returns its specification. Weights that were not read get keys that nobody else has."""
+        """Records a start and returns the specification with the identity filled in.
+
+        If the weights could not be read, the engine gets keys that no other has.
+        """
         identity = short_hash(own.weights or secrets.token_hex(), shared, keys.options)
         self._stored.started[spec.id] = spec.digest, dataclasses.replace(own, shared=shared, in_keys=identity)
         for stamp in list(self._stored.files)[:-MAX_FILES]:
@@ -105,7 +108,10 @@ class Identities:
         return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})
 
     def fill_call(self, spec: UnitSpec, call: HttpCall) -> HttpCall:
-        """The call for the running engine. Raises ``UnitError`` if it needs an identity that is lost."""
+        """Returns the HTTP call with the running engine's identity filled in.
+
+        Raises ``UnitError`` if that identity is needed and lost.
+        """
         body, identity = json.dumps(call.body), self.started(spec).in_keys
         if IDENTITY_MARK in body and not identity:
             hint = f"kvtierctl restart {spec.name} starts it with its L3"

@@ -26,7 +26,7 @@ _CARD = re.compile(r"davinci[0-9]")
 
 
 def card_devices() -> frozenset[str]:
-    """The cards' device files; much cheaper to ask than npu-smi."""
+    """Lists the cards' device files, which is much cheaper than asking npu-smi."""
     return frozenset(filter(_CARD.match, os.listdir("/dev")))  # noqa: PTH208 (a Path for each costs more)
 
 
@@ -79,7 +79,7 @@ class Replanner:
         await self._attempt(first=False)
 
     def stop_waiting(self) -> None:
-        """An operator's reload has succeeded: the cards that are there are the ones to use."""
+        """Stops waiting for more cards, because an operator's reload has succeeded with those that are there."""
         self._expected_dies, self._wait_until = 1, 0.0
 
     def why_wait(self) -> str | None:

@@ -56,7 +56,7 @@ class Restart:
         self.state, self.detail = state, detail
 
     def describe(self) -> str:
-        """One line: who asked, why, how, and how far it is."""
+        """Describes the request in one line: who asked, why, for what kind of restart, and how far it has come."""
         drained = "drained" if self.drain else "not drained"
         detail = f": {self.detail}" if self.detail else ""
         return f"{self.unit}: asked by {self.requester} ({self.reason}), {drained}; {self.state}{detail}"
@@ -122,7 +122,7 @@ class RestartQueue:
         return self._get_routing()
 
     def ask(self, restart: Restart) -> Restart:
-        """Queues it, in place of a request of the same requester that still waits."""
+        """Queues a request. It replaces one of the same requester that still waits."""
         restart.before = self._units().get(restart.unit)
         restart.drain &= restart.before is not None and restart.before.kind == "engine"
         self.withdraw(restart.unit, restart.requester, "it was asked for again")
@@ -178,7 +178,7 @@ class RestartQueue:
                 yield restart
 
     def why_wait(self, restart: Restart) -> str:
-        """Why it may not begin now; "" when it may."""
+        """Returns why the restart may not begin now, or "" if it may."""
         units, constraints = self._units(), self._constraints()
         unit = units.get(restart.unit)
         if unit is None or restart.force:
@@ -195,7 +195,7 @@ class RestartQueue:
         return why or (constraints.over_budget(restart.unit) if restart.budgeted else "")
 
     def may_stop(self, restart: Restart) -> bool:
-        """After the drain: whether the unit is stopped now. It waits again when its group has come to need it."""
+        """Whether a drained unit may be stopped now. It waits again if its group has come to need it meanwhile."""
         units = self._units()
         unit = units.get(restart.unit)
         if (
@@ -214,7 +214,10 @@ class RestartQueue:
         return not why
 
     def _not_helped(self, restart: Restart, units: Units) -> str:
-        """For one cause engines restart one at a time, each only after the previous one has recovered."""
+        """Holds a restart back while an earlier one for the same cause has not helped.
+
+        For one cause, engines restart one at a time.
+        """
         for earlier in self._unproven:
             engines = all(u in units and units[u].kind == "engine" for u in (earlier.unit, restart.unit))
             if earlier.cause == restart.cause and (engines or earlier.unit == restart.unit):
@@ -236,7 +239,10 @@ class RestartQueue:
         return self._routing is not None and self._routing.is_listed(unit)
 
     def _gateway_needs(self, unit: str, units: Units) -> str:
-        """Engines behind a gateway restart one at a time whatever their groups, and the last waits for one that starts."""
+        """Holds a restart back while the gateway needs the engine.
+
+        Its engines restart one at a time whatever their groups, and the last one waits for one that is starting.
+        """
         routing = self._routing
         if routing is None or not routing.is_listed(unit):
             return ""
@@ -252,7 +258,7 @@ class RestartQueue:
         return ""
 
     def _resolved(self, restart: Restart, unit: UnitView | None) -> bool:
-        """The restart has helped, or its unit does not count any more."""
+        """Whether the restart has helped, or its unit does not count any more."""
         if unit is None or unit.state is UnitState.STOPPED:
             return True
         fixed = restart.cause != DISCONNECTED or bool(self._connected(unit))

@@ -157,5 +157,5 @@ class Node:
         return f"without L3: detached by {self.detached.by(view.id)}; kvtierctl l3 attach {view.name}"
 
     def resolve(self, name: str) -> str:
-        """The id of the unit an operator means. Raises ``UsageError``."""
+        """Returns the id of the unit that an operator's name for it means. Raises ``UsageError``."""
         return resolve_unit(name, [v.id for v in self.supervisor.views()])

@@ -18,7 +18,7 @@ def peer_name(settings: Settings) -> str:
 
 
 def is_witness(settings: Settings, *, required: bool = False) -> bool:
-    """Whether [cluster] peers names this machine as a witness. Raises ``ClusterError`` if not, and ``required``."""
+    """Whether [cluster] peers names this machine as a witness. With ``required``, it raises ``ClusterError`` if not."""
     name, witnesses = peer_name(settings), [p.name for p in settings.cluster.peers if p.witness]
     if required and name not in witnesses:
         raise ClusterError(

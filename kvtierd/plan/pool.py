@@ -173,7 +173,7 @@ def _world_size(
 def plan_hugepages(
     pool: PoolSettings, series: Series, planned: PoolPlan, inventory: Inventory, remarks: Remarks
 ) -> HugepagePlan:
-    """Pages to reserve for this node's part of the pool, head-max_ranks included."""
+    """Pages to reserve for this node's part of the pool, headroom included."""
     available = {p.page_size_bytes for p in inventory.hugepages}
     size = pool.hugepage_size or inventory.default_hugepage_size_bytes or 2 * MIB
     needed = needs_hugepages(series, planned.protocol)

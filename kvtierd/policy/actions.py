@@ -99,7 +99,7 @@ class NodeActions:
             await asyncio.sleep(POLL_SECONDS)
 
     async def restart_unit(self, proposal: Proposal) -> str:
-        """Queues the restart that a rule proposes and waits until the unit serves again; how it went."""
+        """Queues the restart that a rule proposes, waits until the unit serves again, and describes the result."""
         restart = self._node.queue_restart(restart_of(proposal))
         try:
             while restart.pending:  # noqa: ASYNC110 - the queue is pure and has no event
@@ -118,7 +118,7 @@ class NodeActions:
         return reply.note
 
     async def purge(self) -> float:
-        """Empties the pool. Raises ``UnitError``: no MetaService runs here."""
+        """Empties the pool. Raises ``UnitError`` if no MetaService runs here."""
         return await self._pool.purge(POLICY)
 
     async def change_remote_holder(

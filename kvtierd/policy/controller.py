@@ -121,7 +121,7 @@ class PolicyController:
     # -- for the queue of restarts
 
     def restart_constraints(self) -> Constraints:
-        """The pause, the other nodes and the budgets, which are the same as for rules."""
+        """Returns what limits a restart: the pause, the other nodes and the budgets, which are the same as for rules."""
 
         def over_budget(unit: str) -> str:
             blocked = self.decider.limits.over_budget(_recovery(unit), boottime_seconds())
@@ -144,7 +144,7 @@ class PolicyController:
     # -- steps
 
     def round(self) -> None:
-        """Begins a step when it is time and none is under way. Returns at once."""
+        """Starts a step in the background if one is due and none is under way."""
         now = time.monotonic()
         if now < self._next_seconds or self._stepping.busy:
             return

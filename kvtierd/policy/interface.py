@@ -81,7 +81,7 @@ class ActionInterface(Protocol):
         ...
 
     async def purge(self) -> float:
-        """Empties the pool; the seconds it took."""
+        """Empties the pool and returns the seconds that it took."""
         ...
 
     async def change_remote_holder(

@@ -99,7 +99,7 @@ class Limits:
     # -- recording
 
     def charge(self, proposal: Proposal, now: float) -> None:
-        """Counts it for budgets and cool-downs."""
+        """Counts an action against the budgets and starts its cool-down."""
         self.done.append(
             ChargedAction(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction)
         )
@@ -145,7 +145,10 @@ class Limits:
     # -- checks
 
     def why_no_advice(self, name: tuple[str, str], now: float) -> Blocked | None:
-        """Advice repeats after ``advise_every``, or after ``cooldown`` if its condition cleared in between."""
+        """Returns why advice is not repeated yet.
+
+        It repeats after ``advise_every``, or after ``cooldown`` if its condition cleared in between.
+        """
         given = self.advice.get(name)
         if given is None:
             return None

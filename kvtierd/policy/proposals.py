@@ -209,7 +209,7 @@ _BY_NAME: dict[str, type[Any]] = {
 
 
 def action_to_json(action: Action) -> dict[str, Any]:
-    """``{"kind": "AddHolder", "node": ..., "bytes": ...}``."""
+    """Returns the action as JSON values, such as ``{"kind": "AddHolder", "node": ..., "bytes": ...}``."""
     if isinstance(action, Rebalance):
         return {
             "kind": "Rebalance",

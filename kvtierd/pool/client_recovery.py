@@ -62,7 +62,7 @@ class MetaServiceState:
 
 
 def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
-    """What is missing of a client's registration; "" when it is connected, as far as can be seen."""
+    """Returns what a client's registration lacks, or "" if the client is connected as far as can be seen."""
     if client.fenced:
         return FENCED
     if client.linked is False:
@@ -114,7 +114,7 @@ class ClientRecovery:
         return client.linked or (True if client.ranks and self.meta.ranks is not None else None)
 
     def step(self, meta: MetaServiceState, clients: Mapping[str, PoolClient], now_seconds: float) -> None:
-        """Takes a new sample into account."""
+        """Updates the clients' records with a new sample."""
         before, self.meta, self.clients = self.meta, meta, clients
         replaced = (meta.epoch, meta.instance) != (before.epoch, before.instance)
         changed = replaced or not (meta.up and before.up)

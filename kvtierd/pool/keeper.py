@@ -40,7 +40,7 @@ class Endpoint(Protocol):
     """What the keeper needs of the endpoint's control client."""
 
     async def status(self) -> Mapping[str, Any]:
-        """Its state, including ``mode``."""
+        """Returns the endpoint's status."""
         ...
 
     async def serve(self) -> object:
@@ -65,7 +65,7 @@ class Endpoint(Protocol):
 
 
 async def _mode_of(endpoint: Endpoint) -> str | None:
-    """``None`` if it does not answer."""
+    """Returns the endpoint's mode, or ``None`` if the endpoint does not answer."""
     try:
         return str((await endpoint.status())["mode"])
     except KvtierError:
@@ -116,7 +116,7 @@ class TierKeeper:
         return self._machine.view
 
     def expect(self, expected: ExpectedPool) -> None:
-        """Takes the pool size of a new plan."""
+        """Sets the pool size that a new plan expects."""
         self._machine.expected = expected
 
     def restore(self) -> None:

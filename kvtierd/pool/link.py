@@ -88,7 +88,7 @@ class PoolLink:
         return None if self.endpoint is None else EndpointStatus.model_validate(await self.endpoint.status())
 
     async def refresh(self) -> None:
-        """Updates ``status``."""
+        """Asks the endpoint for its status and stores the answer in ``status``."""
         try:
             self.status = await self.ask_status()
         except KvtierError:

@@ -44,7 +44,7 @@ class RankRelease:
         self._error = ""
 
     def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Why the unit may not start yet; begins a release if one is due."""
+        """Returns why the unit may not start yet, and starts to release unused ranks if that is due."""
         plan = self._node.plan
         if plan is None or not _needs_release(self._pool, plan, spec):
             return None
@@ -84,7 +84,10 @@ class RankWatch:
         self._purging: asyncio.Task[None] | None = None
 
     def sample(self, plan: NodePlan, pool: PoolState, *, recovering: bool) -> None:
-        """``recovering``: the survivors of a MetaService are coming back, and newcomers are not started."""
+        """Records the state of the pool.
+
+        ``recovering`` means that a MetaService's survivors are reconnecting, during which no new client is started.
+        """
         if not _is_direct(self._pool, plan):
             return
         cluster = pool.cluster

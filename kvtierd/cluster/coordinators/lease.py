@@ -219,7 +219,7 @@ class LeaseCoordinator:
         self._extension_due = True
 
     async def promote(self) -> None:
-        """Raises ``cluster.cannot_promote_error``."""
+        """Raises ``cluster.elects``."""
         raise cannot_promote_error()
 
     async def close(self) -> None:

@@ -66,7 +66,7 @@ class ObserverCoordinator:
         )
 
     async def promote(self) -> None:
-        """Raises ``cluster.cannot_promote_error``."""
+        """Raises ``cluster.elects``."""
         raise cannot_promote_error()
 
     async def close(self) -> None:

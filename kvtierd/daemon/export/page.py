@@ -19,7 +19,7 @@ class Page(NamedTuple):
 
 
 def load_page() -> Page:
-    """Reads it from the package, once at the exporter's start."""
+    """Reads the status page's files from the package. The exporter calls it once, at its start."""
     files = importlib.resources.files("kvtierd.daemon.export") / "status_page"
     style = (files / "status.css").read_text(encoding="utf-8")
     script = (files / "status.js").read_text(encoding="utf-8")

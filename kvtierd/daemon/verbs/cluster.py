@@ -92,7 +92,7 @@ class ClusterVerbs:
         return shown
 
     def events(self) -> ClusterEvents:
-        """What happens on all nodes. Raises ``ClusterError``: this node has no cluster."""
+        """Returns the latest events of all nodes. Raises ``ClusterError`` if this node is in no cluster."""
         membership = self._taking_part()
         return ClusterEvents(membership.network, self._node.events)
 
@@ -168,7 +168,7 @@ class ClusterVerbs:
     @verb("Promote")
     @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
-        """Makes this node the master by an operator's word."""
+        """Makes this node the master because an operator says so."""
         membership = self._taking_part()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")

@@ -110,7 +110,7 @@ class PolicyVerbs:
 
     @verb("Pictures")
     async def snapshots(self) -> AsyncIterator[pb.Picture]:
-        """Lines of JSON, oldest first. Raises ``ActionError``."""
+        """Returns the recorded snapshots as lines of JSON, oldest first. Raises ``ActionError``."""
         for snapshot in list(self._attached().snapshots):
             yield pb.Picture(line=zlib.decompress(snapshot).decode())
 

@@ -35,7 +35,10 @@ class Interval(NamedTuple):
 
     @property
     def saturated(self) -> bool:
-        """There was always a queue. TTFT then follows the backlog, so the time per request is compared instead."""
+        """Whether requests queued all the time.
+
+        TTFT then follows the backlog, so the time per request is compared instead.
+        """
         return self.saturated_seconds > 0.9 * self.seconds
 
     def mean_seconds(self, *, saturated: bool = False) -> float:

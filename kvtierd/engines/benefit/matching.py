@@ -105,7 +105,7 @@ class MatchedPairs:
 
 
 def _pairs(treated: Sequence[Prefills], controls: Sequence[Prefills]) -> Iterator[tuple[Prefills, Prefills]]:
-    """Pairs each one that did not queue with the latest unpaired one of the other group in its class."""
+    """Pairs each request that did not queue with the latest unpaired request of the other group in the same class."""
     unpaired: dict[tuple[object, bool], list[Prefills]] = collections.defaultdict(list)
     for each, is_treated in sorted([(t, True) for t in treated] + [(c, False) for c in controls]):
         if each.queued:

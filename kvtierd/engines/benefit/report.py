@@ -91,7 +91,7 @@ def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
 
 
 def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, float]) -> str:
-    """What to do, or "". ``hit_rates`` are those predicted for multiples of the pool's size."""
+    """Returns advice for the operator, or "". ``hit_rates`` are those predicted for multiples of the pool's size."""
     name = engine.unit.removeprefix("kvtier-engine-")
     for_good = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
     off = f"kvtierctl l3 detach {name}" if engine.can_switch_l3 else for_good
@@ -126,7 +126,10 @@ def _size_advice(hit_rates: Mapping[float, float]) -> str:
 
 
 def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
-    """Known only if all the engines that share the pool are here and judged."""
+    """Returns what an hour of saved time costs in pool memory.
+
+    It is known only if all engines that share the pool are on this node and have a verdict.
+    """
     ratios = [engine.benefit.saved_ratio for engine in snapshot.engines if engine.benefit]
     saved = sum(ratio or 0.0 for ratio in ratios)
     if snapshot.pool is None or snapshot.engines_elsewhere or None in ratios or saved <= 0:

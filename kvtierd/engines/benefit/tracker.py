@@ -105,7 +105,10 @@ class BenefitTracker:
         self._refresh(at_seconds)
 
     def _change_mode(self, instance: str | None, *, uses_pool: bool, detached: bool) -> None:
-        """A restart may change model and settings, so it discards all, unless it switched L3 for a comparison."""
+        """Discards all samples after a restart, which may have changed model and settings.
+
+        They are kept if the restart only switched L3 for a comparison.
+        """
         if instance != self._mode[0] and uses_pool == self._mode[1]:
             for samples in self._histories:
                 samples.clear()
@@ -165,7 +168,7 @@ class BenefitTracker:
             self._interval = Interval(at_seconds)
 
     def _refresh(self, now_seconds: float) -> None:
-        """Judges again when a sixteenth of the samples is new, or any is after ``REFRESH_SECONDS``."""
+        """Renews the verdict when a sixteenth of the samples is new, or when any is new after ``REFRESH_SECONDS``."""
         for samples in self._histories:
             while samples and now_seconds - samples[0].at_seconds > MAX_AGE_SECONDS:
                 samples.popleft()

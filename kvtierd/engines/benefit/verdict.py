@@ -24,7 +24,7 @@ def judge(
     intervals_on: Sequence[Interval],
     intervals_off: Sequence[Interval],
 ) -> Benefit:
-    """``singles`` are the samples with L3 that hold one request each."""
+    """Decides whether the pool saves this engine time. ``singles`` are the samples with L3 that hold one request each."""
     if not intervals_on:
         return Benefit(reason="few-requests")
     whole = total(intervals_on)
@@ -102,7 +102,10 @@ def judge(
 
 
 def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Saving:
-    """Subtracts what hits and misses both pay. It is a range, since a lookup may or may not block the engine."""
+    """Subtracts the lookup time, which hits and misses both pay.
+
+    The result is a range, since a lookup may or may not block the engine.
+    """
     low, high = 0.0, lookup_seconds
     if not whole.saturated:  # if it blocks, the queue multiplies it (M/M/1)
         low, high = high, high * (1 + whole.ttft_seconds / whole.seconds) ** 2

@@ -56,7 +56,7 @@ class HangDetector:
 
     @property
     def stalled(self) -> bool:
-        """Work waits and nothing moves: only then does ``check`` need the processes' activity."""
+        """Whether requests wait while no counter moves. Only then does ``check`` need the processes' activity."""
         return self._stalled_since is not None
 
     def probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
@@ -71,7 +71,10 @@ class HangDetector:
         self._probe_waits = True
 
     def probe_ended(self, now_seconds: float, *, answered: bool) -> None:
-        """An answer is progress. A refusal, such as 429, comes from the API server and proves nothing."""
+        """Records the end of a probe.
+
+        An answer counts as progress; a refusal, such as 429, comes from the API server and proves nothing.
+        """
         self._probe_waits, self._quiet_since = False, now_seconds
         if answered:
             self._reset(now_seconds)
@@ -137,5 +140,8 @@ class HangDetector:
 
 
 def _counters(seen: EngineObservation) -> tuple[object, ...]:
-    """What only a working scheduler changes. L1's use grows with each chunk of a prefill; a queue grows in a hang too."""
+    """Returns the figures that only a working scheduler changes.
+
+    L1's use is one, since it grows with each chunk of a prefill; the queue is not, since it grows in a hang too.
+    """
     return (seen.progress, seen.l1_query_tokens, seen.l1_used_ratio, seen.ttft_buckets)

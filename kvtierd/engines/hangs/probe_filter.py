@@ -25,12 +25,12 @@ class ProbeFilter:
         self._tokens_due = self._ttft_due = 0  # engines count the two at different moments
 
     def expect_probe(self) -> None:
-        """The next growth of the counters is a probe's, if it is small enough for one."""
+        """Attributes the next growth of the counters to a probe, if it is small enough for one."""
         # Up to two: the next scrape may show only the probe before this one.
         self._tokens_due, self._ttft_due = min(self._tokens_due + 1, 2), min(self._ttft_due + 1, 2)
 
     def apply(self, seen: EngineObservation) -> EngineObservation:
-        """The observation without the probes so far."""
+        """Returns the observation with the probes' tokens and requests subtracted."""
         if seen is self._last:  # the scrape has not changed
             return self._filtered
         last, self._last = self._last, seen

@@ -31,7 +31,7 @@ class GrowthForecast:
 def forecast_growth(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> GrowthForecast | None:
-    """``None`` if there is no curve for this pool."""
+    """Predicts what a larger pool would gain; ``None`` if there is no hit-rate curve for this pool."""
     curve = snapshot.curve
     if curve is None or curve.capacity_bytes != capacity_bytes:
         return None

@@ -129,7 +129,7 @@ def _grow(
 
 
 def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Hardly used and nothing evicted: an added holder can go back to its host."""
+    """Proposes to remove an added holder when the pool is hardly used and evicts nothing."""
     rule = "pool-idle"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):

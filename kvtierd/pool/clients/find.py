@@ -31,7 +31,7 @@ class ProcessCache:
     async def find(
         self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
     ) -> list[tuple[UnitView, int | None, set[int]]]:
-        """See ``_find_processes``. A result that lacks a unit's processes is not reused."""
+        """Returns the same as ``_find_processes``, from a cache. A result that lacks a unit's processes is not cached."""
         inputs = (units, [row.pid for row in rows])
         if inputs != self._inputs or not all(processes for _, _, processes in self._found):
             self._found = await asyncio.to_thread(_find_processes, units, rows)
@@ -42,7 +42,10 @@ class ProcessCache:
 async def find_clients(
     node: Node, pool: PoolLink, plan: NodePlan, cache: ProcessCache | None = None
 ) -> dict[str, PoolClient]:
-    """The clients by unit id, except starting units, which have their own deadline, and those with a detached L3."""
+    """Returns the pool's clients by unit id.
+
+    Units that are starting have their own deadline and are left out, and so are engines whose L3 is detached.
+    """
     rows = pool.status.clients if pool.status is not None else None
     views = [v for v in node.supervisor.views() if v.kind in {"pool", "engine"} and v.started]
     units = [

@@ -39,7 +39,7 @@ class ClientWatcher:
         self._error = ""
 
     def round(self, plan: NodePlan) -> None:
-        """Begins a sample when it is time; returns at once."""
+        """Starts a sample in the background if one is due."""
         if self._sampling.busy:
             return
         recovery, now = self._pool.recovery, time.monotonic()

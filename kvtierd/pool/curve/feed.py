@@ -71,7 +71,10 @@ class CurveFeed:
         return self._curve
 
     def accept(self, request: pb.ReportAccessesRequest) -> int:
-        """Takes a peer's sample; returns the level for its next. Raises ``ClusterError`` ``cluster.malformed``."""
+        """Adds a peer's sample and returns the sampling level for its next one.
+
+        Raises ``ClusterError`` if it is malformed.
+        """
         self._started = True
         if request.level > MAX_LEVEL:
             raise malformed(f"a sampling level of {request.level}")
@@ -85,7 +88,7 @@ class CurveFeed:
         return self._level
 
     def poll(self, pool: PoolSnapshot | None) -> None:
-        """Starts what is due and returns at once."""
+        """Starts the sampling and prediction that are due, in the background."""
         status = self._link.status
         if status is None or status.access_log_bytes is None:
             return

@@ -81,7 +81,10 @@ class CurveModel:
         self.level = thin_out(self.queued, max(self.level, level))
 
     def predict(self, pool: PoolSnapshot, now_seconds: float, *, delay_seconds: float = 0.0) -> PoolCurve:
-        """Accesses wait ``delay_seconds`` for earlier ones, so that they are applied in the order of their times."""
+        """Predicts hit rates by pool size.
+
+        Accesses are held for ``delay_seconds``, so that late ones are still applied in the order of their times.
+        """
         if not pool.capacity_bytes:
             self.queued.clear()
             return PoolCurve("little-traffic")
@@ -106,7 +109,7 @@ class CurveModel:
         self._uses = 1
 
     def _age(self, due: Sequence[KeyAccess], now_seconds: float) -> None:
-        """By time; faster in a young sample, whose first references all miss. Then a quarter of its traffic counts."""
+        """Lowers the weight of old accesses. A young sample ages faster, since every first reference to a key is a miss."""
         before = self._uses
         self._uses += sum(access.kind in {AccessKind.LOAD, AccessKind.STORE} for access in due) << self.level
         by_time = 0.5 ** ((now_seconds - self._aged_seconds) / HALF_LIFE_SECONDS)

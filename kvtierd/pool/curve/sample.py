@@ -36,7 +36,7 @@ class KeyAccess(NamedTuple):
 
 
 def key_limit(level: int) -> int:
-    """The keys below it make the sample of rate ``2 ** -level``."""
+    """Returns the bound below which a key belongs to the sample of rate ``2 ** -level``."""
     return 1 << (64 - level)
 
 

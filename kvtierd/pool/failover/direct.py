@@ -43,7 +43,7 @@ class DirectClients:
 
     @property
     def plan(self) -> DirectPlan | None:
-        """How clients follow here; ``None``: they have an endpoint, or there is no cluster."""
+        """How this node's clients follow the master; ``None`` if they use an endpoint or there is no cluster."""
         return self._node.plan.direct if self._node.plan is not None else None
 
     @property
@@ -64,7 +64,7 @@ class DirectClients:
         return len(self._recovery.awaited) if self.plan is not None else 0
 
     def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
-        """Why no client may start now: it would dial another MetaService, or take a survivor's rank."""
+        """Returns why no client may start now: it would connect to the wrong MetaService, or take a survivor's rank."""
         target = self.target
         if target is None:
             return None

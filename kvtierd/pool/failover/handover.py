@@ -40,30 +40,33 @@ class Handover:
         self.previous_epoch = epoch
 
     def permit(self, until_seconds: float) -> None:
-        """The master has chosen this node as its successor."""
+        """Records that the master has chosen this node as its successor."""
         self.phase, self.permit_until_seconds = Phase.PERMITTED, until_seconds
 
     def prepared(self, instance: str | None) -> None:
-        """The successor's MetaService is ready."""
+        """Records that the successor's MetaService is ready."""
         self.prepared_instance = instance
 
     def end_permit(self) -> None:
-        """The successor has become the master, or its MetaService did not come up."""
+        """Withdraws the permit, because the successor has become the master or its MetaService did not come up."""
         if self.phase is Phase.PERMITTED:
             self.phase, self.permit_until_seconds = Phase.NONE, 0.0
 
     def begin(self, clean_epoch: int) -> None:
-        """The old master is about to kill its MetaService. ``clean_epoch`` is 0 if the pool could not be quiesced."""
+        """Records that the old master is about to kill its MetaService.
+
+        ``clean_epoch`` is 0 if the pool could not be quiesced.
+        """
         self.phase, self.clean_epoch = Phase.HANDING_OVER, clean_epoch
 
     def meta_ended(self, instance: str | None) -> None:
         self.ended_instance = instance
 
     def failed(self) -> None:
-        """The old master's epoch may go on, so it has not ended cleanly."""
+        """Records that the switchover failed. The old master's epoch may go on, so it does not count as cleanly ended."""
         self.clean_epoch = 0
 
     def end(self) -> None:
-        """The old master's part is over, with or without success."""
+        """Records that the old master's part is over, with or without success."""
         if self.handing_over:
             self.phase = Phase.NONE

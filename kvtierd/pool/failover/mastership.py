@@ -77,7 +77,7 @@ class Mastership:
 
     @property
     def may_run_meta(self) -> bool:
-        """A MetaService may start here: this node is the master, or about to be made it by the master."""
+        """Whether a MetaService may start here: this node is the master, or the master has chosen it as its successor."""
         return self._membership.is_master or boottime_seconds() < self.handover.permit_until_seconds
 
     async def round(self) -> None:
@@ -95,7 +95,7 @@ class Mastership:
         self._report_problem("")
 
     async def take_over(self) -> None:
-        """What a switchover needs of the new master at once; the next round does the rest. Raises ``KvtierError``."""
+        """Does the new master's urgent part of a switchover; the next round does the rest. Raises ``KvtierError``."""
         leadership = self._membership.leadership
         self._report_changes()
         try:
@@ -382,7 +382,7 @@ class Mastership:
                 self._publish(action)
 
     def _write_deadline(self, until_seconds: float) -> bool:
-        """False if the MetaService has no guard."""
+        """Gives the guard the end of the lease. Returns false if the MetaService has no guard."""
         plan = self._node.plan
         if plan is None or (meta := plan.unit(META_ID)) is None or not meta.guard_file:
             return False

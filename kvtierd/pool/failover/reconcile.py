@@ -152,7 +152,7 @@ ReconcileAction = (
 
 
 def reconcile(seen: ReconcileInput) -> tuple[ReconcileAction, ...]:
-    """What has to be done, in order."""
+    """Returns the actions that bring this node in line with the cluster's master, in the order to run them."""
     if _is_master(seen):
         return tuple(_master_actions(seen))
     return tuple(_follower_actions(seen))

@@ -23,7 +23,7 @@ class RemoteClients:
 
     @property
     def handed_over(self) -> bool:
-        """The previous master ended its epoch with nothing in flight, and no MetaService has ended here since."""
+        """Whether the previous master ended its epoch with no call in flight, and no MetaService has ended here since."""
         meta = self._node.view(META_ID)
         if (
             not self._handover.previous_epoch
@@ -38,7 +38,7 @@ class RemoteClients:
 
     @property
     def first_start(self) -> bool:
-        """This is the cluster's first MetaService: the epoch is 1 and no node reports survivors."""
+        """Whether this is the cluster's first MetaService: the epoch is 1 and no node reports survivors."""
         status = self._pool.status
         if self._membership.leadership.epoch != 1 or (status is not None and status.survivors_missing):
             return False
@@ -47,7 +47,7 @@ class RemoteClients:
 
     @property
     def inherited(self) -> bool:
-        """There may have been earlier masters, and there is no endpoint to report them."""
+        """Whether there may have been earlier masters while there is no endpoint to report them."""
         return self._clients.plan is not None and self._membership.leadership.epoch != 1
 
     def survivors_missing(self) -> int:

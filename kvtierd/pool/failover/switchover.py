@@ -52,7 +52,7 @@ class Switchover:
         self._held = False  # every node has taken every step so far
 
     async def run(self) -> None:
-        """Returns when mastership is handed over. Raises ``KvtierError``."""
+        """Hands mastership over to the successor, and returns when that is done. Raises ``KvtierError``."""
         handover = self._mastership.handover
         moving: asyncio.Task[None] | None = None
         try:
@@ -91,7 +91,10 @@ class Switchover:
         return [*self._peers, self._network.node]
 
     async def _clean_instance(self) -> str | None:
-        """The MetaService, if it runs and no purge is due. A pool is quiet after a crash too."""
+        """Returns the MetaService's instance id if it runs and no purge is due.
+
+        That nothing is in flight is not enough, since a pool is quiet after a crash too.
+        """
         keeper, meta = self._pool.keeper, self._node.view(META_ID)
         if meta is None or meta.pid is None or keeper is None or keeper.view.purge_due:
             return None
@@ -124,7 +127,7 @@ class Switchover:
         return await keeper.quiesce(removals if self._held else None)
 
     async def _kill_meta(self) -> None:
-        """Returns when the MetaService can do nothing any more."""
+        """Kills the MetaService, and returns as soon as it cannot serve any more."""
         node, meta = self._node, self._node.view(META_ID)
         if meta is None or meta.pid is None:
             return
@@ -155,7 +158,7 @@ class Switchover:
         return self._held
 
     async def _call(self, step: str, names: Sequence[str]) -> list[str]:
-        """Has these nodes take the step, all at once. Returns the problems."""
+        """Asks these nodes to take the step, all at once, and returns the problems that they report."""
 
         async def call(name: str) -> str:
             try:
@@ -247,7 +250,10 @@ class SwitchoverSteps:
         await endpoint.wait_registered()
 
     def _may_serve(self) -> bool:
-        """The new master decides whether the pool is clean: the other nodes' calls pass its endpoint."""
+        """Whether this node may release held calls.
+
+        The new master decides whether the pool is clean, since the other nodes' calls pass its endpoint.
+        """
         keeper = self._pool.keeper
         if not self._node.membership.is_master:
             return True

@@ -57,7 +57,7 @@ class SsdMonitor:
         self._error = ""
 
     def why_not_start(self, spec: UnitSpec) -> str | None:
-        """Holds every start until the unit's disks have just been checked: UBS IO overwrites what it is given."""
+        """Returns why a unit must wait. Its disks are checked just before every start, since UBS IO overwrites them."""
         if not spec.disks:
             return None
         if failed := [self._failed[d.name] for d in self._disks(spec.id) if d.name in self._failed]:
@@ -73,7 +73,7 @@ class SsdMonitor:
         return f"waits for the check of {', '.join(spec.disks)}"
 
     def round(self) -> None:
-        """Begins what is due and returns at once."""
+        """Starts the disk checks that are due, in the background."""
         node, now = self._node, self._now()
         disks = self._disks()
         if self._failed:  # a reload may have turned them off or removed them

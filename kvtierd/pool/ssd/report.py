@@ -31,7 +31,7 @@ def tier_report(snapshot: Snapshot) -> dict[str, Any]:
 
 
 def ssd_problems(snapshot: Snapshot) -> list[str]:
-    """Failed and failing disks. Those that are off are the plan's problems."""
+    """Describes failed and failing disks. Disks that are switched off are reported by the plan instead."""
     found = [
         f"the SSD {disk.name} fails its SMART check; replace it"
         for disk in snapshot.disks

@@ -26,7 +26,10 @@ _LIFE_LEFT = (
 
 
 async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECONDS) -> DiskHealth:
-    """Never raises. It starts a process, and the figures change slowly: call it rarely."""
+    """Returns a disk's SMART figures, and never raises.
+
+    Call it rarely: it starts a process, and the figures change slowly.
+    """
     argv = [system_program(view, "smartctl"), *SMARTCTL_OPTIONS, path]
     # SMART commands need two capabilities that the daemon must not have.
     properties = (
