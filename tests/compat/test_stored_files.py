@@ -84,9 +84,7 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     there: Any = SimpleNamespace(
         state=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
     )
-    there.mastership = SimpleNamespace(network=SimpleNamespace(handlers=SimpleNamespace()))
-    sources: Any = SimpleNamespace(observer=None)
-    flown = controller.PolicyController(there, sources, FakeActions())  # type: ignore[arg-type]
+    flown = controller.PolicyController(there, FakeActions(), observe=None)
     assert flown.decider.limits.done == [
         ChargedAction(453.064845121, "thresholds", "pool", disruptive=False, direction="lower"),
         ChargedAction(485.066003254, "pool-small", "pool", disruptive=False, direction="grow"),
@@ -175,7 +173,7 @@ def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path) -> None:
 
 
 def test_a_lease_that_the_guard_still_enforces(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordination, "now_seconds", lambda: 540.0)
+    monkeypatch.setattr(coordination, "boottime_seconds", lambda: 540.0)
     assert coordination.held_lease(cluster) == HeldLease(epoch=1, until_seconds=540.286488)
 
 
@@ -191,17 +189,16 @@ def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
     away = PoolClient("kvtier-engine-ref", "run", linked=False)
 
     def missing(epoch: int) -> int:
-        node = node_of(cluster)
-        node.recovery = ClientRecovery()
-        ClientWatcher(node)
-        node.recovery.step(MetaServiceState(epoch, up=True, open=True), {away.unit: away}, 0.0)
-        return len(node.recovery.awaited)
+        recovery = ClientRecovery()
+        ClientWatcher(node_of(cluster), SimpleNamespace(recovery=recovery), mastership=None)
+        recovery.step(MetaServiceState(epoch, up=True, open=True), {away.unit: away}, 0.0)
+        return len(recovery.awaited)
 
     assert (missing(1), missing(2)) == (0, 1)
 
 
 def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
-    assert DirectClients(node_of(cluster)).target == ClientsTarget(epoch=3, master="b")
+    assert DirectClients(node_of(cluster), ClientRecovery()).target == ClientsTarget(epoch=3, master="b")
 
 
 def test_the_endpoint_s_epochs_and_clients(cluster: Path) -> None:

@@ -23,7 +23,7 @@ def test_plugins_import_only_public_modules():
 
 
 def test_the_module_offers_exactly_the_listed_names():
-    assert {name for name in vars(plugin_api) if not name.startswith("_")} == set(plugin_api.__all__)
+    assert {name for name in vars(plugin_api) if name[0].isalpha()} == set(plugin_api.__all__)
 
 
 @pytest.mark.parametrize("name", plugin_api.__all__)

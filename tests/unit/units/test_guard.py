@@ -120,7 +120,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
         guard = guard_of(process.pid)
         process.communicate("\n", timeout=20)
         assert process.returncode == 7
-        wait_until(lambda: not Path(f"/proc/{guard}").exists(), "the guard ends")
+        wait_until(lambda: not Path(f"/proc/{guard}").exists(), what="the guard ends")
 
 
 def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
