@@ -14,6 +14,7 @@ from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.errors import UnitError
 from kvtierd.pool.failover import mastership
 from kvtierd.units import shutdown
+from kvtierd.units.unit_state import UnitState
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def stop(tmp_path, monkeypatch):
         granted_seconds=60,
     ):
         node, coordinator = mock.Mock(runtime=tmp_path, state=tmp_path), mock.Mock(spec=kind)
-        node.view.return_value = mock.Mock(pid=pid, state=state)
+        node.view.return_value = mock.Mock(pid=pid, state=UnitState(state))
         node.settings.daemon.stop_units_on_exit = stop_units
 
         def grant(seconds=granted_seconds):
@@ -43,7 +44,9 @@ def stop(tmp_path, monkeypatch):
         )
         monkeypatch.setattr(shutdown, "BOOTED", tmp_path)
         monkeypatch.setattr(mastership, "EXTEND_TIMEOUT_SECONDS", 0.0)
-        await mastership.Mastership(node, mock.Mock(coordinator=coordinator)).extend_lease()
+        node.membership = mock.Mock(coordinator=coordinator, is_master=role == "master")
+        node.membership.leadership.epoch = 3
+        await mastership.Mastership(node, mock.Mock()).extend_lease()
         return coordinator, [call.args[1] for call in node.events.add.call_args_list]
 
     return run

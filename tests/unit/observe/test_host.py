@@ -75,7 +75,7 @@ def runner(**results):
 
 
 async def settle(watch):
-    await until(watch._task.done)
+    await until(lambda: not watch._job.busy)
 
 
 async def test_npus_are_asked_for_seldom(tmp_path):

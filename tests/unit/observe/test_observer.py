@@ -154,7 +154,7 @@ async def test_a_slow_loris_delays_nothing_and_is_asked_once_at_a_time(host, clo
         for _ in range(10):
             clock.now += 10
             snapshot = await observer.step()
-        assert not observer._polls["meta"]._task.done()
+        assert observer._polls["meta"].job.busy
         assert meta.asked == 1
         assert snapshot.host.available_bytes is not None
         await observer.close()
@@ -187,7 +187,7 @@ async def test_an_answer_that_comes_after_the_next_run_began_is_not_that_runs(ho
         current[0] = "meta-2"
         await observer.step()
         meta.stalled = False
-        await until(observer._polls["meta"]._task.done)
+        await until(lambda: not observer._polls["meta"].job.busy)
         assert meta.asked == 1
         assert (await observer.step()).pool.stored_keys is None
         await observer.close()
