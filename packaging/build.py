@@ -137,14 +137,16 @@ def build(
     for name, (summary, description) in PLUGINS.items():
         extra = closure.closure([f"kvtierd-{name}"]) - base
         entries = closure.locked(lock, extra)
+        # The reference engine's packages were released with the architecture in their names, which scripts rely on.
+        by_arch = bool(entries) or name == "refengine"
         plugin = Package(
             f"kvtierd-plugin-{name}",
-            arch if entries else "noarch",
+            arch if by_arch else "noarch",
             summary,
             description,
             depends_on_base=True,
         )
-        if not entries and not noarch:
+        if not by_arch and not noarch:
             continue
         own = wheels.build([SOURCE / f"plugins/kvtierd-{name}"], work / f"own-{name}", release.epoch)
         libraries = wheels.download(entries, arch, cache) if entries else []

@@ -107,8 +107,6 @@ BUNDLED = {
     "kvtierd": "Libraries from the Python package index: each with its own licence, in *.dist-info beside it."
     " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2."
     " Where the package has its own Python, the licences of that and its libraries are in /usr/lib/kvtierd/licenses.",
-    "kvtierd-plugin-refengine": "Libraries from the Python package index, such as NumPy and aiohttp:"
-    " each with its own licence, in *.dist-info beside it.",
 }
 
 
