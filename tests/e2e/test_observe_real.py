@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter
-from kvtierd.daemon.export.families import ExporterState
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView, RecordedRunner
 from kvtierd.memcache.health import PoolState

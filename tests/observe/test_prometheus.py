@@ -17,13 +17,12 @@ import pytest
 import trustme
 
 from kvtierd.base.http import fetch_text, http_get
-from kvtierd.daemon.export.declared import DECLARED
+from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
-from kvtierd.daemon.export.families import ExporterState
 from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports
-from tests.support.full_snapshot import crowded, engine, full, pool, snapshot, unit
+from tests.support.full_snapshot import DECLARED, crowded, engine, full, pool, snapshot, unit
 
 DASHBOARDS = Path(__file__).parents[2] / "docs" / "dashboards"
 DOCS = Path(__file__).parents[2] / "docs" / "observability.md"

@@ -6,7 +6,7 @@ import dataclasses
 
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
-from kvtierd.daemon.export.families import ExporterState
+from kvtierd.daemon.export.declared import GROUPS, ExporterState
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.logs.meta_log import ERROR_KINDS
@@ -124,3 +124,11 @@ def crowded(engines=8, segments=256):
         *(unit(f"e{n}") for n in range(engines)),
     )
     return dataclasses.replace(full(), snapshot=seen, units=units)
+
+
+DECLARED = {
+    metric.name: dataclasses.replace(metric, labels=group.labels + metric.labels)
+    for group in GROUPS
+    for metric in group.metrics
+}
+"""Every metric by its name, with all of its labels."""

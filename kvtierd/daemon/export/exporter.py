@@ -10,7 +10,8 @@ from typing import Final, NamedTuple, Self
 
 from aiohttp import web
 
-from kvtierd.daemon.export.families import ExporterState, encode, metric_families
+from kvtierd.daemon.export.declared import ExporterState
+from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.http_server import HttpServer
 from kvtierd.daemon.export.page import load_page
 from kvtierd.daemon.export.status import History, status_json

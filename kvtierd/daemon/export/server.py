@@ -11,8 +11,8 @@ import structlog
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import Job, next_tick
+from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
-from kvtierd.daemon.export.families import ExporterState
 from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.daemon.report import NodeState
 from kvtierd.errors import KvtierError

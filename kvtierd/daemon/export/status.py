@@ -8,8 +8,7 @@ import json
 from typing import Any, Final
 
 from kvtierd.base.readable import readable
-from kvtierd.daemon.export.declared import WINDOW_NAMES
-from kvtierd.daemon.export.families import ExporterState
+from kvtierd.daemon.export.declared import WINDOW_NAMES, ExporterState
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.observe.snapshot import TIERS, EngineSnapshot, GatewaySnapshot, PoolSnapshot, Snapshot
 from kvtierd.pool.ssd.report import tier_report

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtierd.control.messages import message_dict
-from kvtierd.daemon.export.families import ExporterState
+from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.status import History, status_json
 from kvtierd.daemon.report import tier_messages
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
