@@ -1,21 +1,20 @@
-"""Sends and times one streamed completion with blocking I/O.
-
-TTFT is the time to the first chunk that carries text; chunks with only a role or only usage do not count.
-"""
+"""Sends single requests and waits for their answers, for callers without an event loop."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import dataclasses
-import http.client
-import json
 import time
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
 
-from kvtierd.errors import KvtierError
-from kvtierd.workload.load.events import DONE, EventParser, read_chunk
+from kvtierd.errors import KvtierError, WorkloadError
+from kvtierd.workload.load.client import Dialect, Failure, OpenAiClient
+from kvtierd.workload.load.http_stream import Origin
 
-MAX_BODY_BYTES = 1024 * 1024
-READ_BYTES = 64 * 1024
+T = TypeVar("T")
+_DIALECT: Final = Dialect(api="completions", ignore_eos=False, min_tokens=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,72 +35,49 @@ def complete(
     Raises:
         KvtierError: the server cannot be reached, answers with an error, or ends the stream in the middle.
     """
-    body = json.dumps(
-        {
-            "model": model,
-            "prompt": prompt,
-            "max_tokens": max_tokens,
-            "temperature": 0,
-            "stream": True,
-            "stream_options": {"include_usage": True},
-        }
+    messages = [{"role": "user", "content": prompt}]
+    answer = _call(
+        host,
+        port,
+        lambda client: client.ask(
+            _DIALECT, model, messages, max_tokens=max_tokens, timeout_seconds=timeout_seconds
+        ),
     )
-    connection = http.client.HTTPConnection(host, port, timeout=timeout_seconds)
-    started = time.perf_counter()
-    try:
-        connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
-        response = connection.getresponse()
-        if response.status != 200:
-            text = response.read(2000).decode(errors="replace")
-            raise KvtierError(f"the engine answered {response.status}: {text}", code="workload.http")
-        return _read(response, started)
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        raise KvtierError(
-            f"the request to {host}:{port} failed: {type(error).__name__}: {error}",
-            code="workload.connection",
-        ) from error
-    finally:
-        connection.close()
+    if answer.failure is not None:
+        raise _error(answer.failure, f"the request to {host}:{port} failed: {answer.failure.text}")
+    return Completion(
+        answer.text, answer.first_seconds or 0.0, time.perf_counter() - answer.started, answer.usage
+    )
 
 
-def served_model(host: str, port: int, *, timeout_seconds: float = 10.0) -> str:
+def served_model(host: str, port: int) -> str:
     """The name of the first model that the server lists at /v1/models.
 
     Raises:
         KvtierError: it cannot be reached or lists none.
     """
-    connection = http.client.HTTPConnection(host, port, timeout=timeout_seconds)
+    why = ""
     try:
-        connection.request("GET", "/v1/models")
-        listed = json.loads(connection.getresponse().read(MAX_BODY_BYTES))
-        return str(listed["data"][0]["id"])
-    except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
-        raise KvtierError(
-            f"{host}:{port} lists no model: {type(error).__name__}: {error}", code="workload.models"
-        ) from error
-    finally:
-        connection.close()
+        if names := _call(host, port, OpenAiClient.models):
+            return names[0]
+    except WorkloadError as error:
+        why = error.message
+    raise KvtierError(f"{host}:{port} lists no model", why=why, code="workload.models")
 
 
-def _read(response: http.client.HTTPResponse, started: float) -> Completion:
-    parts: list[str] = []
-    first: float | None = None
-    usage: dict[str, Any] = {}
-    parser = EventParser()
-    done = False
-    while not done and (data := response.read1(READ_BYTES)):
-        now = time.perf_counter()
-        for event in parser.feed(data):
-            if event == DONE:
-                done = True
-                break
-            chunk = read_chunk(event)
-            if chunk.error:
-                raise KvtierError(f"the engine reported an error: {chunk.error}", code="workload.engine")
-            usage = chunk.usage or usage
-            if chunk.content and first is None:
-                first = now - started
-            parts.append(chunk.content)
-    if not done or first is None:
-        raise KvtierError("the stream ended in the middle", code="workload.truncated")
-    return Completion("".join(parts), first, time.perf_counter() - started, usage)
+def _call(host: str, port: int, ask: Callable[[OpenAiClient], Awaitable[T]]) -> T:
+    async def run() -> T:
+        with contextlib.closing(OpenAiClient(Origin("http", host, port, ""))) as client:
+            return await ask(client)
+
+    return asyncio.run(run())
+
+
+def _error(failure: Failure, message: str) -> KvtierError:
+    if failure.status is not None:
+        return KvtierError(message, code="workload.http")
+    if failure.kind == "server-error":
+        return KvtierError(message, code="workload.engine")
+    if failure.kind in {"cut", "empty"}:
+        return KvtierError(message, code="workload.truncated")
+    return KvtierError(message, code="workload.connection")

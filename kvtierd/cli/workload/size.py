@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
 import enum
-from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvtierd.cli.common import JsonOption, print_json
-from kvtierd.cli.workload.size_tables import GB, LEFT_OUT, show
-from kvtierd.errors import KvtierError, UsageError
+from kvtierd.errors import UsageError
 from kvtierd.quantities import MIB, TIB, format_size, parse_size
 
 if TYPE_CHECKING:
-    from kvtierd.workload.sizing.curve import HitCurve
-    from kvtierd.workload.sizing.demand import PoolSize
-    from kvtierd.workload.sizing.figures import TokenFigure
-    from kvtierd.workload.sizing.hit_rates import HitRates
     from kvtierd.workload.sizing.ssd import SsdSetup
-    from kvtierd.workload.sizing.trace import TraceFacts
 
 
 class Series(enum.StrEnum):
@@ -163,119 +155,33 @@ def size(
     null is unknown. If a later step fails, the
     results so far are printed, error describes the failure, and the exit code is not 0.
     """
+    from kvtierd.cli.workload.size_tables import show
+    from kvtierd.workload.sizing.estimate import GB, SizeRequest, estimate
+    from kvtierd.workload.sizing.from_config import Parallelism
+
     _check_use(trace, requests, input_tokens, output_tokens, plot)
     setup = _ssd_setup(trace, dram, ssd, nodes, share, evict_high, evict_low)
     if engine is not None and log is None:
         raise UsageError("--engine chooses an engine of a log", hint="add --log FILE")
-    if (bytes_per_token, gb_per_1k, log, metrics, config) == (None,) * 5:
-        if trace is None or plot is not None or setup is not None:
-            raise UsageError(
-                "nothing to size by",
-                hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
-            )
-        found_by_trace: dict[str, Any] = {"notes": [], "conditions": [], "disagreements": []}
-        in_tokens = _traced(trace, form, tokenizer, concurrent, sample, block_size or 128, 1, found_by_trace)
-        _show_in_tokens(in_tokens, found_by_trace, as_json=as_json)
-        return
-    given_cards = cards or (tp * pp if tp * pp > 1 else None)
-    asked: list[TokenFigure] = []
-    failure: KvtierError | None = None
-    try:
-        for found in _figures(
-            log,
-            engine,
-            config,
-            metrics,
-            bytes_per_token,
-            gb_per_1k,
-            given_cards,
-            tp,
-            pp,
-            dp,
-            dtype,
-            block_size,
-        ):
-            asked.append(found)  # noqa: PERF402 - keeps the figures before a source that fails
-    except KvtierError as error:
-        if not asked or isinstance(error, UsageError):
-            raise
-        failure = error
-    answer: dict[str, Any] = {}
-    figure = _best(asked, answer)
-    pool: PoolSize | None = None
-    traced: tuple[HitRates, HitCurve, TraceFacts] | None = None
-    drawn: Path | None = None
-    engine_cards = given_cards or next((f.cards for f in asked if f.cards), 1)
-    placing = {
-        "cards": engine_cards * dp, "nodes": nodes, "series": series.value, "evict_high": evict_high, "evict_low": evict_low,
-    }  # fmt: skip
-    if failure is None and (requests is not None or trace is not None):
-        if figure is None or figure.bytes_per_token is None:
-            raise UsageError(
-                "bytes per token are not known",
-                hint="add --log, --config, --bytes-per-token or --gb-per-1k",
-            )
-        per_token = figure.bytes_per_token
-        block_tokens = _block_tokens(block_size, asked, answer)
-        try:
-            if requests is not None:
-                pool = _demanded(
-                    requests, input_tokens or 0, output_tokens or 0, per_token, block_tokens, placing, answer
-                )
-            elif trace is not None:
-                traced = _traced(
-                    trace, form, tokenizer, concurrent, sample, block_tokens, per_token, answer, setup
-                )
-                try:
-                    pool = None if setup else _sized_by_trace(traced, per_token, share, placing, answer)
-                finally:
-                    drawn = _draw(traced[0], trace, plot, answer.get("ssd"))
-        except KvtierError as error:
-            failure = error
-    if failure is not None and "pool_bytes" not in answer and not traced and asked[-1].source == "given":
-        raise failure  # nothing was computed
+    if bytes_per_token is not None and gb_per_1k is not None:
+        raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
+    request = SizeRequest(
+        bytes_per_token=bytes_per_token if gb_per_1k is None else gb_per_1k * GB / 1000,
+        log=log, engine=engine, metrics=metrics, config=config,
+        cards=cards or (tp * pp if tp * pp > 1 else None), spread=Parallelism(tp, pp, dp),
+        dtype=dtype, block_tokens=block_size,
+        requests=requests, input_tokens=input_tokens or 0, output_tokens=output_tokens or 0,
+        trace=trace, form=form.value if form else None, tokenizer=tokenizer, concurrent=concurrent,
+        sample_rate=sample, share=share, plot=plot, ssd=setup,
+        series=series.value, nodes=nodes, evict_high=evict_high, evict_low=evict_low,
+    )  # fmt: skip
+    result = estimate(request)
     if as_json:
-        print_json(answer if failure is None else {**answer, "error": failure.as_dict()})
-        if failure is not None:
-            raise typer.Exit(failure.exit_code)
-        return
-    show(asked, figure, pool, traced, answer, drawn)
-    if failure is not None:
-        raise failure
-
-
-def _show_in_tokens(
-    traced: tuple[HitRates, HitCurve, TraceFacts], answer: dict[str, Any], *, as_json: bool
-) -> None:
-    """Prints a curve that was computed with one byte per token."""
-    for point in (*answer["curve"], answer["knee"]):
-        point["pool_tokens"], point["pool_bytes"] = point["pool_bytes"], None
-    answer |= {"bytes_per_token": None, "all_bytes": None}
-    answer["notes"].append("for sizes in bytes and settings, add --log, --config or --bytes-per-token")
-    if as_json:
-        print_json(answer)
+        print_json(result.as_dict())
     else:
-        show([], None, None, traced, answer, None)
-
-
-def _block_tokens(given: int | None, asked: list[TokenFigure], answer: dict[str, Any]) -> int:
-    logged = next((figure.block_tokens for figure in asked if figure.source == "log"), None)
-    if logged and given is None:
-        answer["notes"].append(f"the engine's block size is {logged:,}, as the log says")
-    elif logged and given != logged:
-        answer["disagreements"].append(
-            f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
-        )
-    hybrid = next((figure.block_tokens for figure in asked if figure.state_bytes), None)
-    return hybrid or given or logged or 128
-
-
-def _draw(rates: HitRates, trace: Path, plot: Path | None, ssd: dict[str, Any] | None) -> Path | None:
-    if plot is not None:
-        from kvtierd.workload.sizing.plot import plot as draw
-
-        draw(rates, plot, title=f"{trace.name}: {rates.requests:,} requests", ssd=ssd)
-    return plot
+        show(result)
+    if result.failure is not None:
+        raise typer.Exit(result.failure.exit_code) if as_json else result.failure
 
 
 def _ssd_setup(
@@ -339,242 +245,3 @@ def _check_use(
         from kvtierd.workload.sizing.plot import check_plot
 
         check_plot(plot)
-
-
-def _figures(
-    log: Path | None,
-    engine: str | None,
-    config: Path | None,
-    metrics: str | None,
-    bytes_per_token: float | None,
-    gb_per_1k: float | None,
-    cards: int | None,
-    tp: int,
-    pp: int,
-    dp: int,
-    dtype: str | None,
-    block_size: int | None,
-) -> Iterator[TokenFigure]:
-    """Bytes per token according to each given source."""
-    from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
-    from kvtierd.workload.sizing.config_files import read_config_figure
-    from kvtierd.workload.sizing.figures import TokenFigure
-    from kvtierd.workload.sizing.from_config import Parallelism
-
-    if bytes_per_token is not None and gb_per_1k is not None:
-        raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
-    given = (
-        bytes_per_token
-        if bytes_per_token is not None
-        else None
-        if gb_per_1k is None
-        else gb_per_1k * GB / 1000
-    )
-    if given is not None:
-        yield TokenFigure("given", given, given, details="as given")
-    if log is not None or metrics is not None:
-        from kvtierd.plugins import load_plugins
-
-        drivers = load_plugins().drivers
-        if log is not None:
-            alone = given is None and config is None and metrics is None
-            logged = read_log_figure(
-                log, drivers, cards=cards, block_tokens=block_size, engine=engine, need_bytes=alone
-            )
-            yield logged
-            block_size = block_size or logged.block_tokens
-            cards = logged.cards or cards
-            if cards and logged.stages and tp * pp == 1:
-                tp, pp = max(1, cards // logged.stages), logged.stages
-        if metrics is not None:
-            yield read_metrics_figure(metrics, drivers, cards=cards or 1, replicas=dp)
-    if config is not None:
-        yield read_config_figure(config, spread=Parallelism(tp, pp, dp), dtype=dtype, block_tokens=block_size)
-
-
-def _best(asked: list[TokenFigure], answer: dict[str, Any]) -> TokenFigure | None:
-    from kvtierd.workload.sizing.ask import number
-    from kvtierd.workload.sizing.figures import best_of, disagreements
-
-    best = best_of(asked) or asked[0]
-    whole = (
-        best.source in {"log", "metrics"} and best.bytes_per_token is not None
-    )  # no fractions that nobody measured
-
-    def shown(figure: TokenFigure) -> dict[str, Any]:
-        per_token = figure.bytes_per_token
-        return {
-            "bytes_per_token": round(per_token) if whole and per_token is not None else number(per_token),
-            "gb_per_1k_tokens": None
-            if figure.gb_per_1k_tokens is None
-            else round(figure.gb_per_1k_tokens, 6),
-            "kv_tokens": figure.kv_tokens,
-            "kv_bytes": figure.kv_bytes,
-            "source": figure.source,
-            "details": figure.details,
-        }
-
-    answer.update(shown(best))
-    answer["sources"] = [{**shown(f), "bytes_on_cards": number(f.bytes_on_cards)} for f in asked]
-    answer["engines"] = [{"name": name, **shown(own)} for f in asked for name, own in f.engines]
-    answer["conditions"] = [condition for f in asked for condition in f.conditions]
-    answer["disagreements"] = disagreements(asked)
-    answer["notes"] = list(dict.fromkeys(n for f in [*asked, best] for n in f.notes))
-    return best if best.bytes_per_token is not None else None
-
-
-def _demanded(
-    requests: int,
-    input_tokens: int,
-    output_tokens: int,
-    per_token: float,
-    block_tokens: int,
-    placing: dict[str, Any],
-    answer: dict[str, Any],
-) -> PoolSize:
-    from kvtierd.workload.sizing.demand import demand_bytes, size_pool
-
-    wanted = demand_bytes(
-        requests=requests, input_tokens=input_tokens, output_tokens=output_tokens, bytes_per_token=per_token
-    )
-    tokens = requests * (input_tokens + output_tokens)
-    answer |= {"demand_tokens": tokens, "pool_bytes": wanted}
-    pool = size_pool(
-        wanted,
-        **placing,
-        value_bytes=round(block_tokens * per_token),
-        why=[
-            f"{tokens:,} tokens x {per_token:,.0f} bytes = {wanted / GB:,.2f} GB of KV cache, below evict_high"
-        ],
-    )
-    if input_tokens <= block_tokens:
-        answer["notes"].append(
-            f"prompts of {input_tokens:,} tokens cannot hit: they fill no block of {block_tokens} before their last token,"
-            " which is always computed"
-        )
-    _put_pool(pool, answer)
-    return pool
-
-
-def _traced(
-    path: Path,
-    form: Form | None,
-    tokenizer: Path | None,
-    concurrent: int,
-    sample: float | None,
-    block_tokens: int,
-    per_token: float,
-    answer: dict[str, Any],
-    setup: SsdSetup | None = None,
-) -> tuple[HitRates, HitCurve, TraceFacts]:
-    from kvtierd.workload.dataset.records import Skips
-    from kvtierd.workload.sizing.hit_rates import hit_rates
-    from kvtierd.workload.sizing.trace import read_trace
-
-    skips = Skips()
-    blocks, facts = read_trace(
-        path,
-        block_tokens=block_tokens,
-        skips=skips,
-        form=None if form is None else form.value,
-        tokenizer=tokenizer,
-        concurrent=concurrent,
-        rate=sample,
-    )
-    if setup is not None:
-        from kvtierd.workload.sizing.ssd import ssd_curve
-
-        ssd = ssd_curve(blocks, setup, block_tokens=facts.block_tokens, bytes_per_token=per_token)
-        answer["ssd"] = dataclasses.asdict(ssd)
-        if ssd.sample_rate < 1:
-            answer["notes"].append(f"DRAM + SSD was simulated on {ssd.sample_rate:.3%} of the blocks")
-    curve = blocks.curve()
-    rates = hit_rates(curve, block_tokens=facts.block_tokens, bytes_per_token=per_token)
-    notes = answer["notes"]
-    notes += facts.notes
-    if facts.short_requests:
-        notes.append(
-            f"{facts.short_requests:,} of {rates.requests:,} requests fill no block of {facts.block_tokens}: they never hit"
-        )
-    if facts.backwards:
-        notes.append(
-            f"{facts.backwards:,} requests have an earlier timestamp than the previous one; the file's order was kept"
-        )
-    if rates.error is not None:
-        notes.append(
-            f"{rates.rate:.3%} of the blocks were sampled; hit rates are within {100 * rates.error:.1f} points (95 %)"
-        )
-    notes += [f"{LEFT_OUT}{line}" for line in skips.lines()]
-    answer |= {
-        "curve": [dataclasses.asdict(point) for point in rates.points],
-        "knee": dataclasses.asdict(rates.knee),
-        "requests": rates.requests,
-        "blocks": rates.blocks,
-        "distinct_blocks": rates.distinct_blocks,
-        "max_hit_rate": rates.max_hit_rate,
-        "all_bytes": rates.all_bytes,
-        "prompt_tokens": rates.prompt_tokens,
-        "block_tokens": facts.block_tokens,
-        "form": facts.form,
-        "unit": facts.unit,
-        "sample_rate": rates.rate,
-        "error": rates.error,
-        "skipped": skips.as_dict(),
-    }
-    return rates, curve, facts
-
-
-def _sized_by_trace(
-    traced: tuple[HitRates, HitCurve, TraceFacts],
-    per_token: float,
-    share: float,
-    placing: dict[str, Any],
-    answer: dict[str, Any],
-) -> PoolSize | None:
-    """The pool for that share of the hits; none when there are no hits at all."""
-    from kvtierd.workload.sizing.demand import size_pool
-    from kvtierd.workload.sizing.hit_rates import size_for
-
-    rates, curve, facts = traced
-    if not rates.max_hit_rate:
-        answer["notes"].append(
-            f"no block comes twice in the {rates.requests:,} requests that were read; what was left out may have hits"
-            if answer["skipped"]
-            else "no block comes twice: no pool of any size would have a hit"
-        )
-        return None
-    block_bytes = facts.block_tokens * per_token
-    wanted = size_for(curve, share) * block_bytes
-    answer["pool_bytes"] = round(wanted)
-    pool = size_pool(
-        round(wanted),
-        **placing,
-        value_bytes=round(block_bytes),
-        why=[f"{share:.0%} of the hits of an endless pool: {wanted / GB:,.2f} GB of KV cache"],
-    )
-
-    def at(percent: int) -> float:
-        held = pool.capacity_bytes * percent / 100 / block_bytes
-        return min(rates.max_hit_rate, float(curve.hits(held)) * facts.block_tokens / rates.prompt_tokens)
-
-    answer["expected_hit_rate"] = {"least": at(pool.evict_low), "most": at(pool.evict_high)}
-    _put_pool(pool, answer)
-    return pool
-
-
-def _put_pool(pool: PoolSize, answer: dict[str, Any]) -> None:
-    answer |= {
-        "pool_bytes": pool.kv_bytes,
-        "dram_bytes": pool.dram_bytes,
-        "dram_size_per_card": pool.dram_bytes_per_card,
-        "capacity_bytes": pool.capacity_bytes,
-        "hugepages": pool.hugepages.pages,
-        "hugepage_bytes": pool.hugepages.page_size_bytes,
-        "evict_high": pool.evict_high,
-        "evict_low": pool.evict_low,
-        "cards": pool.cards,
-        "nodes": pool.nodes,
-        "series": pool.series,
-        "settings": pool.settings,
-    }
-    answer["notes"] += pool.notes

@@ -2,82 +2,64 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from rich import box
+from rich.table import Table
 
 from kvtierd.cli.common import print_text
+from kvtierd.cli.console import Console, styled
 from kvtierd.quantities import format_size
+from kvtierd.workload.sizing.demand import PoolSize
+from kvtierd.workload.sizing.estimate import GB
+from kvtierd.workload.sizing.figures import TokenFigure, per_1k
+from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, size_for
+from kvtierd.workload.sizing.result import Estimate, TraceResult
+from kvtierd.workload.sizing.ssd import SsdCurve
 
-if TYPE_CHECKING:
-    from kvtierd.workload.sizing.curve import HitCurve
-    from kvtierd.workload.sizing.demand import PoolSize
-    from kvtierd.workload.sizing.figures import TokenFigure
-    from kvtierd.workload.sizing.hit_rates import HitRates
-    from kvtierd.workload.sizing.trace import TraceFacts
-
-GB = 1000**3
-LEFT_OUT = "left out or changed: "
 _SHOWN_SHARES = (0.25, 0.5, 0.75, 0.9, 0.95, 1.0)
 
 
-def show(
-    asked: list[TokenFigure],
-    figure: TokenFigure | None,
-    pool: PoolSize | None,
-    traced: tuple[HitRates, HitCurve, TraceFacts] | None,
-    answer: dict[str, Any],
-    plot: Path | None,
-) -> None:
+def show(result: Estimate) -> None:
     """Prints sources, disagreements, curve, pool and settings."""
-    from kvtierd.cli.console import Console, styled
-
-    console = Console()
-    if asked:
-        console.print(_sources(asked))
-    left_out = [note for note in answer["notes"] if note.startswith(LEFT_OUT)]
-    for line in answer["conditions"]:
+    console, traced = Console(), result.traced
+    if result.figures:
+        console.print(_sources(result.figures))
+    for line in result.conditions:
         console.print(styled(("CONDITION", "bold yellow"), f"  {line}"))
-    for line in answer["disagreements"]:
+    for line in result.disagreements:
         console.print(styled(("THEY DISAGREE", "bold yellow"), f"  {line}"))
-    if figure is not None and len(asked) > 1:
-        console.print(f"what counts: {figure.source}, {figure.bytes_per_token:,.0f} bytes per token")
+    if result.best and result.bytes_per_token is not None and len(result.figures) > 1:
+        console.print(f"what counts: {result.best.source}, {result.bytes_per_token:,.0f} bytes per token")
     if traced is not None:
         console.print()
         console.print(_trace_line(traced))
-        for line in left_out:
+        for line in traced.left_out:
             console.print(styled((line, "yellow")))
-        if traced[0].max_hit_rate:
-            console.print(_curve(traced, figure))
-            if "ssd" in answer:
+        if traced.rates.max_hit_rate:
+            console.print(_curve(traced, result.bytes_per_token))
+            if traced.ssd:
                 console.print()
-                console.print(
-                    f"with {format_size(answer['ssd']['dram_bytes'])} of DRAM and one SSD on each host:"
-                )
-                console.print(_ssd_curve(answer["ssd"]))
-        elif not asked or "ssd" in answer:
+                console.print(f"with {format_size(traced.ssd.dram_bytes)} of DRAM and one SSD on each host:")
+                console.print(_ssd_curve(traced.ssd))
+        elif not result.figures or traced.ssd:
             console.print("no block comes twice: no pool of any size would have a hit")
-    if pool is not None:
+    if result.pool is not None:
         console.print()
-        console.print(_pool(pool, answer))
+        console.print(_pool(result.pool, result.expected_hit_rate))
         console.print()
         console.print("settings (kvtierctl plan checks them against this host):")
-        print_text(*pool.settings.splitlines())
-    elif "pool_bytes" in answer:
+        print_text(*result.pool.settings.splitlines())
+    elif result.pool_bytes is not None:
         console.print()
-        console.print(f"pool must hold  {answer['pool_bytes'] / GB:,.2f} GB of KV cache")
-    for note in answer["notes"]:
-        if note not in left_out and note not in answer["conditions"]:
+        console.print(f"pool must hold  {result.pool_bytes / GB:,.2f} GB of KV cache")
+    shown = {*result.conditions, *(traced.left_out if traced else ())}
+    for note in result.notes:
+        if note not in shown:
             console.print(f"note  {note}")
-    if plot is not None:
-        console.print(f"drawn: {plot}")
+    if result.plot is not None:
+        console.print(f"drawn: {result.plot}")
 
 
-def _sources(asked: list[TokenFigure]) -> Any:
-    from rich import box
-    from rich.table import Table
-
-    from kvtierd.workload.sizing.figures import per_1k
-
+def _sources(asked: list[TokenFigure]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("SOURCE", overflow="fold")
     table.add_column("BYTES/TOKEN", justify="right")
@@ -94,62 +76,48 @@ def _sources(asked: list[TokenFigure]) -> Any:
     return table
 
 
-def _trace_line(traced: tuple[HitRates, HitCurve, TraceFacts]) -> str:
-    rates, _, facts = traced
+def _trace_line(traced: TraceResult) -> str:
+    rates, facts = traced.rates, traced.facts
     return (
         f"{rates.requests:,} requests ({facts.form}), {rates.prompt_tokens:,} {facts.unit}, {rates.blocks:,} blocks of"
         f" {facts.block_tokens}, {rates.distinct_blocks:,} different"
     )
 
 
-def _curve(traced: tuple[HitRates, HitCurve, TraceFacts], figure: TokenFigure | None) -> Any:
-    from rich import box
-    from rich.table import Table
-
-    from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, size_for
-
-    rates, curve, facts = traced
-    per_token = figure.bytes_per_token if figure is not None else None
+def _curve(traced: TraceResult, per_token: float | None) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("POOL HOLDS", justify="right")
     table.add_column("HIT RATE", justify="right")
     table.add_column("OF AN ENDLESS POOL'S HITS")
-    if rates.max_hit_rate:
-        for share in _SHOWN_SHARES:
-            blocks = size_for(curve, share)
-            rate = min(1.0, float(curve.hits(blocks)) * facts.block_tokens / rates.prompt_tokens)
-            tokens = blocks * facts.block_tokens
-            mark = "  <- knee" if share == KNEE_SHARE else ""
-            table.add_row(
-                f"{tokens * per_token / GB:,.3f} GB" if per_token else f"{tokens:,} tokens",
-                f"{rate:.1%}",
-                f"{rate / rates.max_hit_rate:.0%}{mark}",
-            )
-    return table
-
-
-def _ssd_curve(ssd: dict[str, Any]) -> Any:
-    from rich import box
-    from rich.table import Table
-
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
-    for name in ("SSD", "POOL HOLDS", "HIT RATE", "FROM SSD", "WRITTEN", ""):
-        table.add_column(name, justify="right")
-    for point in ssd["curve"]:
+    for share in _SHOWN_SHARES:
+        blocks = size_for(traced.curve, share)
+        rate, tokens = min(1.0, traced.hit_rate(blocks)), blocks * traced.facts.block_tokens
+        mark = "  <- knee" if share == KNEE_SHARE else ""
         table.add_row(
-            format_size(point["ssd_bytes"]) if point["ssd_bytes"] else "none",
-            f"{point['pool_bytes'] / GB:,.2f} GB",
-            f"{point['hit_rate']:.1%}",
-            f"{point['ssd_hit_rate']:.1%}",
-            f"{point['written_bytes'] / GB:,.1f} GB",
-            "<- chosen" if point == ssd["chosen"] else "",
+            f"{tokens * per_token / GB:,.3f} GB" if per_token else f"{tokens:,} tokens",
+            f"{rate:.1%}",
+            f"{rate / traced.rates.max_hit_rate:.0%}{mark}",
         )
     return table
 
 
-def _pool(pool: PoolSize, answer: dict[str, Any]) -> Any:
-    from rich.table import Table
+def _ssd_curve(ssd: SsdCurve) -> Table:
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
+    for name in ("SSD", "POOL HOLDS", "HIT RATE", "FROM SSD", "WRITTEN", ""):
+        table.add_column(name, justify="right")
+    for point in ssd.curve:
+        table.add_row(
+            format_size(point.ssd_bytes) if point.ssd_bytes else "none",
+            f"{point.pool_bytes / GB:,.2f} GB",
+            f"{point.hit_rate:.1%}",
+            f"{point.ssd_hit_rate:.1%}",
+            f"{point.written_bytes / GB:,.1f} GB",
+            "<- chosen" if point == ssd.chosen else "",
+        )
+    return table
 
+
+def _pool(pool: PoolSize, expected: tuple[float, float] | None) -> Table:
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(no_wrap=True)
     table.add_column(overflow="fold")
@@ -170,10 +138,9 @@ def _pool(pool: PoolSize, answer: dict[str, Any]) -> Any:
         else f"none needed ({pool.plan.protocol})",
     )
     table.add_row("thresholds", f"evict from {pool.evict_high} % down to {pool.evict_low} %")
-    expected = answer.get("expected_hit_rate")
     if expected:
         table.add_row(
             "hit rate",
-            f"{expected['least']:.1%} to {expected['most']:.1%}: MemCache evicts in batches between the thresholds",
+            f"{expected[0]:.1%} to {expected[1]:.1%}: MemCache evicts in batches between the thresholds",
         )
     return table

@@ -38,11 +38,6 @@ class Parallelism:
     pipeline: int = 1
     data: int = 1
 
-    @property
-    def cards_of_one_engine(self) -> int:
-        """Cards that share one cache."""
-        return self.tensor * self.pipeline
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _LayerCache:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from kvtierd.errors import UsageError, WorkloadError
@@ -279,10 +279,3 @@ def figure_of_metrics(
         hint="name the engine's /metrics; SGLang has them with --enable-metrics only; or use --log or --config",
         code="sizing.metrics",
     )
-
-
-def engine_log(lines: Iterable[str], drivers: Mapping[str, EngineDriver]) -> EngineLog:
-    log = EngineLog(drivers)
-    for line in lines:
-        log.add(line)
-    return log

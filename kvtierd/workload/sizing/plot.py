@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvtierd.base.readable import readable
 from kvtierd.errors import WorkloadError
@@ -11,6 +11,7 @@ from kvtierd.quantities import format_size
 from kvtierd.workload.needs import need
 from kvtierd.workload.sizing.figures import GB
 from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, HitRates
+from kvtierd.workload.sizing.ssd import SsdCurve
 
 FORMATS: Final = (".png", ".svg")
 _LOGARITHMIC_BELOW: Final = 0.05  # a knee this far left of the end could not be seen on a linear scale
@@ -38,8 +39,8 @@ def check_plot(path: Path) -> None:
     need("matplotlib", "draw plots")
 
 
-def plot(rates: HitRates, path: Path, *, title: str, ssd: dict[str, Any] | None = None) -> None:
-    """Draws hit rate against pool size with the knee, without a display. ``ssd``: an ``SsdCurve`` as a dict.
+def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None) -> None:
+    """Draws hit rate against pool size with the knee, without a display.
 
     Raises:
         WorkloadError: as ``check_plot``, and when the file cannot be written.
@@ -57,9 +58,9 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: dict[str, Any] | None 
     axes.plot(sizes, shares, color="#1f5fa8", linewidth=2, label="DRAM alone" if ssd else "hit rate")
     if ssd:
         axes.plot(
-            [point["pool_bytes"] / factor for point in ssd["curve"][1:]],
-            [100 * point["hit_rate"] for point in ssd["curve"][1:]],
-            ".-", color="#b86e00", linewidth=2, label=f"{format_size(ssd['dram_bytes'])} of DRAM a host + SSD",
+            [point.pool_bytes / factor for point in ssd.curve[1:]],
+            [100 * point.hit_rate for point in ssd.curve[1:]],
+            ".-", color="#b86e00", linewidth=2, label=f"{format_size(ssd.dram_bytes)} of DRAM a host + SSD",
         )  # fmt: skip
     if rates.error:
         band = 100 * rates.error

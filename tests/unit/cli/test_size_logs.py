@@ -214,7 +214,8 @@ def test_a_driver_without_markers_sees_every_line():
         def read_line(self, line):
             return EngineObservation(kv_tokens=4, kv_memory_bytes=40) if line == "room" else None
 
-    log = from_engine.engine_log(["a\nroom\nb\n"], {**load_plugins().drivers, "own": Driver()})
+    log = from_engine.EngineLog({**load_plugins().drivers, "own": Driver()})
+    log.add("a\nroom\nb\n")
     assert log.figure(cards=1).bytes_per_token == 10
 
 

@@ -13,11 +13,18 @@ from kvtierd.errors import WorkloadError
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plugins import load_plugins
 from kvtierd.workload.sizing.figures import TokenFigure
-from kvtierd.workload.sizing.from_engine import engine_log, figure_of_metrics
+from kvtierd.workload.sizing.from_engine import EngineLog, figure_of_metrics
 
 GIB = 1024**3
 FIXTURES = Path("tests/fixtures/engines")
 DRIVERS: Mapping[str, EngineDriver] = load_plugins().drivers
+
+
+def engine_log(lines, drivers) -> EngineLog:
+    log = EngineLog(drivers)
+    for line in lines:
+        log.add(line)
+    return log
 
 
 def figure(text: str, cards: int = 1, block_tokens: int | None = None) -> TokenFigure:

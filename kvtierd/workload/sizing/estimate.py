@@ -1,0 +1,254 @@
+"""Computes what ``kvtierctl size`` shows: first the bytes per token, then the pool for a demand or a trace."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from kvtierd.errors import KvtierError, UsageError
+from kvtierd.plan.model import Series
+from kvtierd.plugins import load_plugins
+from kvtierd.workload.dataset.forms import Form
+from kvtierd.workload.dataset.records import Skips
+from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
+from kvtierd.workload.sizing.config_files import read_config_figure
+from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
+from kvtierd.workload.sizing.figures import TokenFigure, best_of, disagreements
+from kvtierd.workload.sizing.from_config import Parallelism
+from kvtierd.workload.sizing.hit_rates import hit_rates, size_for
+from kvtierd.workload.sizing.plot import plot
+from kvtierd.workload.sizing.result import Estimate, TraceResult
+from kvtierd.workload.sizing.ssd import SsdSetup, ssd_curve
+from kvtierd.workload.sizing.trace import read_trace
+
+GB: Final = 1000**3
+DEFAULT_BLOCK_TOKENS: Final = 128
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class SizeRequest:
+    """The options of ``kvtierctl size``, which explains them."""
+
+    bytes_per_token: float | None
+    log: Path | None
+    engine: str | None
+    metrics: str | None
+    config: Path | None
+    cards: int | None
+    spread: Parallelism
+    dtype: str | None
+    block_tokens: int | None
+    requests: int | None
+    input_tokens: int
+    output_tokens: int
+    trace: Path | None
+    form: Form | None
+    tokenizer: Path | None
+    concurrent: int
+    sample_rate: float | None
+    share: float
+    plot: Path | None
+    ssd: SsdSetup | None
+    series: Series
+    nodes: int
+    evict_high: int | None
+    evict_low: int | None
+
+
+def estimate(request: SizeRequest) -> Estimate:
+    """Computes as much as it can; the error of a later step is returned in ``failure``.
+
+    Raises:
+        KvtierError: The request is incomplete, or nothing could be computed.
+    """
+    result = Estimate()
+    if (request.bytes_per_token, request.log, request.metrics, request.config) == (None,) * 4:
+        if request.trace is None or request.plot is not None or request.ssd is not None:
+            raise UsageError(
+                "nothing to size by",
+                hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
+            )
+        _trace(request, request.trace, request.block_tokens or DEFAULT_BLOCK_TOKENS, 1, result)
+        result.notes.append("for sizes in bytes and settings, add --log, --config or --bytes-per-token")
+        return result
+    try:
+        for figure in _figures(request):
+            result.figures.append(figure)
+    except KvtierError as error:
+        if not result.figures or isinstance(error, UsageError):
+            raise
+        result.failure = error
+    result.best = best_of(result.figures) or result.figures[0]
+    result.disagreements = disagreements(result.figures)
+    result.notes = list(dict.fromkeys(note for f in [*result.figures, result.best] for note in f.notes))
+    if result.failure is None and (request.requests is not None or request.trace is not None):
+        if result.bytes_per_token is None:
+            raise UsageError(
+                "bytes per token are not known", hint="add --log, --config, --bytes-per-token or --gb-per-1k"
+            )
+        try:
+            _size(request, result.bytes_per_token, result)
+        except KvtierError as error:
+            result.failure = error
+    nothing_new = result.pool_bytes is None and not result.traced and result.figures[-1].source == "given"
+    if result.failure is not None and nothing_new:
+        raise result.failure
+    return result
+
+
+def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
+    """Bytes per token according to each source. What a log says about the engine also serves the later ones."""
+    given, cards, spread, block_tokens = (
+        request.bytes_per_token,
+        request.cards,
+        request.spread,
+        request.block_tokens,
+    )
+    if given is not None:
+        yield TokenFigure("given", given, given, details="as given")
+    drivers = load_plugins().drivers if request.log is not None or request.metrics is not None else {}
+    if request.log is not None:
+        alone = given is None and request.config is None and request.metrics is None
+        logged = read_log_figure(
+            request.log,
+            drivers,
+            cards=cards,
+            block_tokens=block_tokens,
+            engine=request.engine,
+            need_bytes=alone,
+        )
+        yield logged
+        block_tokens, cards = block_tokens or logged.block_tokens, logged.cards or cards
+        if cards and logged.stages and spread.tensor * spread.pipeline == 1:
+            spread = Parallelism(max(1, cards // logged.stages), logged.stages, spread.data)
+    if request.metrics is not None:
+        yield read_metrics_figure(request.metrics, drivers, cards=cards or 1, replicas=spread.data)
+    if request.config is not None:
+        yield read_config_figure(
+            request.config, spread=spread, dtype=request.dtype, block_tokens=block_tokens
+        )
+
+
+def _size(request: SizeRequest, per_token: float, result: Estimate) -> None:
+    block_tokens = _block_tokens(request.block_tokens, result)
+    if request.requests is not None:
+        _size_for_requests(request, request.requests, block_tokens, per_token, result)
+    elif request.trace is not None:
+        traced = _trace(request, request.trace, block_tokens, per_token, result)
+        try:
+            if request.ssd is None:
+                _size_for_trace(request, traced, per_token, result)
+        finally:
+            if request.plot is not None:
+                title = f"{request.trace.name}: {traced.rates.requests:,} requests"
+                plot(traced.rates, request.plot, title=title, ssd=traced.ssd)
+                result.plot = request.plot
+
+
+def _block_tokens(given: int | None, result: Estimate) -> int:
+    logged = next((figure.block_tokens for figure in result.figures if figure.source == "log"), None)
+    if logged and given is None:
+        result.notes.append(f"the engine's block size is {logged:,}, as the log says")
+    elif logged and given != logged:
+        result.disagreements.append(
+            f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
+        )
+    hybrid = next((figure.block_tokens for figure in result.figures if figure.state_bytes), None)
+    return hybrid or given or logged or DEFAULT_BLOCK_TOKENS
+
+
+def _size_for_requests(
+    request: SizeRequest, count: int, block_tokens: int, per_token: float, result: Estimate
+) -> None:
+    prompt, answer = request.input_tokens, request.output_tokens
+    kv_bytes = demand_bytes(
+        requests=count, input_tokens=prompt, output_tokens=answer, bytes_per_token=per_token
+    )
+    result.demand_tokens = tokens = count * (prompt + answer)
+    if prompt <= block_tokens:
+        result.notes.append(
+            f"prompts of {prompt:,} tokens cannot hit: they fill no block of {block_tokens} before their last token,"
+            " which is always computed"
+        )
+    why = (
+        f"{tokens:,} tokens x {per_token:,.0f} bytes = {kv_bytes / GB:,.2f} GB of KV cache, below evict_high"
+    )
+    _pool(request, kv_bytes, block_tokens * per_token, why, result)
+
+
+def _size_for_trace(request: SizeRequest, traced: TraceResult, per_token: float, result: Estimate) -> None:
+    """Finds the pool for the wanted share of the hits; none when there are no hits at all."""
+    rates = traced.rates
+    if not rates.max_hit_rate:
+        result.notes.append(
+            f"no block comes twice in the {rates.requests:,} requests that were read; what was left out may have hits"
+            if traced.skipped
+            else "no block comes twice: no pool of any size would have a hit"
+        )
+        return
+    block_bytes = traced.facts.block_tokens * per_token
+    kv_bytes = size_for(traced.curve, request.share) * block_bytes
+    why = f"{request.share:.0%} of the hits of an endless pool: {kv_bytes / GB:,.2f} GB of KV cache"
+    pool = _pool(request, round(kv_bytes), block_bytes, why, result)
+
+    def filled_to(percent: int) -> float:
+        return min(rates.max_hit_rate, traced.hit_rate(pool.capacity_bytes * percent / 100 / block_bytes))
+
+    result.expected_hit_rate = filled_to(pool.evict_low), filled_to(pool.evict_high)
+
+
+def _pool(request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, result: Estimate) -> PoolSize:
+    result.pool_bytes = kv_bytes
+    engine_cards = request.cards or next((figure.cards for figure in result.figures if figure.cards), 1)
+    result.pool = size_pool(
+        kv_bytes,
+        cards=engine_cards * request.spread.data,
+        nodes=request.nodes,
+        series=request.series,
+        evict_high=request.evict_high,
+        evict_low=request.evict_low,
+        value_bytes=round(block_bytes),
+        why=[why],
+    )
+    result.notes += result.pool.notes
+    return result.pool
+
+
+def _trace(
+    request: SizeRequest, path: Path, block_tokens: int, per_token: float, result: Estimate
+) -> TraceResult:
+    skips, notes, ssd = Skips(), result.notes, None
+    blocks, facts = read_trace(
+        path,
+        block_tokens=block_tokens,
+        skips=skips,
+        form=request.form,
+        tokenizer=request.tokenizer,
+        concurrent=request.concurrent,
+        rate=request.sample_rate,
+    )
+    if request.ssd is not None:
+        ssd = ssd_curve(blocks, request.ssd, block_tokens=facts.block_tokens, bytes_per_token=per_token)
+        if ssd.sample_rate < 1:
+            notes.append(f"DRAM + SSD was simulated on {ssd.sample_rate:.3%} of the blocks")
+    curve = blocks.curve()
+    rates = hit_rates(curve, block_tokens=facts.block_tokens, bytes_per_token=per_token)
+    notes += facts.notes
+    if facts.short_requests:
+        notes.append(
+            f"{facts.short_requests:,} of {rates.requests:,} requests fill no block of {facts.block_tokens}: they never hit"
+        )
+    if facts.backwards:
+        notes.append(
+            f"{facts.backwards:,} requests have an earlier timestamp than the previous one; the file's order was kept"
+        )
+    if rates.error is not None:
+        notes.append(
+            f"{rates.rate:.3%} of the blocks were sampled; hit rates are within {100 * rates.error:.1f} points (95 %)"
+        )
+    left_out = [f"left out or changed: {line}" for line in skips.lines()]
+    notes += left_out
+    result.traced = TraceResult(rates, curve, facts, ssd, skips.as_dict(), left_out)
+    return result.traced

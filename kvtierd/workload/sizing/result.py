@@ -1,0 +1,146 @@
+"""The result of ``kvtierctl size``, and its JSON."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from kvtierd.errors import KvtierError
+from kvtierd.workload.sizing.ask import number
+from kvtierd.workload.sizing.curve import HitCurve
+from kvtierd.workload.sizing.demand import PoolSize
+from kvtierd.workload.sizing.figures import TokenFigure
+from kvtierd.workload.sizing.hit_rates import HitRates
+from kvtierd.workload.sizing.ssd import SsdCurve
+from kvtierd.workload.sizing.trace import TraceFacts
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TraceResult:
+    """The hit rates of a trace. ``skipped`` counts what was left out of it, and ``left_out`` says so in words."""
+
+    rates: HitRates
+    curve: HitCurve
+    facts: TraceFacts
+    ssd: SsdCurve | None
+    skipped: Mapping[str, Any]
+    left_out: list[str]
+
+    def hit_rate(self, blocks: float) -> float:
+        """The hit rate of a pool that holds so many blocks."""
+        return float(self.curve.hits(blocks)) * self.facts.block_tokens / self.rates.prompt_tokens
+
+
+@dataclasses.dataclass(slots=True)
+class Estimate:
+    """What could be computed. If a step has failed, ``failure`` is its error and later results are missing.
+
+    Attributes:
+        figures: Bytes per token by each source. Without any, the trace's sizes are in tokens.
+        best: The figure that counts.
+        pool_bytes: The KV cache that the pool must hold.
+        expected_hit_rate: The least and the most, between the eviction thresholds.
+        plot: The file that was drawn.
+    """
+
+    figures: list[TokenFigure] = dataclasses.field(default_factory=list)
+    best: TokenFigure | None = None
+    disagreements: list[str] = dataclasses.field(default_factory=list)
+    notes: list[str] = dataclasses.field(default_factory=list)
+    traced: TraceResult | None = None
+    demand_tokens: int | None = None
+    pool_bytes: int | None = None
+    pool: PoolSize | None = None
+    expected_hit_rate: tuple[float, float] | None = None
+    plot: Path | None = None
+    failure: KvtierError | None = None
+
+    @property
+    def bytes_per_token(self) -> float | None:
+        return self.best.bytes_per_token if self.best else None
+
+    @property
+    def conditions(self) -> list[str]:
+        """What must be so for the figures to hold."""
+        return [condition for figure in self.figures for condition in figure.conditions]
+
+    def as_dict(self) -> dict[str, Any]:
+        """The JSON that ``kvtierctl size --help`` describes."""
+        found: dict[str, Any] = self._sources_dict(self.best) if self.best else {"bytes_per_token": None}
+        found |= {"conditions": self.conditions, "disagreements": self.disagreements, "notes": self.notes}
+        if self.traced is not None:
+            found |= _trace_dict(self.traced, in_tokens=not self.figures)
+        if self.demand_tokens is not None:
+            found["demand_tokens"] = self.demand_tokens
+        if self.pool_bytes is not None:
+            found["pool_bytes"] = self.pool_bytes
+        if self.expected_hit_rate is not None:
+            found["expected_hit_rate"] = dict(zip(("least", "most"), self.expected_hit_rate, strict=True))
+        if self.pool is not None:
+            found |= _pool_dict(self.pool)
+        if self.failure is not None:
+            found["error"] = self.failure.as_dict()
+        return found
+
+    def _sources_dict(self, best: TokenFigure) -> dict[str, Any]:
+        # A measured figure has no fractions that mean anything.
+        whole = best.source in {"log", "metrics"} and best.bytes_per_token is not None
+
+        def shown(figure: TokenFigure) -> dict[str, Any]:
+            per_token, gb = figure.bytes_per_token, figure.gb_per_1k_tokens
+            return {
+                "bytes_per_token": round(per_token) if whole and per_token is not None else number(per_token),
+                "gb_per_1k_tokens": None if gb is None else round(gb, 6),
+                "kv_tokens": figure.kv_tokens,
+                "kv_bytes": figure.kv_bytes,
+                "source": figure.source,
+                "details": figure.details,
+            }
+
+        return shown(best) | {
+            "sources": [{**shown(f), "bytes_on_cards": number(f.bytes_on_cards)} for f in self.figures],
+            "engines": [{"name": name, **shown(own)} for f in self.figures for name, own in f.engines],
+        }
+
+
+def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
+    rates, facts = traced.rates, traced.facts
+    knee, *curve = points = [dataclasses.asdict(point) for point in (rates.knee, *rates.points)]
+    for point in points if in_tokens else ():
+        point["pool_tokens"], point["pool_bytes"] = point["pool_bytes"], None
+    return {
+        **({"ssd": dataclasses.asdict(traced.ssd)} if traced.ssd else {}),
+        "curve": curve,
+        "knee": knee,
+        "requests": rates.requests,
+        "blocks": rates.blocks,
+        "distinct_blocks": rates.distinct_blocks,
+        "max_hit_rate": rates.max_hit_rate,
+        "all_bytes": None if in_tokens else rates.all_bytes,
+        "prompt_tokens": rates.prompt_tokens,
+        "block_tokens": facts.block_tokens,
+        "form": facts.form,
+        "unit": facts.unit,
+        "sample_rate": rates.rate,
+        "error": rates.error,
+        "skipped": traced.skipped,
+    }
+
+
+def _pool_dict(pool: PoolSize) -> dict[str, Any]:
+    return {
+        "pool_bytes": pool.kv_bytes,
+        "dram_bytes": pool.dram_bytes,
+        "dram_size_per_card": pool.dram_bytes_per_card,
+        "capacity_bytes": pool.capacity_bytes,
+        "hugepages": pool.hugepages.pages,
+        "hugepage_bytes": pool.hugepages.page_size_bytes,
+        "evict_high": pool.evict_high,
+        "evict_low": pool.evict_low,
+        "cards": pool.cards,
+        "nodes": pool.nodes,
+        "series": pool.series,
+        "settings": pool.settings,
+    }
