@@ -14,15 +14,21 @@ ANSIBLE := $(ENGINES_CACHE)/ansible
 
 BETWEEN_NODES := tests/e2e/test_hop_real.py tests/e2e/test_peers_real.py tests/e2e/test_tls_real.py  # minutes: a part of test-cluster
 WORKLOAD := tests/e2e/test_benefit_real.py tests/e2e/test_bench_real.py tests/e2e/test_sizing_real.py tests/e2e/test_curve_sizes_real.py  # minutes: test-workload
-MAIN_PATHS := $(patsubst %,tests/e2e/test_%_real.py,daemon endpoint keys open_copies reconnections refengine)  # the part of tests/e2e in make test
+MAIN_PATHS := $(patsubst %,tests/e2e/test_%_real.py,daemon refengine)  # the part of tests/e2e in make test
 CONF := tests/e2e/test_conf_real.py  # minutes: test-conf
-PYTEST_UNIT := tests/unit tests/compat tests/sim tests/endurance $(PLUGINS:%=%/tests)
+# The simulations, and tests that start processes or compilers or wait for real time: test-slow.
+SLOW := tests/sim tests/compat/test_releases.py plugins/kvtierd-refengine/tests/test_refengine_process.py \
+  $(patsubst %,tests/unit/%.py,cli/test_plugin_new cluster/test_clusters cluster/test_elector_machine cluster/test_etcd_simulated \
+    emulator/test_driver_build endpoint/test_endpoint_process endpoint/test_hop_process endpoint/test_hop_refusals \
+    endpoint/test_relay_processes engines/test_engine_processes testing/test_conformance workload/compare/test_sequence \
+    workload/load/test_runner workload/report/test_report)
+PYTEST_UNIT := tests/unit tests/compat tests/endurance $(PLUGINS:%=%/tests) $(SLOW:%=--ignore %)
 ELECTIONS ?= 100000
 SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages test-aarch64 packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages test-aarch64 packages lint proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
 
 help:  ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
@@ -67,6 +73,9 @@ endif
 test: setup  ## the unit tests, then the main paths with the real MemCache
 	$(BIN)/pytest -n 4 --dist worksteal $(PYTEST_UNIT) $(PYTEST_ARGS)
 	$(BIN)/pytest -n 3 --dist worksteal $(MAIN_PATHS) $(PYTEST_ARGS)
+
+test-slow: setup  ## the simulations and the slow unit tests; CI runs them after make test
+	$(BIN)/pytest -n 4 --dist worksteal $(SLOW) $(PYTEST_ARGS)
 
 test-e2e: setup  ## the other end-to-end tests and a short cluster; CI runs them after make test
 	$(BIN)/pytest -n 3 --dist worksteal tests/e2e $(patsubst %,--ignore %,$(MAIN_PATHS) $(BETWEEN_NODES) $(WORKLOAD) $(CONF)) $(PYTEST_ARGS)
