@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 from kvtierd.base.foreign import DeadlineCalls
+from kvtierd.command_lines.engine import EngineLine
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.host.outside import DRIVER_TOOLS, run_outside
 from kvtierd.host.view import CommandResult, HostView
@@ -221,6 +222,11 @@ class CheckContext:
 
 Examine = Callable[[CheckContext], Outcome | Awaitable[Outcome]]
 Unless = Callable[[CheckContext], str]
+CommandRule = Callable[[Sequence[EngineLine], CheckContext], AsyncIterator[Outcome]]
+"""Judges the command lines of one kind of engine for one of doctor's ``engine`` checks.
+
+It yields what is wrong, and an ``ok`` with what it saw. If it yields nothing, the check does not apply.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

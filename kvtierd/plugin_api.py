@@ -7,6 +7,7 @@ from kvtierd.checks import (
     CannotTellError,
     Check,
     CheckContext,
+    CommandRule,
     Group,
     Outcome,
     absent,
@@ -16,6 +17,7 @@ from kvtierd.checks import (
     unknown,
     warn,
 )
+from kvtierd.command_lines.engine import EngineLine, version_of
 from kvtierd.drivers import recorded_profile
 from kvtierd.errors import ConfError, KvtierError
 from kvtierd.hookspecs import hookimpl
@@ -27,6 +29,7 @@ from kvtierd.mmc_conf.sglang import (
     render_sglang_meta,
     render_sglang_storage,
 )
+from kvtierd.mmc_conf.sglang_check import check_sglang_storage
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
 from kvtierd.plan.engine import (
     API_VERSION,
@@ -74,6 +77,7 @@ from kvtierd.plan.model import (
     StopPolicy,
     TcpProbe,
 )
+from kvtierd.plan.series import detect_series
 
 __all__ = [
     "API_VERSION",
@@ -86,10 +90,12 @@ __all__ = [
     "CannotTellError",
     "Check",
     "CheckContext",
+    "CommandRule",
     "ConfError",
     "EngineContext",
     "EngineDriver",
     "EngineLaunch",
+    "EngineLine",
     "EngineObservation",
     "EngineProfile",
     "FileSpec",
@@ -128,6 +134,8 @@ __all__ = [
     "Worker",
     "WorkerState",
     "absent",
+    "check_sglang_storage",
+    "detect_series",
     "fail",
     "hookimpl",
     "is_hash_seed",
@@ -144,5 +152,6 @@ __all__ = [
     "resolve_version",
     "unknown",
     "uses_hcom",
+    "version_of",
     "warn",
 ]

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
+from kvtierd.command_lines.shell import command_words
 from kvtierd.doctor.recorded import DirectoryRunner
-from kvtierd.doctor.shell_words import command_words
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView

@@ -54,7 +54,7 @@ class DirectoryRunner:
             about = read if isinstance(read, dict) else {}
         except OSError:
             if stdout is None:
-                return CommandResult(words, error="is not installed, or not on PATH")
+                return CommandResult.not_installed(words)
         except ValueError as error:
             return CommandResult(words, error=f"its recording is not JSON: {error}")
         timed_out = bool(about.get("timed_out"))

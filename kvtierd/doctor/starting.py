@@ -6,11 +6,11 @@ a MetaService has to be back in a second or two. An inconclusive or slow check d
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 
+from kvtierd.base.tasks import Job
 from kvtierd.checks import Check, CheckContext, units_at_fault
 from kvtierd.doctor.run import CheckResult, examine
 
@@ -46,8 +46,8 @@ class StartChecks:
         self._make_context, self._emit, self._now = make_context, emit, now
         self._failed: tuple[CheckResult, ...] = ()
         self._ended_at: float | None = None
-        self._began_at = 0.0
-        self._running: asyncio.Task[None] | None = None
+        self._began_at: float | None = None
+        self._job = Job("doctor before starts")
 
     @property
     def failed(self) -> tuple[CheckResult, ...]:
@@ -75,24 +75,19 @@ class StartChecks:
         if blocking:
             first = blocking[0]
             return f"doctor {first.check.id}: {first.outcome.found} ({first.outcome.fix or first.check.fix})"
-        if self._ended_at is None and self._now() - self._began_at < FIRST_SECONDS:
+        if self._ended_at is None and self._now() - (self._began_at or 0.0) < FIRST_SECONDS:
             return "waits for doctor's checks before the first start"
         return None
 
     async def close(self) -> None:
         """Cancels a run in progress."""
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
+        await self._job.close()
 
     def _refresh(self, oldest_seconds: float) -> None:
-        if self._running is not None and not self._running.done():
-            return
-        if self._ended_at is not None and self._now() - self._ended_at < oldest_seconds:
-            return
-        if self._ended_at is None and self._running is None:
+        if self._began_at is None:
             self._began_at = self._now()
-        self._running = asyncio.create_task(self._run(), name="doctor before starts")
+        if self._ended_at is None or self._now() - self._ended_at >= oldest_seconds:
+            self._job.start(self._run)
 
     async def _run(self) -> None:
         examined = await examine(self._make_context(), self._checks)

@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from kvtierd.base.sockets import listeners_on
 from kvtierd.endpoint.clients import Identity
 
 _SOCK_DIAG_BY_FAMILY = 20
@@ -25,7 +26,6 @@ _ANY_STATE = 0xFFFF_FFFF
 _NO_COOKIE = b"\xff" * 8
 _INODE_OFFSET = _NLMSG_HEADER.size + 68
 _MAX_PROCESSES = 100_000
-_LISTEN_STATE = "0A"
 
 HostPort = tuple[str, int]
 _found: collections.deque[tuple[int, int]] = collections.deque(maxlen=512)  # where sockets were found before
@@ -126,11 +126,5 @@ def find_client(remote: HostPort, local: HostPort, known: Iterable[int] = ()) ->
 
 def port_owner(port: int) -> str:
     """Who listens on this port, for an error message: ``python3 (pid 42)``, or empty if it is unknown."""
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        with contextlib.suppress(OSError, ValueError, IndexError):
-            for line in Path(table).read_text().splitlines()[1:]:
-                fields = line.split()
-                if fields[3] == _LISTEN_STATE and int(fields[1].rpartition(":")[2], 16) == port:
-                    pid = owner_of_inode(int(fields[9]))
-                    return f"{process_name(pid)} (pid {pid})" if pid else ""
-    return ""
+    pid = next((owner_of_inode(listener.inode) for listener in listeners_on([port])), None)
+    return f"{process_name(pid)} (pid {pid})" if pid else ""

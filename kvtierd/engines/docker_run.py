@@ -182,7 +182,10 @@ class _Run:
             time.sleep(AGAIN_SECONDS)
 
     def _stop(self, _number: int, _frame: FrameType | None) -> None:
-        """Repeats itself, since a stop does nothing before the container runs or while docker's daemon is away."""
+        """Asks docker to stop the container.
+
+        It is repeated, since a stop does nothing before the container runs or while docker's daemon is away.
+        """
         self._stop_requested = True
         # Do not repeat a pending stop: many programs exit uncleanly on a second SIGTERM.
         if self._id and (self._stopping is None or self._stopping.poll() is not None):

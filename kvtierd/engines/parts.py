@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import Background
 from kvtierd.cluster.peers.facts import EnginePart
 from kvtierd.node.state import Node
 
@@ -23,10 +22,13 @@ class EngineParts:
         self._node = node
         self.own: tuple[EnginePart, ...] = ()
         self._poll_at = 0.0
-        self._poll: asyncio.Task[set[str]] | None = None
+        self._polls = Background()
 
     def on(self, name: str, unit: str) -> EnginePart | None:
-        """The part on another node; ``None`` if it is stopped, or that kvtierd is silent or too old to report it."""
+        """The part of the engine ``unit`` on the node ``name``.
+
+        Returns ``None`` if that part is stopped, or if the node is silent or too old to report its parts.
+        """
         facts = self._node.membership.peer_facts(FRESH_SECONDS).get(name)
         return next((part for part in facts.engine_parts if part.unit == unit), None) if facts else None
 
@@ -41,4 +43,4 @@ class EngineParts:
         ):
             self._poll_at = boottime_seconds() + POLL_SECONDS
             if names := set().union(*parts.values()) & network.links.keys():
-                self._poll = asyncio.create_task(network.send_heartbeats(names))
+                self._polls.start(network.send_heartbeats(names))

@@ -60,14 +60,6 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
     return b"".join((*kept[:place], ours, *kept[place:]))
 
 
-def address_of(data: bytes, name: str) -> str | None:
-    """The address in our line for this name, or ``None``."""
-    for line in _lines(data):
-        if MARK in line and _has_name(line, name):
-            return line.split()[0].decode(errors="replace")
-    return None
-
-
 def _lines(data: bytes) -> list[bytes]:
     """Splits at line feeds only, as the C library does."""
     pieces = data.split(b"\n")

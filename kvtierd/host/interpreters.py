@@ -98,7 +98,12 @@ async def probe_interpreter(
     )
     if not result.ok:
         why = result.describe().removeprefix(f"{python} -I -c: ")
-        return MemcacheInstall(runtime="wheel", python=python, problem=f"the interpreter {python} {why}")
+        return MemcacheInstall(
+            runtime="wheel",
+            python=python,
+            problem=f"the interpreter {python} {why}",
+            interpreter_fault=result.fault,
+        )
     answer = parse_probe(result.stdout)
     if answer is None:
         return MemcacheInstall(

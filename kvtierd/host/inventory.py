@@ -8,7 +8,7 @@ import re
 import shutil
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from kvtierd.host import npu_smi
 from kvtierd.host.ascend import AscendFindings, find_ascend
@@ -26,6 +26,7 @@ from kvtierd.plan.inventory import (
     Nic,
     Npu,
     NpuProcess,
+    NpuSmiFault,
     PortOwner,
 )
 from kvtierd.plan.series import chip_family
@@ -103,7 +104,7 @@ async def take_inventory(
             for path in dict.fromkeys(python)
         ]
     ascend = ascend_task.result()
-    npus, npu_problems, npu_processes = npus_task.result()
+    npus, npu_problems, npu_processes, npu_smi_fault = npus_task.result()
     wheels = [task.result() for task in wheel_tasks]
     installs = (*wheels, *packages_task.result())
     return Inventory(
@@ -118,6 +119,8 @@ async def take_inventory(
         numa_nodes=memory.numa_nodes,
         npus=npus,
         npu_processes=npu_processes,
+        npu_problems=npu_problems,
+        npu_smi_fault=npu_smi_fault,
         nics=nics_task.result(),
         ports_in_use=ports_task.result(),
         ascend=ascend.install,
@@ -134,10 +137,17 @@ async def take_inventory(
     )
 
 
-async def read_npus(
-    view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS
-) -> tuple[tuple[Npu, ...], tuple[str, ...], tuple[NpuProcess, ...]]:
-    """Returns (dies, problems, processes) from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev."""
+class NpuReading(NamedTuple):
+    """The dies and their processes, what could not be found out, and how ``npu-smi info`` failed, if it did."""
+
+    npus: tuple[Npu, ...]
+    problems: tuple[str, ...]
+    processes: tuple[NpuProcess, ...] = ()
+    fault: NpuSmiFault | None = None
+
+
+async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS) -> NpuReading:
+    """Reads the NPUs from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev."""
     program = "npu-smi"
     if view.live and shutil.which(program) is None:
         program = _NPU_SMI_HOME
@@ -156,7 +166,9 @@ async def read_npus(
         cards = npu_smi.parse_list(listing.stdout)
         npus = tuple(Npu(device=index, card=card) for index, card in enumerate(cards))
     npus = _with_physical_ids(view, npus) or _from_device_files(view)
+    fault: NpuSmiFault | None = info.fault
     if _CARD_OWNED in info.stdout + info.stderr and not report.npus:
+        fault = "card-owned"
         problems.append(
             f"npu-smi ends with {_CARD_OWNED} when another container or mount namespace owns one of the cards:"
             " stop that one (/proc/uda/namespace_node names it), or run on the host"
@@ -167,7 +179,7 @@ async def read_npus(
             " (dmesg and kvtierctl doctor --only ascend tell more)"
         )
     npus = tuple(_with_numa_node(view, npu) for npu in with_owners(view, npus))
-    return npus, tuple(problems), report.processes
+    return NpuReading(npus, tuple(problems), report.processes, fault)
 
 
 def accelerators(view: HostView) -> dict[str, str]:

@@ -63,7 +63,7 @@ async def run_outside(
     words = tuple(argv)
     program = shutil.which(words[0], path=(env or {}).get("PATH"))
     if program is None:
-        return CommandResult(words, error="is not installed, or not on PATH")
+        return CommandResult.not_installed(words)
     try:
         account = await asyncio.to_thread(runs_as, words[0], user)
     except HostError as error:

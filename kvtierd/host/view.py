@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import dataclasses
 import errno
-import json
 import os
 import platform
 import signal
@@ -22,6 +21,7 @@ from typing import Protocol
 from kvtierd.base.accounts import runs_as
 from kvtierd.base.openat import opener
 from kvtierd.errors import HostError
+from kvtierd.plan.inventory import CommandFault
 
 READ_LIMIT_BYTES = 1024 * 1024
 OUTPUT_LIMIT_BYTES = 1024 * 1024
@@ -46,6 +46,17 @@ class CommandResult:
     truncated: bool = False
     error: str = ""
     seconds: float = 0.0
+    missing: bool = False
+
+    @classmethod
+    def not_installed(cls, argv: tuple[str, ...]) -> CommandResult:
+        """The result for a program that does not exist."""
+        return cls(argv, error="is not installed, or not on PATH", missing=True)
+
+    @property
+    def fault(self) -> CommandFault | None:
+        """The kind of failure; ``None`` when it is ok."""
+        return None if self.ok else "missing" if self.missing else "timeout" if self.timed_out else "failed"
 
     @property
     def ok(self) -> bool:
@@ -119,7 +130,7 @@ class SystemRunner:
                 **(account.process if account else {}),
             )
         except FileNotFoundError:
-            return CommandResult(words, error="is not installed, or not on PATH")
+            return CommandResult.not_installed(words)
         except HostError as exc:
             return CommandResult(words, error=f"cannot be run: {exc.message}")
         except OSError as exc:
@@ -192,29 +203,6 @@ class RecordedRunner:
         self._results = {result.argv: result for result in results}
         self.asked: list[tuple[str, ...]] = []
 
-    @classmethod
-    def from_directory(cls, directory: Path) -> RecordedRunner:
-        """Reads ``commands.json``: a list of ``{"argv", "code", "stdout_file" | "stdout", "stderr", "timed_out"}``.
-
-        Raises:
-            OSError, ValueError: the recording is missing or not of this form.
-        """
-        results = []
-        for entry in json.loads((directory / "commands.json").read_text("utf-8")):
-            stdout = entry.get("stdout", "")
-            if "stdout_file" in entry:
-                stdout = (directory / entry["stdout_file"]).read_text("utf-8")
-            results.append(
-                CommandResult(
-                    tuple(entry["argv"]),
-                    code=entry.get("code", 0),
-                    stdout=stdout,
-                    stderr=entry.get("stderr", ""),
-                    timed_out=entry.get("timed_out", False),
-                )
-            )
-        return cls(results)
-
     async def run(
         self,
         argv: Sequence[str],
@@ -228,7 +216,7 @@ class RecordedRunner:
         self.asked.append(words)
         result = self._results.get(words)
         if result is None:
-            return CommandResult(words, error="is not installed, or not on PATH")
+            return CommandResult.not_installed(words)
         return dataclasses.replace(result, code=None, seconds=timeout_seconds) if result.timed_out else result
 
 

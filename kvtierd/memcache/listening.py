@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import psutil
 
+from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.errors import MemcacheError
 
 
@@ -23,20 +24,15 @@ def listening_addresses(pid: int) -> frozenset[tuple[str, int]]:
         family = [process, *process.children(recursive=True)]
     except psutil.NoSuchProcess:
         return frozenset()
-    found: set[tuple[str, int]] = set()
+    inodes: set[int] = set()
     for member in family:
-        try:
-            connections = member.net_connections(kind="tcp")
-        except (psutil.NoSuchProcess, psutil.ZombieProcess):
-            continue
-        except psutil.AccessDenied as error:
+        own = socket_inodes(member.pid)
+        if own is None:
             raise MemcacheError(
                 f"cannot see on which ports process {member.pid} listens",
                 why="it belongs to another user",
                 hint="run kvtierd as root or as the user that runs MemCache",
                 code="memcache.listening",
-            ) from error
-        found.update(
-            (c.laddr.ip, c.laddr.port) for c in connections if c.status == psutil.CONN_LISTEN and c.laddr
-        )
-    return frozenset(found)
+            )
+        inodes |= own
+    return frozenset((one.address, one.port) for one in listeners_on(ALL_PORTS) if one.inode in inodes)

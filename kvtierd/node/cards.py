@@ -150,7 +150,7 @@ class Cards:
 
     async def _read(self, units: Sequence[UnitSpec]) -> None:
         began = self._now()
-        npus, problems, processes = await read_npus(self._view)
+        npus, problems, processes, _ = await read_npus(self._view)
         ours: frozenset[int] = frozenset()
         unit_pids: dict[str, frozenset[int]] = {}
         if processes or any(npu.owner for npu in npus):  # finding ours may take a call of docker

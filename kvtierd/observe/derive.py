@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.counters import MAX_COUNT, Change, Counters
@@ -34,10 +34,8 @@ from kvtierd.observe.snapshot import (
     TierWindow,
     sum_engines,
 )
+from kvtierd.observe.ssd import SsdHistory
 from kvtierd.plan.engine import EngineObservation
-
-if TYPE_CHECKING:
-    from kvtierd.observe.ssd import SsdHistory
 
 TTFT_WINDOW_SECONDS: Final = 300
 MAX_BUCKETS: Final = 64
@@ -257,7 +255,7 @@ class _PoolHistory:
         self._answered = False
         self._flagged = 0
         self._last: PoolSnapshot | None = None
-        self._ssd: SsdHistory | None = None
+        self._ssd = SsdHistory()
         self._failures = _AllocationFailures(None)
 
     def snapshot(self, sample: PoolSample, now_seconds: float, problems: list[str]) -> PoolSnapshot | None:
@@ -267,7 +265,7 @@ class _PoolHistory:
             return None
         if sample.instance != self._instance:
             self._instance, self._answered, self._last = sample.instance, False, None
-            self._answered_seconds, self._ssd = now_seconds, None
+            self._answered_seconds, self._ssd = now_seconds, SsdHistory()
             self._failures = _AllocationFailures(sample.log)
         metrics = sample.metrics
         if metrics is not None and sample.metrics_at_seconds is not None:
@@ -287,10 +285,6 @@ class _PoolHistory:
         pool = self._build(sample, now_seconds)
         if metrics is None or metrics.ssd is None:
             return pool
-        if self._ssd is None:
-            from kvtierd.observe.ssd import SsdHistory
-
-            self._ssd = SsdHistory()
         return self._ssd.apply(pool, metrics, self._counters, now_seconds)
 
     def _build(self, sample: PoolSample, now_seconds: float) -> PoolSnapshot:

@@ -107,10 +107,10 @@ class NpuWatch:
 
     async def _poll(self, now_seconds: float) -> None:
         try:
-            npus, problems, _ = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
+            npus, problems, _, fault = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
         except Exception as error:  # noqa: BLE001 - polling must continue
-            npus, problems = (), (f"cannot run npu-smi: {type(error).__name__}: {error}",)
-        absent = any("is not installed" in problem for problem in problems)
+            npus, problems, fault = (), (f"cannot run npu-smi: {type(error).__name__}: {error}",), "failed"
+        absent = fault == "missing"
         self.problem = "" if absent else "; ".join(problems)[:500]
         if problems and not any(npu.health for npu in npus):
             npus = ()  # they are from /dev, or have no figures

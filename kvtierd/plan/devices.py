@@ -54,7 +54,7 @@ def with_card_remarks(
     if plan.emulated:
         return plan
     npus, units = inventory.npus, []
-    notes = [Note(code="card.unknown", message=text) for text in inventory.problems if "npu-smi" in text]
+    notes = [Note(code="card.unknown", message=text) for text in inventory.npu_problems]
     for unit in plan.units:
         faults = start_faults(unit, settings, npus, inventory.npu_processes, owned_pids, owned_pids)
         waits = waits_for_cards(unit, settings)

@@ -45,7 +45,7 @@ def in_its_environment(node: NodeContext, planned: PlannedEngine) -> PlannedEngi
         on_host = None if start.image else node.inventory.install_in(planned.context.python)
         if start.install is not None:
             note("engine.not-asked", f"{planned.context.python} in {where} does not have {driver.package}")
-        elif on_host is not None and (on_host.problem or "").startswith("the interpreter"):
+        elif on_host is not None and on_host.interpreter_fault:
             note("engine.not-asked", f"its version and options are unknown: {on_host.problem}")
     if engine.version and installed and not is_same_version(engine.version, installed):
         note(

@@ -6,12 +6,19 @@ of memory is not "no memory".
 
 from __future__ import annotations
 
-from pydantic import Field
+from typing import Any, Literal
+
+from pydantic import Field, model_validator
 
 from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.plan.record import Record as Record  # noqa: PLC0414 - plugins import it from here
 
 INVENTORY_VERSION = 1
+
+
+CommandFault = Literal["missing", "timeout", "failed"]
+"""Why a command gave no answer: it is not installed, it took too long, or anything else."""
+NpuSmiFault = CommandFault | Literal["card-owned"]
 
 
 class HugepagePool(Record):
@@ -105,6 +112,7 @@ class MemcacheInstall(Record):
     library_dirs: tuple[str, ...] = ()
     packages: dict[str, str] = Field(default_factory=dict)
     problem: str | None = None
+    interpreter_fault: CommandFault | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class AscendInstall(Record):
@@ -196,6 +204,18 @@ class Inventory(Record):
     shm_total_bytes: int | None = None
     disks: tuple[Disk, ...] = ()
     problems: tuple[str, ...] = ()  # what could not be found out, and why
+    npu_problems: tuple[str, ...] = Field(
+        default=(), exclude_if=lambda value: not value
+    )  # a part of problems
+    npu_smi_fault: NpuSmiFault | None = Field(default=None, exclude_if=lambda value: value is None)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_earlier_release(cls, content: Any) -> Any:
+        """Finds ``npu_problems`` in a file from a release that did not list them separately."""
+        if not isinstance(content, dict) or not isinstance(content.get("problems"), list):
+            return content
+        return {"npu_problems": [text for text in content["problems"] if "npu-smi" in str(text)], **content}
 
     def install_in(self, python: str) -> MemcacheInstall | None:
         """The MemCache and engine packages found in this interpreter."""

@@ -12,7 +12,7 @@ from kvtierd.plan.direct import (
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.environment import UnitSettings, find_install, is_same_version, start_environment
 from kvtierd.plan.gateway import GatewayDriver
-from kvtierd.plan.inventory import Inventory, StartEnvironment
+from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import (
     Series,
 )
@@ -143,20 +143,20 @@ class NodeContext:
                 self.remarks.note("memcache.problem", install.problem)
             return found
         problem = (install.problem if install else None) or (start.problem if start.image else "")
-        self._refuse_unknown_version(f": {problem}" if problem else "", asked=install is not None)
+        self._refuse_unknown_version(f": {problem}" if problem else "", install)
         return ""
 
-    def _refuse_unknown_version(self, why: str, *, asked: bool) -> None:
+    def _refuse_unknown_version(self, why: str, install: MemcacheInstall | None) -> None:
         meta = self.settings.meta
         if self.meta_in_container:
             self.remarks.refuse(
                 "memcache.image-version",
                 f"the MemCache version in the image {meta.image} is not known{why}",
                 "use an image that has memcache-hybrid"
-                if asked
+                if install is not None
                 else 'let kvtierd run the image, or write the version: [meta] version = "1.3.0"',
             )
-        elif "no answer within" in why:
+        elif install is not None and install.interpreter_fault == "timeout":
             self.remarks.refuse(
                 "memcache.missing",
                 f"it is not known whether {self.python} has MemCache{why}",

@@ -166,10 +166,6 @@ class ActionJournal:
         where, values = ("WHERE target = ?", (target,)) if target else ("", ())
         return self._read(f"{where} ORDER BY id DESC LIMIT ?", (*values, count))[::-1]
 
-    def open_entries(self) -> list[JournaledAction]:
-        """Running and partially applied actions, oldest first."""
-        return self._read("WHERE state IN (?, ?) ORDER BY id", OPEN)
-
     def get(self, entry_id: int) -> JournaledAction | None:
         return next(iter(self._read("WHERE id = ?", (entry_id,))), None)
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any
 
+from kvtierd.base.events import Severity
 from kvtierd.base.state_file import from_stored
 from kvtierd.errors import StateError
 from kvtierd.quantities import format_size
-
-Severity = Literal["info", "warning", "error"]
 
 POOL = "pool"
 """The target of everything that changes the pool or its MetaService: one thing at a time there."""

@@ -35,7 +35,6 @@ from kvtierd.units.unit_state import (
 
 STOP_ORDER_LIMIT_SECONDS = 120.0  # the longest that a stop waits for the units that depend on this one
 STOP_RETRY_SECONDS = 2.0
-_FATAL_SIGN = "it cannot become ready: "
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
@@ -160,7 +159,8 @@ class _Pass:
             if probe is not None:
                 self.enter(UnitState.STARTING, self.sample.informative_line or probe.reason)
         if self.sample.fatal_sign is not None and not self.status.adopted:
-            return self.begin_stop(Cause.FAILURE, _FATAL_SIGN + self.sample.fatal_sign)
+            reason = f"it cannot become ready: {self.sample.fatal_sign}"
+            return self.begin_stop(Cause.FAILURE, reason, saw_fatal_sign=True)
         if now >= start_ends_at(readiness, self.status.run_since, self.sample.progress_at):
             detail = f": {probe.reason}" if probe is not None and not probe.ok else ""
             return self.begin_stop(Cause.FAILURE, self.timeout_reason() + detail)
@@ -214,8 +214,12 @@ class _Pass:
 
     # --- stopping ---
 
-    def begin_stop(self, cause: Cause, reason: str, *, hung: bool = False) -> Transition:
-        self.update(cause=cause, stop_issued=False, retry_stop_at=None, hung=hung)
+    def begin_stop(
+        self, cause: Cause, reason: str, *, hung: bool = False, saw_fatal_sign: bool = False
+    ) -> Transition:
+        self.update(
+            cause=cause, stop_issued=False, retry_stop_at=None, hung=hung, saw_fatal_sign=saw_fatal_sign
+        )
         self.enter(UnitState.STOPPING, reason)
         self.emit("stopping", reason, "error" if cause is Cause.FAILURE else "info")
         return self.stopping()
@@ -301,7 +305,7 @@ class _Pass:
             return
         cause, fatal = diagnose(self.run_spec, end, self.sample.last_lines, during_start=self.status.in_start)
         # What a process writes when it is stopped at a deadline is not why it was late.
-        if cause not in reason and (fatal or not end.requested or reason.startswith(_FATAL_SIGN)):
+        if cause not in reason and (fatal or not end.requested or self.status.saw_fatal_sign):
             reason = f"{reason.rstrip('.')}: {cause}"
         self.fail(reason, fatal=fatal)
 
@@ -309,7 +313,7 @@ class _Pass:
         """Counts a failure and decides between another try and giving up."""
         policy, now = self.spec.restart, self.sample.now
         failures = self.status.failures + 1
-        self.update(failures=failures, after_failure=True, next_try_at=None, cause=None)
+        self.update(failures=failures, after_failure=True, next_try_at=None, cause=None, saw_fatal_sign=False)
         if self.sample.desired == "stop":
             self.emit("exited", reason, "warning")
         elif fatal or failures > policy.limit:

@@ -16,8 +16,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvtierd.base.readable import readable
+from kvtierd.base.sockets import Listener, listeners_on, socket_inodes
 from kvtierd.errors import UnitError
-from kvtierd.host.network import Listener, listeners_on, socket_inodes
 from kvtierd.plan.model import HttpProbe, TcpProbe, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.processes import root_pid, unit_processes

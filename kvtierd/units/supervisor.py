@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 
 from kvtierd.base.secrets.redact import Redactor, secrets_in
-from kvtierd.base.tasks import next_tick
+from kvtierd.base.tasks import Job, next_tick
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitKind, UnitSpec
@@ -106,7 +106,7 @@ class Supervisor:
         self._outage_sources: set[str] = set()
         self._wake = asyncio.Event()
         self._pass_at = self._event_at = clock()
-        self._watching: asyncio.Task[None] | None = None
+        self._watching = Job("units change")
         self._unchanged: Sequence[UnitSpec] | None = None  # the last pass's plan, until something happens
         self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set, self._running_units)
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
@@ -160,8 +160,7 @@ class Supervisor:
     async def wait(self, timeout_seconds: float) -> None:
         """Waits until a unit changes, a timer is due, or the timeout expires."""
         limit = max(WAIT_FLOOR_SECONDS, min(timeout_seconds, self._seconds_until_due()))
-        if self._watching is None or self._watching.done():
-            self._watching = asyncio.create_task(self._wake_on_change(), name="units change")
+        self._watching.start(self._wake_on_change)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 await self._wake.wait()
@@ -312,11 +311,9 @@ class Supervisor:
             )
             if task is not None
         ]
-        if self._watching is not None:
-            tasks.append(self._watching)
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*tasks, self._watching.close(), return_exceptions=True)
 
     # --- one pass ---
 

@@ -147,6 +147,7 @@ class UnitStatus:
         stale: It runs with another specification than the plan's.
         cause: Why it is being stopped.
         hung: It is being stopped because its probes failed for the liveness time.
+        saw_fatal_sign: It is being stopped because of a fatal error in its output.
         stop_issued: The stop has been handed out (it may first wait for others).
         retry_stop_at: When a stop that failed is tried again, with SIGKILL.
         failed_digest: The specification that failed; a different one is tried again.
@@ -173,6 +174,7 @@ class UnitStatus:
     stale: bool = False
     cause: Cause | None = None
     hung: bool = False
+    saw_fatal_sign: bool = False
     stop_issued: bool = False
     retry_stop_at: float | None = None
     failed_digest: str | None = None

@@ -40,6 +40,7 @@ class IdentityProblem:
     message: str
     hint: str = ""
     fatal: bool = True
+    access_denied: bool = False
 
 
 def own_name(settings: Settings) -> str:
@@ -126,7 +127,8 @@ def _unreadable(path: str) -> IdentityProblem | None:
         hint = "make certificates with kvtierctl certs init and certs issue, and copy this node's there"
         return IdentityProblem("certs.missing", f"{path} is missing", hint)
     except OSError as error:
-        return IdentityProblem("certs.unreadable", f"{path} cannot be read: {error.strerror or error}")
+        message = f"{path} cannot be read: {error.strerror or error}"
+        return IdentityProblem("certs.unreadable", message, access_denied=isinstance(error, PermissionError))
 
 
 def _exposed(path: str) -> list[IdentityProblem]:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import Job
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -65,7 +66,7 @@ class StaticCoordinator:
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # serializes changes of master
         self._announcing: asyncio.Task[None] | None = None
-        self._settling: asyncio.Task[None] | None = None
+        self._settling = Job("settle")
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
         self._notified: LeadershipState | None = None
         network.handlers.take_over = self.take_over
@@ -363,8 +364,7 @@ class StaticCoordinator:
         record = self._record
         if record is None or not self._serving or view.epoch != record.epoch or view.master < self._node:
             return
-        if self._settling is None or self._settling.done():
-            self._settling = asyncio.create_task(self._settle(view))
+        self._settling.start(self._settle, view)
 
     async def _settle(self, rival: ClusterView) -> None:
         async with self._lock:

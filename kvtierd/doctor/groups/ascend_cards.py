@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable, Sequence
-from typing import Final
 
 from kvtierd.checks import (
     CannotTellError,
@@ -31,8 +30,6 @@ from kvtierd.quantities import format_size
 
 __all__ = ["GROUP"]
 
-_OF_NPUS: Final = re.compile(r"npu-smi|NPU")
-
 
 @GROUP.check(
     "npu-smi",
@@ -45,18 +42,18 @@ _OF_NPUS: Final = re.compile(r"npu-smi|NPU")
 async def npu_smi(context: CheckContext) -> Outcome:
     """npu-smi answers in time and lists at least one die."""
     inventory = await context.inventory()
-    problems = [p for p in inventory.problems if _OF_NPUS.search(p)]
+    problems, fault = inventory.npu_problems, inventory.npu_smi_fault
     text = "; ".join(problems) or "npu-smi lists no NPU"
-    if "-8020" in text:
+    if fault == "card-owned":
         owners = sorted(
             {describe_owner(npu.owner) for npu in inventory.npus if npu.owner and not npu.owner.is_caller}
         )
         return warn(
             text, f"stop {', '.join(owners) or 'the container that owns the card'}, or run on the host"
         )
-    if "no answer within" in text:
+    if fault == "timeout":
         return unknown(text)
-    if "is not installed" in text or not inventory.npus:
+    if fault == "missing" or not inventory.npus:
         hint = "in a container: mount /usr/local/bin/npu-smi, /usr/local/Ascend/driver and /dev/davinci*"
         return warn(text, hint)
     cards = len({npu.card for npu in inventory.npus})

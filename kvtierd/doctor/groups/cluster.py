@@ -172,7 +172,7 @@ async def certificate(context: CheckContext) -> Outcome:
         text = shown(context.view, problem.message)
         if problem.code == "certs.key-readable":
             continue
-        if problem.code == "certs.unreadable" and "Permission denied" in text:
+        if problem.access_denied:
             found.append(unknown(text, "run it as root"))
         else:
             found.append((fail if problem.fatal else warn)(text, shown(context.view, problem.hint)))

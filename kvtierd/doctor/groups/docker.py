@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
-from kvtierd.doctor.docker_lines import DockerLine, read_docker_line
-from kvtierd.doctor.engine_lines import planned_engines, read_line
+from kvtierd.command_lines.docker import DockerLine, read_docker_line
+from kvtierd.command_lines.engine import read_line
+from kvtierd.doctor.engine_lines import planned_engines
 from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network_cards import roce_unused
 from kvtierd.doctor.groups.platform import SMALL_SHM_BYTES

@@ -1,39 +1,71 @@
 """Checks planned engine command lines, and the one given after ``--``, for broken or misleading options.
 
-Sources: vllm-ascend's KV pool guide and the issues and pull requests that a check names.
+The rules about one engine are in its plugin (``command_rules`` of the driver); the checks here give them their stable ids.
 """
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.doctor.engine_lines import STORES, EngineLine, engine_lines, running_lines
+from kvtierd.checks import (
+    CheckContext,
+    CommandRule,
+    Group,
+    Outcome,
+    absent,
+    fail,
+    note,
+    ok,
+    unknown,
+    warn,
+    worst,
+)
+from kvtierd.command_lines.engine import EngineLine, version_of
+from kvtierd.doctor.engine_lines import engine_lines, running_lines
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
-from kvtierd.plugins import load_plugins
+from kvtierd.plugins import PluginSet, load_plugins
 
 GROUP = Group("engine")
-Version = tuple[int, ...]
 
-LOOKUP_SINCE: Final = (0, 13)  # lookup_rpc_port; mooncake_rpc_port is still read after that
-NEW_STORE_SINCE: Final = (0, 17)  # no Mooncake libraries, and kv_load_failure_policy works
-CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for both advisories below
-SMALL_BLOCK: Final = 128
 METRICS_DEFAULT: Final = 8000
 NONE: Final = "no engine is planned, and no command line was given"
-_PACKAGES: Final = {"vllm": "vllm-ascend", "sglang": "sglang"}
+_PACKAGES: Final = {"vllm": "vllm-ascend", "sglang": "sglang"}  # also the names of their drivers
 _MEMCACHE_RECONNECTS: Final = (1, 1)
 
 
-def version_of(text: str | None) -> Version | None:
-    """Parses a version: ``"0.18.0rc1"`` -> ``(0, 18, 0)``."""
-    match = re.match(r"\d+(?:\.\d+)*", text or "")
-    return tuple(int(part) for part in match[0].split(".")[:3]) if match else None
+async def by_rules(context: CheckContext, name: str, kind: str, does_not_apply: str) -> Outcome:
+    """The outcome of a check that consists of the rule ``name`` for one kind of engine."""
+    lines = [line for line in await engine_lines(context) if line.kind == kind]
+    return _combined(await _findings(context, name, lines), does_not_apply)
+
+
+async def _findings(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
+    """What the engines' drivers find in these command lines with their rule ``name``."""
+    found: list[Outcome] = []
+    for kind in dict.fromkeys(line.kind for line in lines):
+        own = [line for line in lines if line.kind == kind]
+        driver = (await _plugins(context)).drivers.get(_PACKAGES[kind])
+        rules: Mapping[str, CommandRule] | None = getattr(driver, "command_rules", None)
+        if rules is None:
+            missing = f"{own[0].who}: the plugin with the rules for {kind} is missing or too old"
+            found.append(unknown(missing, f"install kvtierd-plugin-{kind} (with pip: kvtierd-{kind})"))
+        elif name in rules:
+            found += [outcome async for outcome in rules[name](own, context)]
+    return found
+
+
+async def _plugins(context: CheckContext) -> PluginSet:
+    plugins: PluginSet = await context.once("plugins", lambda: context.look("plugins", load_plugins))
+    return plugins
+
+
+def _combined(found: Sequence[Outcome], does_not_apply: str) -> Outcome:
+    seen = dict.fromkeys(outcome.found for outcome in found if outcome.severity == "ok")
+    return worst(found, "; ".join(seen)) if found else absent(does_not_apply)
 
 
 @GROUP.check(
@@ -58,10 +90,10 @@ async def command(context: CheckContext) -> Outcome:
             detail = f"word {number} of the command line contains U+{ord(odd[0]):04X}"
             found.append(warn(detail, "retype it with plain spaces and hyphens; a shell accepts no others"))
     for line in lines:
-        found += _command(line)
-    if not lines and not found:
-        return absent(NONE)
-    return worst(found, "; ".join(_describe(line) for line in lines))
+        found.append(ok(_describe(line)))
+        if "config" in line.flags:
+            found.append(note(f"{line.who}: options in {line.flags['config']} are not checked"))
+    return _combined(found + await _findings(context, "command", lines), NONE)
 
 
 @GROUP.check(
@@ -80,7 +112,7 @@ async def options(context: CheckContext) -> Outcome:
     version = line.versions.get(package)
     profile = (await context.inventory()).profile_in(line.python or "", package)
     if profile is None or not profile.options:
-        drivers = load_plugins().bounded.values()
+        drivers = (await _plugins(context)).bounded.values()
         profile = next(
             (d.profile(version).recorded for d in drivers if d.package == package), EngineProfile()
         )
@@ -93,42 +125,6 @@ async def options(context: CheckContext) -> Outcome:
         for problem in argument_problems(line.words, profile)
     ]
     return worst(found, f"{package} {profile.version} accepts all options")
-
-
-def _command(line: EngineLine) -> Iterable[Outcome]:
-    if "config" in line.flags:
-        yield note(f"{line.who}: options in {line.flags['config']} are not checked")
-    if line.kind != "vllm":
-        return
-    try:
-        transfer = line.transfer
-    except ValueError as error:
-        where = (
-            f" (column {error.colno}: {error.msg})"
-            if isinstance(error, json.JSONDecodeError)
-            else f": {error}"
-        )
-        yield fail(f"{line.who}: --kv-transfer-config is not JSON{where}")
-        return
-    if transfer is None:
-        yield note(f"{line.who}: no --kv-transfer-config, so nothing is put into L3")
-        return
-    if "kv_connector" not in transfer:
-        yield fail(f"{line.who}: --kv-transfer-config names no kv_connector")
-    if transfer.get("kv_role") not in {"kv_both", "kv_producer", "kv_consumer"}:
-        yield fail(
-            f"{line.who}: kv_role is {transfer.get('kv_role')!r}, not kv_both, kv_producer or kv_consumer"
-        )
-    if line.store is None and any(c.get("kv_connector") in STORES for c in line.connectors):
-        yield warn(f"{line.who}: the connector's backend is not memcache (its default is mooncake)")
-    store = line.store or {}
-    mode = re.search(r"cudagraph_mode\W+(\w+)", line.flags.get("compilation-config", ""))
-    graphs = line.flags.get("compilation-config.cudagraph_mode") or (mode[1] if mode else "")
-    if store.get("use_layerwise") is True and "enforce-eager" not in line.flags and graphs != "PIECEWISE":
-        yield fail(
-            f"{line.who}: use_layerwise needs piecewise graphs",
-            '--compilation-config \'{"cudagraph_mode": "PIECEWISE"}\', or --enforce-eager',
-        )
 
 
 def _describe(line: EngineLine) -> str:
@@ -148,48 +144,18 @@ def _describe(line: EngineLine) -> str:
 async def versions(context: CheckContext) -> Outcome:
     """vLLM, vllm-ascend, MemCache and the connector's option names are compatible."""
     lines = await engine_lines(context)
-    if not lines:
-        return absent(NONE)
     found: list[Outcome] = []
     for line in lines:
-        found += _versions(line)
-    return worst(found, "; ".join(f"{line.who}: {_describe_versions(line)}" for line in lines))
-
-
-def _versions(line: EngineLine) -> Iterable[Outcome]:
-    memcache = version_of(line.memcache)
-    if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS:
-        yield warn(
-            f"{line.who}: MemCache {line.memcache} does not reconnect when the MetaService is restarted",
-            "pip install 'memcache-hybrid>=1.1', or restart the engines after each change of master",
-        )
-    if line.kind != "vllm":
-        return
-    ascend, plain = version_of(line.versions.get("vllm-ascend")), version_of(line.versions.get("vllm"))
-    if ascend and plain and ascend[:2] != plain[:2]:
-        yield fail(
-            f"{line.who}: vllm-ascend {line.versions['vllm-ascend']} with vllm {line.versions['vllm']}",
-            f"pip install 'vllm=={ascend[0]}.{ascend[1]}.*'",
-        )
-    store = line.store
-    if store is None:
-        return
-    if ascend is None:
-        yield unknown(f"{line.who}: the version of vllm-ascend is not known")
-        return
-    shown = line.versions["vllm-ascend"]
-    old, new = "mooncake_rpc_port", "lookup_rpc_port"
-    if ascend < LOOKUP_SINCE and new in store and old not in store:
-        yield warn(f"{line.who}: vllm-ascend {shown} does not know {new}", f"call it {old}")
-    if ascend >= NEW_STORE_SINCE and old in store and new not in store:
-        yield warn(f"{line.who}: {old} is an outdated name in vllm-ascend {shown}", f"call it {new}")
-    if ascend < NEW_STORE_SINCE:
-        yield note(
-            f"{line.who}: vllm-ascend {shown} needs Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
-            "add the directory of libmooncake to LD_LIBRARY_PATH if the engine exits on a missing library",
-        )
-        if any("kv_load_failure_policy" in c for c in line.connectors):
-            yield warn(f"{line.who}: vllm-ascend {shown} ignores kv_load_failure_policy")
+        found.append(ok(f"{line.who}: {_describe_versions(line)}"))
+        memcache = version_of(line.memcache)
+        if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS:
+            found.append(
+                warn(
+                    f"{line.who}: MemCache {line.memcache} does not reconnect when the MetaService is restarted",
+                    "pip install 'memcache-hybrid>=1.1', or restart the engines after each change of master",
+                )
+            )
+    return _combined(found + await _findings(context, "versions", lines), NONE)
 
 
 def _describe_versions(line: EngineLine) -> str:
@@ -207,20 +173,7 @@ def _describe_versions(line: EngineLine) -> str:
 )
 async def pipeline(context: CheckContext) -> Outcome:
     """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache."""
-    lines = [line for line in await engine_lines(context) if line.store is not None]
-    if not lines:
-        return absent("no vLLM uses MemCache")
-    line = next((line for line in lines if line.source == "given"), None)
-    if line is None:
-        return ok("the plan checks its own engines")
-    stages, version = line.number("pipeline-parallel-size", 1), line.versions.get("vllm-ascend")
-    if stages <= 1:
-        return ok(f"one stage ({line.who})")
-    allowed = getattr(load_plugins().drivers.get("vllm-ascend"), "allows_pipeline_with_pool", None)
-    if allowed is None:
-        return unknown(f"{line.who}: {stages} pipeline stages, and the plugin for vLLM is not installed")
-    found = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
-    return ok(found) if allowed(version) else fail(found)
+    return await by_rules(context, "pipeline", "vllm", "no vLLM uses MemCache")
 
 
 @GROUP.check(
@@ -233,31 +186,7 @@ async def pipeline(context: CheckContext) -> Outcome:
 )
 async def failure_policy(context: CheckContext) -> Outcome:
     """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
-    lines = [line for line in await engine_lines(context) if line.connectors]
-    if not lines:
-        return absent("no KV connector")
-    found: list[Outcome] = []
-    for line in lines:
-        outer, *inner = line.connectors
-        if any("kv_load_failure_policy" in c for c in inner):
-            found.append(
-                warn(
-                    f"{line.who}: kv_load_failure_policy on an inner connector has no effect",
-                    "write it beside the MultiConnector's kv_role",
-                )
-            )
-        if outer.get("kv_load_failure_policy") != "recompute":
-            continue
-        if line.source == "plan":
-            continue  # its driver has judged this, and knows more of the model
-        store = line.store or {}
-        synchronous = store.get("use_layerwise") or not store.get("load_async")
-        if line.hybrid:
-            found.append(fail(f"{line.who}: recompute does not work for hybrid attention ({line.model})"))
-        elif store and synchronous and "no-async-scheduling" not in line.flags:
-            found.append(warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling"))
-    policies = (f"{line.who}: {line.connectors[0].get('kv_load_failure_policy', 'fail')}" for line in lines)
-    return worst(found, "; ".join(policies))
+    return await by_rules(context, "failure-policy", "vllm", "no KV connector")
 
 
 @GROUP.check(
@@ -324,22 +253,9 @@ def _metrics_ports(context: CheckContext) -> dict[int, str]:
 )
 async def lookup_port(context: CheckContext) -> Outcome:
     """Each planned, given or running engine has its own ``lookup_rpc_port``."""
-    lines = [line for line in await engine_lines(context) if line.store is not None]
-    running = [line for line in await running_lines(context) if line.store is not None]
-    if not lines and not running:
-        return absent("no engine uses vllm-ascend's store")
-    # Planned engines may be the very ones that run: those two are not compared with each other.
-    users: dict[tuple[str, str, str], list[str]] = {}
-    for line in (*lines, *running):
-        store = line.store or {}
-        number = str(store.get("lookup_rpc_port", store.get("mooncake_rpc_port", "0")))
-        for side in {"plan": ("plan",), "running": ("running",)}.get(line.source, ("plan", "running")):
-            users.setdefault((side, line.container, number), []).append(line.who)
-    shared = dict.fromkeys(
-        f"{' and '.join(who)} share {number}" for (_, _, number), who in users.items() if len(who) > 1
-    )
-    detail = dict.fromkeys(f"{who[0]}: {number}" for (_, _, number), who in sorted(users.items()))
-    return worst((fail(text) for text in shared), ", ".join(detail))
+    lines = (*await engine_lines(context), *await running_lines(context))
+    found = await _findings(context, "lookup-port", [line for line in lines if line.store is not None])
+    return _combined(found, "no engine uses vllm-ascend's store")
 
 
 @GROUP.check(
@@ -352,36 +268,14 @@ async def lookup_port(context: CheckContext) -> Outcome:
 async def reuse(context: CheckContext) -> Outcome:
     """Prefix caching is on, and the block size and model allow hits."""
     lines = await engine_lines(context)
-    if not lines:
-        return absent(NONE)
-    found: list[Outcome] = []
+    found = await _findings(context, "reuse", lines)
     for line in lines:
         block = line.number("block-size", 0) or line.number("page-size", 0)
-        if line.kind == "vllm" and 0 < block < SMALL_BLOCK and "vllm-ascend" in line.versions:
-            found.append(
-                warn(
-                    f"{line.who}: vllm-ascend reuses nothing with blocks of {block} (issue 732)",
-                    f"--block-size {SMALL_BLOCK}",
-                )
-            )
-        if "no-enable-prefix-caching" in line.flags:
-            found.append(
-                note(f"{line.who}: prefix caching is off, so L1 keeps nothing from one request to the next")
-            )
-        if "disable-radix-cache" in line.flags:
-            found.append(fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it"))
+        found.append(ok(f"{line.who}: blocks of {block or 'the default size'}"))
         if line.hybrid:
-            found.append(
-                note(
-                    f"{line.who}: {line.model} is hybrid: nothing below a block of about 2,000 tokens is reused"
-                )
-            )
-    return worst(found, "; ".join(f"{line.who}: {_block(line)}" for line in lines))
-
-
-def _block(line: EngineLine) -> str:
-    block = line.number("block-size", 0) or line.number("page-size", 0)
-    return f"blocks of {block or 'the default size'}"
+            limit = "nothing below a block of about 2,000 tokens is reused"
+            found.append(note(f"{line.who}: {line.model} is hybrid: {limit}"))
+    return _combined(found, NONE)
 
 
 @GROUP.check(
@@ -393,17 +287,4 @@ def _block(line: EngineLine) -> str:
 )
 async def advisories(context: CheckContext) -> Outcome:
     """vLLM is 0.8.5 or later (CVE-2025-32444, CVE-2025-29783)."""
-    lines = [line for line in await engine_lines(context) if line.kind == "vllm"]
-    if not lines:
-        return absent("no vLLM")
-    found: list[Outcome] = []
-    for line in lines:
-        # vllm-ascend has the same version number as the vLLM that it supports.
-        text = line.versions.get("vllm") or line.versions.get("vllm-ascend")
-        version = version_of(text)
-        if version is None:
-            found.append(unknown(f"{line.who}: the version of vLLM is not known"))
-        elif version < CVE_FLOOR:
-            detail = f"{line.who}: vLLM {text}"
-            found.append(fail(detail) if line.connectors else note(f"{detail}, without a connector"))
-    return worst(found, f"vLLM is {'.'.join(map(str, CVE_FLOOR))} or later")
+    return await by_rules(context, "advisories", "vllm", "no vLLM")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.doctor.engine_lines import EngineLine, engine_lines, planned_engines
+from kvtierd.command_lines.engine import EngineLine
+from kvtierd.doctor.engine_lines import engine_lines, planned_engines
 from kvtierd.doctor.groups.engine import GROUP
 from kvtierd.doctor.processes import SEED, Process, engine_processes, families, host_processes, orphans
 from kvtierd.plan.environment import is_hash_seed

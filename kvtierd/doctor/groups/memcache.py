@@ -10,7 +10,7 @@ from packaging.specifiers import SpecifierSet
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
-from kvtierd.doctor.engine_lines import read_line
+from kvtierd.command_lines.engine import read_line
 from kvtierd.doctor.host_files import (
     file_facts,
     local_path,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
@@ -21,7 +22,6 @@ from kvtierd.policy.proposals import (
     Proposal,
     Purge,
     RestartUnit,
-    Severity,
 )
 from kvtierd.policy.rules.readings import engine_problem, known, pool_of, unit_group
 from kvtierd.quantities import format_duration

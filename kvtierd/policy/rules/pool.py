@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
@@ -19,7 +20,6 @@ from kvtierd.policy.proposals import (
     Advise,
     Proposal,
     Rebalance,
-    Severity,
     direction_of,
 )
 from kvtierd.policy.rules.growth import MIN_STEP, forecast_growth

@@ -10,10 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow, Snapshot
 from kvtierd.policy.finding import Finding
 from kvtierd.policy.history import ActionHistory
-from kvtierd.policy.proposals import POOL, Action, Advise, Proposal, SetThresholds, Severity, direction_of
+from kvtierd.policy.proposals import POOL, Action, Advise, Proposal, SetThresholds, direction_of
 from kvtierd.policy.rules.readings import known, share, watched_pool
 from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings

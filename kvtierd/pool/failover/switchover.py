@@ -22,6 +22,7 @@ from collections.abc import Sequence
 import psutil
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.base.tasks import wait_until
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
@@ -264,9 +265,8 @@ class SwitchoverSteps:
 
 def _server_process(pid: int, url: str) -> psutil.Process | None:
     """The process if it listens at ``url`` itself, unlike docker's client or a wrapper."""
-    with contextlib.suppress(psutil.Error):
-        process = psutil.Process(pid)
-        listening = [c.laddr for c in process.net_connections("tcp") if c.status == psutil.CONN_LISTEN]
-        if any(url.endswith(f":{address.port}") for address in listening):
-            return process
+    inodes = socket_inodes(pid) or ()
+    if any(one.inode in inodes and url.endswith(f":{one.port}") for one in listeners_on(ALL_PORTS)):
+        with contextlib.suppress(psutil.Error):
+            return psutil.Process(pid)
     return None

@@ -8,8 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kvtierd_sglang.flags import Options, read_options
-from kvtierd_sglang.sizing import GB, is_hybrid, ranks_of, size_l2, version_of
+from kvtierd_sglang.sizing import GB, is_hybrid, ranks_of, size_l2
 from sglang_contexts import GIB, context, pool
+
+from kvtierd.plugin_api import version_of
 
 
 def options(args: dict[str, Any]) -> Options:

@@ -11,12 +11,12 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base import sockets
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.http import fetch_text, kept_connections
 from kvtierd.base.tasks import next_tick, seconds_to_tick, sleep_to_tick
 from kvtierd.doctor.registry import BLOCKING, built_in
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
-from kvtierd.host import network
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.pool.clients.find import ProcessCache
 from kvtierd.pool.endpoint_status import EndpointClient
@@ -174,14 +174,14 @@ def test_only_a_clients_ancestors_are_read_and_each_once():
 @pytest.mark.parametrize(("address", "family"), [("127.0.0.2", socket.AF_INET), ("::1", socket.AF_INET6)])
 def test_sock_diag_agrees_with_proc_and_spares_reading_it(address, family):
     try:
-        list(network.listening_sockets())
+        list(sockets.listening_sockets())
         server = socket.create_server((address, 0), family=family)
     except OSError as error:
         pytest.skip(f"no tcp_diag or no {address} here: {error}")
     with server:
         ports = [server.getsockname()[1]]
-        with mock.patch.object(network, "parse_listeners", side_effect=AssertionError):
-            found = network.listeners_on(ports)
+        with mock.patch.object(sockets, "parse_listeners", side_effect=AssertionError):
+            found = sockets.listeners_on(ports)
         assert (ports[0], address, os.geteuid(), os.fstat(server.fileno()).st_ino) in found
-        with mock.patch.object(network, "listening_sockets", side_effect=OSError):
-            assert network.listeners_on(ports) == found
+        with mock.patch.object(sockets, "listening_sockets", side_effect=OSError):
+            assert sockets.listeners_on(ports) == found

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.doctor.engine_lines import read_line
+from kvtierd.command_lines.engine import read_line
 
 
 def line(*words):

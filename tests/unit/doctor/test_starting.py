@@ -32,8 +32,7 @@ class Starts:
 
     async def settle(self):
         await asyncio.sleep(0)
-        if self.checks._running is not None:
-            await self.checks._running
+        await self.checks._job.wait()
 
 
 async def test_a_first_start_waits_for_the_first_run_only(tmp_path):

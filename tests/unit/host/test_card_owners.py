@@ -19,7 +19,7 @@ def namespace(number, pid, dies, mark=""):
 
 
 async def read(root, files):
-    return await read_npus(HostView(plant(root, files), RecordedRunner([OCCUPIED])))
+    return (await read_npus(HostView(plant(root, files), RecordedRunner([OCCUPIED]))))[:3]
 
 
 async def test_only_living_unprivileged_namespaces_own_dies(tmp_path):

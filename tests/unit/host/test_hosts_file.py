@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from kvtierd.errors import HostError
 from kvtierd.host import hosts_file
-from kvtierd.host.hosts_file import MARK, address_of, check_writable, point_alias, with_alias
+from kvtierd.host.hosts_file import MARK, check_writable, point_alias, with_alias
+from tests.support.hosts_file import address_of
 
 NAME = "kvtierd-meta.prod-1"
 TYPICAL = b"127.0.0.1\tlocalhost\n# 10.0.0.9 kvtierd-meta.prod-1\n\xff\xfe odd \x00\r\n::1 ip6-localhost\r\n"

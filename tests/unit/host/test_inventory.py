@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -62,7 +63,7 @@ async def test_the_logic_ids_of_the_driver_are_used(tmp_path: Path) -> None:
         f"{n}  0  {7 - n}  910B3\n" for n in range(8)
     )
     view = HostView(tmp_path, recorded((["npu-smi", "info"], table), (["npu-smi", "info", "-m"], mapping)))
-    npus, problems, _ = await read_npus(view)
+    npus, problems, *_ = await read_npus(view)
     assert [(npu.card, npu.device) for npu in npus[:2]] == [(0, 7), (1, 6)]
     assert problems == ()
 
@@ -70,7 +71,7 @@ async def test_the_logic_ids_of_the_driver_are_used(tmp_path: Path) -> None:
 async def test_mapping_and_list_step_in(tmp_path: Path) -> None:
     broken = (["npu-smi", "info"], smi("driver-fault"))
     view = HostView(tmp_path, recorded(broken, (["npu-smi", "info", "-m"], smi("mapping-910b"))))
-    npus, problems, _ = await read_npus(view)
+    npus, problems, *_ = await read_npus(view)
     assert [npu.card for npu in npus] == [1, 2, 5, 7]
     assert problems == (Mentions("no table"), Mentions("another container"), Mentions("without a check"))
     view = HostView(tmp_path, recorded(broken, (["npu-smi", "info", "-l"], smi("list"))))
@@ -79,7 +80,7 @@ async def test_mapping_and_list_step_in(tmp_path: Path) -> None:
 
 
 async def test_no_npu_smi(tmp_path: Path) -> None:
-    npus, problems, _ = await read_npus(HostView(tmp_path, RecordedRunner()))
+    npus, problems, *_ = await read_npus(HostView(tmp_path, RecordedRunner()))
     assert npus == ()
     assert problems == (Mentions("NPU", "npu-smi info", "not installed"),)
 
@@ -156,3 +157,9 @@ def test_recorded_inventories_are_valid_and_coherent(path: Path) -> None:
 def test_recorded_series(name: str, series: str | None) -> None:
     inventory = Inventory.model_validate_json((FIXTURES / "inventory" / f"{name}.json").read_text())
     assert detect_series(inventory.npus).series == series
+
+
+def test_a_file_of_an_earlier_release_keeps_its_problems_with_npus() -> None:
+    problems = ["npu-smi info: exit 1", "listening ports: no answer"]
+    stored = {"hostname": "a", "memory_total_bytes": 2, "memory_available_bytes": 1, "problems": problems}
+    assert Inventory.model_validate_json(json.dumps(stored)).npu_problems == ("npu-smi info: exit 1",)

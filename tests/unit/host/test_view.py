@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import json
 import os
 import sys
 import time
@@ -8,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.host.view import OUTPUT_LIMIT_BYTES, HostView, RecordedRunner, SystemRunner
+from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, HostView, RecordedRunner, SystemRunner
 from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.host.tree import plant
 
@@ -78,15 +77,14 @@ async def test_the_environment_is_what_was_given() -> None:
     assert result.stdout == "ONLY=this\n"
 
 
-async def test_recordings(tmp_path: Path) -> None:
-    (tmp_path / "table.txt").write_text("the table\n")
-    commands = [
-        {"argv": ["npu-smi", "info"], "stdout_file": "table.txt"},
-        {"argv": ["npu-smi", "info", "-m"], "code": 1, "stderr": "no"},
-        {"argv": ["npu-smi", "info", "-l"], "timed_out": True},
-    ]
-    (tmp_path / "commands.json").write_text(json.dumps(commands))
-    runner = RecordedRunner.from_directory(tmp_path)
+async def test_recordings() -> None:
+    runner = RecordedRunner(
+        [
+            CommandResult(("npu-smi", "info"), code=0, stdout="the table\n"),
+            CommandResult(("npu-smi", "info", "-m"), code=1, stderr="no"),
+            CommandResult(("npu-smi", "info", "-l"), timed_out=True),
+        ]
+    )
     assert (await runner.run(["npu-smi", "info"], timeout_seconds=1)).stdout == "the table\n"
     assert (await runner.run(["npu-smi", "info", "-m"], timeout_seconds=1)).describe().endswith("exit 1: no")
     hung = await runner.run(["npu-smi", "info", "-l"], timeout_seconds=7)

@@ -160,7 +160,8 @@ async def test_a_slow_loris_delays_nothing_and_is_asked_once_at_a_time(host, clo
         await observer.close()
 
 
-async def test_metrics_of_an_earlier_run_are_forgotten(host, clock):
+async def test_metrics_of_an_earlier_run_are_forgotten(host, clock, monkeypatch):
+    monkeypatch.setattr(module, "WAIT_SECONDS", PATIENCE_SECONDS)
     meta = Meta()
     async with meta.serve() as url:
         current = ["meta-1"]

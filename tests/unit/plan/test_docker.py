@@ -42,7 +42,7 @@ def test_devices_of_a_host_without_card_1(tmp_path, chip, physical, files, expec
         CommandResult(("npu-smi", "info"), 0, table),
         CommandResult(("npu-smi", "info", "-m"), 0, mapping),
     ]
-    npus, _, _ = asyncio.run(read_npus(HostView(tmp_path, RecordedRunner(answers))))
+    npus, _, *_ = asyncio.run(read_npus(HostView(tmp_path, RecordedRunner(answers))))
     argv = unit(host("a2-2cards", npus=npus), devices=[1], extra_devices=["/dev/more:r"]).argv
     assert values(argv, "--device") == [f"/dev/{name}" for name in (*expected.split(), "more:r")]
     assert values(argv, "--ulimit") == ["memlock=-1"]

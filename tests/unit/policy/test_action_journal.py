@@ -11,11 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.policy.journal import FILE_NAME, ActionJournal
+from kvtierd.policy.journal import FILE_NAME, OPEN, ActionJournal
 from kvtierd.policy.proposals import AddHolder, Advise, Proposal, proposal_from_json
 from tests.support.mentions import InOrder
 
 ROOT = Path(__file__).parents[3]
+
+
+def open_entries(journal):
+    return [entry for entry in journal.last(10**6) if entry.state in OPEN]
 
 
 def proposal(n=1, target="pool"):
@@ -48,14 +52,14 @@ def test_an_action_from_beginning_to_end(make, said):
     clock = iter([100.0, 130.0])
     journal = make(now=lambda: next(clock))
     number = journal.begin(proposal(), precondition="40 GiB of room on b")
-    (entry,) = journal.open_entries()
+    (entry,) = open_entries(journal)
     assert (entry.state, entry.precondition, entry.ended_unix_seconds) == (
         "under way",
         "40 GiB of room on b",
         None,
     )
     journal.end(number, "done", "capacity grew by 1 GiB")
-    assert journal.open_entries() == []
+    assert open_entries(journal) == []
     entry = journal.get(number)
     assert (entry.at_unix_seconds, entry.ended_unix_seconds, entry.state) == (100.0, 130.0, "done")
     assert (entry.node, entry.rule, entry.target) == ("a", "pool-small", "pool")
@@ -86,11 +90,11 @@ def test_an_action_whose_process_ended_is_half_done_at_the_next_start(make):
     ended, cut = journal.begin(proposal(1)), journal.begin(proposal(2))
     journal.end(ended, "failed", "no room")
     again = make()
-    (entry,) = again.open_entries()
+    (entry,) = open_entries(again)
     assert (entry.id, entry.state) == (cut, "half done")
     assert "ended while" in entry.outcome
     again.end(cut, "undone", "the holder was removed")
-    assert make().open_entries() == []
+    assert open_entries(make()) == []
 
 
 def test_it_is_bounded_and_what_is_under_way_stays(make):
@@ -116,7 +120,7 @@ def test_half_done_ones_go_too_in_the_end(make):
     again = make(kept_rows=10)
     for i in range(1100):
         again.note(proposal(i), "said")
-    assert again.open_entries() == []
+    assert open_entries(again) == []
 
 
 def test_a_long_text_is_cut(make):
@@ -221,7 +225,7 @@ def test_it_can_be_used_from_several_threads(make):
     for thread in threads:
         thread.join()
     assert len(journal.last(1000)) == 400
-    assert journal.open_entries() == []
+    assert open_entries(journal) == []
     assert journal.problem == ""
 
 
@@ -259,6 +263,6 @@ def test_kill_9_in_the_middle_loses_nothing_that_was_written_down(make):
         assert journal.set_aside is None
         assert all(states[i] == "done" for i in ended)
         assert all(states[i] in {"done", "half done"} for i in begun)
-        assert len([e for e in journal.open_entries() if e.id in begun]) <= 1
-        for entry in journal.open_entries():
+        assert len([e for e in open_entries(journal) if e.id in begun]) <= 1
+        for entry in open_entries(journal):
             journal.end(entry.id, "undone", "test")

@@ -15,7 +15,6 @@ import pytest
 
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.errors import HostError
-from kvtierd.host.hosts_file import address_of
 from kvtierd.memcache.answers import parse_cluster_status
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.carry_out import last_plan
@@ -29,6 +28,7 @@ from kvtierd.pool.clients.find import find_clients
 from kvtierd.pool.failover.direct import DirectClients, pool_ranks
 from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.settings.section import RunnerSettings
+from tests.support.hosts_file import address_of
 from tests.support.mentions import InOrder
 from tests.support.node_lab import (
     make_node,

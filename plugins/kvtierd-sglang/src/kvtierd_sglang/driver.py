@@ -30,11 +30,13 @@ from kvtierd.plugin_api import (
     TierTokens,
     is_hash_seed,
     recorded_profile,
+    version_of,
 )
 from kvtierd_sglang import http_api, lines, metrics, start_lines
+from kvtierd_sglang.command_rules import RULES
 from kvtierd_sglang.flags import Options, arguments_of, read_options
 from kvtierd_sglang.kv_inputs import kv_inputs
-from kvtierd_sglang.sizing import ranks_of, size_l2, version_of
+from kvtierd_sglang.sizing import ranks_of, size_l2
 from kvtierd_sglang.storage import (
     BACKEND,
     Rendered,
@@ -74,6 +76,7 @@ class SglangDriver:
     default_port = 30000
     package: str | None = "sglang"
     versions = ">=0.5.23,<1.1"
+    command_rules = RULES
 
     ready_deadline_seconds = 1800.0  # loading weights takes minutes, and a port in use never becomes ready
     drain_seconds = 120.0

@@ -11,7 +11,7 @@ import dataclasses
 import re
 from typing import Final
 
-from kvtierd.plugin_api import EngineContext, Note, Refusal
+from kvtierd.plugin_api import EngineContext, Note, Refusal, version_of
 from kvtierd.quantities import GIB, format_size
 from kvtierd_sglang.flags import RANK_FLAGS, Options
 
@@ -36,10 +36,9 @@ def is_hybrid(model: str) -> bool:
     return _HYBRID.search(model) is not None
 
 
-def version_of(text: str | None) -> tuple[int, ...] | None:
-    """``"0.5.23.post1"`` -> ``(0, 5, 23)``; ``None`` for an unknown version."""
-    match = re.match(r"\d+(?:\.\d+)*", text) if text else None
-    return tuple(int(part) for part in match[0].split(".")) if match else None
+def l2_copies(version: str | None, *, hybrid: bool) -> int:
+    """How often a rank takes ``--hicache-size``: before 0.5.23, each of a hybrid model's two pools takes it."""
+    return 2 if hybrid and (version_of(version) or (0,)) < (0, 5, 23) else 1
 
 
 def ranks_of(options: Options) -> int:
@@ -89,9 +88,8 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
                 ),
             ),
         )
-    version = version_of(context.version)
-    doubled = is_hybrid(context.model) and (version is None or version < (0, 5, 23))
-    copies = 2 if doubled else 1
+    copies = l2_copies(context.version, hybrid=is_hybrid(context.model))
+    doubled = copies == 2
     per_rank_gb = budget // (ranks_here * copies * GB)
     ranks = f"{ranks_here} rank{'' if ranks_here == 1 else 's'}"
     twice = " x 2 pools of a hybrid model" if doubled else ""

@@ -26,6 +26,7 @@ from kvtierd_vllm.ascend_env import (
     check_env,
     complete_env,
 )
+from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
 from kvtierd_vllm.hosts import Placement, place
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
@@ -42,6 +43,7 @@ from kvtierd_vllm.serving import (
 )
 from kvtierd_vllm.transfer import (
     L3_KEY,
+    LAYERWISE_GRAPHS,
     OPTIONS_KEY,
     STORE_OPTIONS,
     TransferOptions,
@@ -77,16 +79,12 @@ class VllmAscendDriver(VllmServer):
     package: str | None = "vllm-ascend"
     versions = VERSIONS
     ready_seconds = READY_SECONDS
+    command_rules = RULES
     value_without_pool = staticmethod(without_store)
 
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
         return ProfileSource(start=("vllm", "serve"), tables=TABLES, recorded=recorded)
-
-    @staticmethod
-    def allows_pipeline_with_pool(version: str | None) -> bool:
-        """Whether this version's memcache back end works with several pipeline stages. Doctor asks too."""
-        return form_of(version, Remarks()).new
 
     @staticmethod
     def miss_memory_seconds(argv: Sequence[str]) -> float:
@@ -213,7 +211,7 @@ def _wants_hybrid_cache(context: EngineContext, named: Mapping[str, Any], form: 
 def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, remarks: Remarks) -> None:
     """Refuses settings that this version cannot combine with the pool."""
     pipeline = count_of(named, _PIPELINE, Remarks())
-    if pipeline > 1 and not VllmAscendDriver.allows_pipeline_with_pool(context.version):
+    if pipeline > 1 and not form.new:
         remarks.refuse(
             "engine.pipeline-parallel",
             f"{_PIPELINE} is {pipeline}: the memcache back end of vllm-ascend {form.name} does not work with it",
@@ -257,7 +255,7 @@ def _check_graphs(named: Mapping[str, Any], options: TransferOptions, remarks: R
     compilation = named.get("compilation-config")
     mode = compilation.get("cudagraph_mode") if isinstance(compilation, Mapping) else None
     mode = named.get("compilation-config.cudagraph_mode", mode)
-    if mode != "PIECEWISE":
+    if mode != LAYERWISE_GRAPHS:
         remarks.refuse(
             "engine.layerwise-graphs",
             f"use_layerwise needs graphs that are cut at the layers, but cudagraph_mode is {mode or 'not set'}",

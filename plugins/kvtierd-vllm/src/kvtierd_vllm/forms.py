@@ -11,6 +11,8 @@ from typing import Final
 from kvtierd.plugin_api import Remarks
 
 VERSIONS: Final = ">=0.13,<0.36,!=0.14.*,!=0.15.*,!=0.16.*"  # what FORMS covers, as a PEP 440 specifier
+LOOKUP_PORT_SINCE: Final = (0, 13)  # lookup_rpc_port; mooncake_rpc_port is still read after that
+NEW_STORE_SINCE: Final = (0, 17)  # no Mooncake libraries, and kv_load_failure_policy works
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,7 +36,7 @@ class Form:
 
 FORMS: Final = (
     Form("0.13", (0, 13), (0, 14), "mooncake_rpc_port", old=True),
-    Form("0.17 to 0.30", (0, 17), (0, 31), "lookup_rpc_port"),
+    Form("0.17 to 0.30", NEW_STORE_SINCE, (0, 31), "lookup_rpc_port"),
     Form("0.35", (0, 31), (0, 36), "lookup_rpc_port", new=True),
 )
 ASSUMED: Final = FORMS[1]

@@ -20,6 +20,7 @@ from kvtierd_vllm.forms import Form
 OPTIONS_KEY: Final = "kv-transfer"
 L3_KEY: Final = "l3"
 STORE_OPTIONS: Final = "kv-transfer-config.kv_connector_extra_config"  # in an engine's profile
+LAYERWISE_GRAPHS: Final = "PIECEWISE"  # the cudagraph_mode in which transfers can run between layers
 DECODE_HDK: Final = "26.1.0"
 DEFAULT_KV_PORT: Final = 20001  # vllm-ascend's guide; ranks count up from it
 _KV_PORTS_PER_ENGINE: Final = 100
@@ -29,7 +30,7 @@ _RENAMED: Final = {"consumer_is_to_put": "save_decode_cache", "consumer_is_to_lo
 
 Policy = Literal["fail", "recompute"]
 Role = Literal["kv_both", "kv_producer", "kv_consumer"]
-_ROLES: Final[dict[str, Role]] = {"both": "kv_both", "prefill": "kv_producer", "decode": "kv_consumer"}
+ROLES: Final[dict[str, Role]] = {"both": "kv_both", "prefill": "kv_producer", "decode": "kv_consumer"}
 
 
 class KvTransferConfig(Record):
@@ -155,7 +156,7 @@ def ascend_transfer(
     context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks
 ) -> KvTransferConfig:
     """The whole value for vllm-ascend: the store alone, or under a MultiConnector for prefill and decode."""
-    role = _ROLES[context.role]
+    role = ROLES[context.role]
     store_options = _for_the_store(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy
     store = KvTransferConfig(

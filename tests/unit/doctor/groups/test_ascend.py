@@ -113,7 +113,7 @@ def test_odd_things_in_the_place_of_files_are_no_traceback(tmp_path, what):
 
 def test_a_hung_npu_smi_is_unknown(tmp_path):
     written(tmp_path, {INFO: GOOD_INFO})
-    inventory = host(problems=("npu-smi info: no answer within 4.0 s, killed",))
+    inventory = host(npu_problems=("npu-smi info: no answer within 4.0 s, killed",), npu_smi_fault="timeout")
     outcome = examined("ascend.npu-smi", tmp_path, inventory=inventory)
     assert outcome.severity == "unknown"
     assert "no answer within" in outcome.found

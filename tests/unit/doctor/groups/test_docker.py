@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvtierd.doctor.docker_lines import read_docker_line
-from kvtierd.doctor.engine_lines import read_line
+from kvtierd.command_lines.docker import read_docker_line
+from kvtierd.command_lines.engine import read_line
+from kvtierd.command_lines.shell import command_words
 from kvtierd.doctor.groups.docker import GROUP
-from kvtierd.doctor.shell_words import command_words
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import EngineSettings

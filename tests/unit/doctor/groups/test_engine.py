@@ -9,6 +9,7 @@ from kvtierd.checks import units_at_fault
 from kvtierd.host import interpreters
 from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import PortUse
+from kvtierd.plugins import load_plugins
 from tests.support.mentions import Mentions
 from tests.unit.doctor.fake_host import GIB, engine, examined, host, npus, planned, said, written
 from tests.unit.doctor.test_processes import SERVE, process
@@ -429,3 +430,13 @@ class TestSglang:
         settings = {"node": {"series": "800I-A2"}, "pool": {"dram": "8GiB"}}
         argv = sglang("--hicache-size", "20", "--tp", "8")
         assert look("hicache-size", tmp_path, argv, plan=plan, settings=settings).severity == "fail"
+
+
+@pytest.mark.parametrize(
+    ("check", "argv", "package"), [("failure-policy", vllm(), "vllm"), ("sglang-report", sglang(), "sglang")]
+)
+def test_without_the_engines_plugin_its_rules_are_unknown(tmp_path, monkeypatch, check, argv, package):
+    monkeypatch.setattr("kvtierd.doctor.groups.engine.load_plugins", lambda: load_plugins([]))
+    outcome = look(check, tmp_path, argv)
+    assert outcome.severity == "unknown"
+    assert f"kvtierd-plugin-{package}" in outcome.fix

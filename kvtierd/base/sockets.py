@@ -1,0 +1,108 @@
+"""Finds listening TCP sockets and the processes that have them.
+
+The kernel is asked with sock_diag(7). /proc/net/tcp is the fallback, since reading it walks every connection of the host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import re
+import socket
+import struct
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+ALL_PORTS = range(65536)
+TIMEOUT_SECONDS = 2.0
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST = 4, 20, 0x301
+_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_TCP_LISTEN = 10
+_HEADER = struct.Struct("=IHH8x")  # nlmsghdr: length, type, flags
+_REQUEST = struct.Struct("=BB2xI48x")  # inet_diag_req_v2: family, protocol, states
+_SOCKET = struct.Struct("=4xH2x16s40xII")  # inet_diag_msg: local port and address, uid, inode
+
+
+class Listener(NamedTuple):
+    """A listening TCP socket."""
+
+    port: int
+    address: str
+    uid: int
+    inode: int
+
+
+def listeners_on(ports: Collection[int]) -> list[Listener]:
+    """The sockets that listen on these ports in this network namespace, whoever has them."""
+    with contextlib.suppress(OSError):
+        return sorted(Listener(*one) for one in listening_sockets() if one[0] in ports)
+    found = []
+    for name in ("tcp", "tcp6"):
+        with contextlib.suppress(OSError), Path("/proc/net", name).open(encoding="ascii") as table:
+            header = table.readline()
+            for line in table:
+                for address, port in parse_listeners(header + line):
+                    if port in ports:
+                        fields = line.split()
+                        found.append(Listener(port, address, int(fields[7]), int(fields[9])))
+    return sorted(found)
+
+
+def socket_inodes(pid: int) -> frozenset[int] | None:
+    """The sockets that a process has open, none when it has ended; ``None`` when access is denied."""
+    found = set()
+    try:
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                target = str(descriptor.readlink())
+                if target.startswith("socket:["):
+                    found.add(int(target.removeprefix("socket:[").removesuffix("]")))
+    except (FileNotFoundError, ProcessLookupError):
+        return frozenset()
+    except OSError:
+        return None
+    return frozenset(found)
+
+
+def parse_listeners(text: str) -> list[tuple[str, int]]:
+    """(address, port) of the listening sockets in ``/proc/net/tcp`` or ``tcp6``; malformed lines are skipped."""
+    found = []
+    for line in text.splitlines()[1:]:
+        fields = line.split()
+        if len(fields) < 4 or fields[3] != f"{_TCP_LISTEN:02X}":
+            continue
+        match = re.fullmatch(r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})", fields[1])
+        if match:
+            found.append((_address(match[1]), int(match[2], 16)))
+    return found
+
+
+def _address(digits: str) -> str:
+    """The kernel prints addresses as 32-bit words in the order of the machine: little-endian on both of ours."""
+    words = [int(digits[start : start + 8], 16) for start in range(0, len(digits), 8)]
+    return str(ipaddress.ip_address(struct.pack(f"<{len(words)}I", *words)))
+
+
+def listening_sockets() -> Iterator[tuple[int, str, int, int]]:
+    """Port, address, uid and inode of each. Raises ``OSError``, for example on a kernel without tcp_diag."""
+    for family, address_bytes in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
+        for message in _dump(_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)):
+            port, address, uid, inode = _SOCKET.unpack_from(message)
+            yield socket.ntohs(port), socket.inet_ntop(family, address[:address_bytes]), uid, inode
+
+
+def _dump(request: bytes) -> Iterator[bytes]:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.settimeout(TIMEOUT_SECONDS)
+        kernel.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST) + request)
+        data = b""
+        while data := data or kernel.recv(65536):
+            length, kind, _ = _HEADER.unpack_from(data)
+            message, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
+            if kind in {_NLMSG_ERROR, _NLMSG_DONE}:
+                if code := -struct.unpack_from("=i", message)[0]:
+                    raise OSError(code, os.strerror(code))
+                return
+            yield message

@@ -1,0 +1,136 @@
+"""The rules by which ``kvtierctl doctor`` judges an SGLang command line, planned or written by hand.
+
+Sources: SGLang's arguments (0.5.23 and 1.0.1), the README of its npu_memcache storage, and the issues that a rule names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Final
+
+from kvtierd.plugin_api import (
+    KNOWN_VERSIONS,
+    CheckContext,
+    CommandRule,
+    ConfError,
+    EngineLine,
+    Outcome,
+    check_sglang_storage,
+    detect_series,
+    fail,
+    note,
+    ok,
+    version_of,
+    warn,
+)
+from kvtierd.quantities import format_size
+from kvtierd_sglang.sizing import GB, RESERVE_BYTES, l2_copies
+
+_BACKEND: Final = "hicache-storage-backend"
+_EXTRA: Final = "hicache-storage-backend-extra-config"
+_L2: Final = "enable-hierarchical-cache"
+
+
+async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """The radix cache is on."""
+    for line in lines:
+        if "disable-radix-cache" in line.flags:
+            yield fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it")
+
+
+async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """``--enable-metrics`` and ``--enable-cache-report`` are set."""
+    for line in lines:
+        missing = [
+            f"--{flag}" for flag in ("enable-metrics", "enable-cache-report") if flag not in line.flags
+        ]
+        yield (
+            note(f"{line.who}: without {' and '.join(missing)}")
+            if missing
+            else ok("metrics and cache report are on")
+        )
+
+
+async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """The storage back end has L2 enabled and valid JSON options."""
+    for line in (line for line in lines if _BACKEND in line.flags):
+        backend, text = line.flags[_BACKEND], line.flags.get(_EXTRA)
+        yield ok(f"{line.who}: {backend}")
+        if _L2 not in line.flags:
+            yield fail(f"{line.who}: {backend} without --{_L2}")
+        version = version_of(line.versions.get("sglang"))
+        if backend == "ascend_memcache" and (version is None or version >= (0, 5, 23)):
+            yield warn(f"{line.who}: ascend_memcache is called npu_memcache from 0.5.23 on")
+        if not line.uses_memcache:
+            continue
+        if text is None:
+            yield warn(f"{line.who}: no --{_EXTRA}: MemCache defaults to 127.0.0.1:5000 with 1 GB")
+        elif not text.startswith("@"):  # the name of a file
+            a3 = detect_series((await context.inventory()).npus).series == "A3"
+            for outcome in _json_problems(line, text, a3=a3):
+                yield outcome
+
+
+def _json_problems(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
+    newest = KNOWN_VERSIONS[-1]
+    try:
+        problems = check_sglang_storage(
+            text.encode(), line.memcache or newest, a3=a3, assume_version=str(newest)
+        )
+    except ConfError as error:
+        return [warn(f"{line.who}: {error.message}")]
+    return [(fail if p.severity == "error" else warn)(f"{line.who}: {p.message}", p.hint) for p in problems]
+
+
+async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """SGLang writes through to L3 and waits for prefetches."""
+    for line in (line for line in lines if _BACKEND in line.flags):
+        yield ok("writes through and waits for prefetches")
+        write = line.flags.get("hicache-write-policy")
+        if write == "write_back":
+            yield warn(f"{line.who}: write_back (issue 37172: a flush loses what was not written yet)")
+        elif write == "write_through_selective":
+            yield note(f"{line.who}: write_through_selective: a prefix is written at its second hit")
+        if line.flags.get("hicache-storage-prefetch-policy") == "best_effort":
+            yield note(f"{line.who}: prefetch policy best_effort: a slow lookup counts as a miss")
+
+
+async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """L2 of all ranks, the pool and SGLang's reserve fit in host memory."""
+    for line in (line for line in lines if _L2 in line.flags):
+        size_gb = line.number("hicache-size", 0)
+        if not size_gb:
+            ratio = line.flags.get("hicache-ratio")
+            chosen = f"{ratio} times L1, whatever is free" if ratio else "2 times L1, or 80 % of what is free"
+            yield note(f"{line.who}: no --hicache-size: L2 becomes {chosen}")
+            continue
+        inventory, plan = await context.inventory(), await context.plan() if context.settings else None
+        pool_bytes = plan.pool.capacity_bytes if plan else 0
+        ranks, copies = _ranks_here(line), l2_copies(line.versions.get("sglang"), hybrid=line.hybrid)
+        l2_bytes = size_gb * GB * ranks * copies
+        text = f"{line.who}: {size_gb} GB x {ranks} ranks{' x 2 pools' if copies == 2 else ''} = {format_size(l2_bytes)}"
+        if pool_bytes:
+            text += f", the pool {format_size(pool_bytes)}"
+        needed_bytes = l2_bytes + pool_bytes + RESERVE_BYTES
+        if needed_bytes > inventory.memory_total_bytes:
+            yield fail(f"{text}; the host has {format_size(inventory.memory_total_bytes)}")
+        elif line.source == "given" and needed_bytes > inventory.memory_available_bytes:
+            yield warn(f"{text}; {format_size(inventory.memory_available_bytes)} are available")
+        else:
+            yield ok(text)
+
+
+def _ranks_here(line: EngineLine) -> int:
+    ranks = line.number("tensor-parallel-size", 1) * line.number("pipeline-parallel-size", 1)
+    if "enable-dp-attention" not in line.flags:
+        ranks *= line.number("data-parallel-size", 1)
+    return -(-ranks // max(1, line.number("nnodes", 1)))
+
+
+RULES: Final[Mapping[str, CommandRule]] = {
+    "reuse": reuse,
+    "sglang-report": report,
+    "sglang-storage": storage,
+    "sglang-policy": policy,
+    "hicache-size": l2_size,
+}

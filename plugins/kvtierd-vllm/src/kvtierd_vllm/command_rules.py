@@ -1,0 +1,189 @@
+"""The rules by which ``kvtierctl doctor`` judges a vLLM command line, planned or written by hand.
+
+Sources: vllm-ascend's KV pool guide, and the issues that a rule or its check in doctor names.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from typing import Final
+
+from kvtierd.plugin_api import (
+    CheckContext,
+    CommandRule,
+    EngineLine,
+    Outcome,
+    Remarks,
+    fail,
+    note,
+    ok,
+    unknown,
+    version_of,
+    warn,
+)
+from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, form_of
+from kvtierd_vllm.transfer import LAYERWISE_GRAPHS, ROLES
+
+CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for CVE-2025-32444 and CVE-2025-29783
+SMALLEST_REUSED_BLOCK: Final = 128
+
+
+async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """``--kv-transfer-config`` is valid JSON and selects MemCache."""
+    for line in lines:
+        try:
+            transfer = line.transfer
+        except json.JSONDecodeError as error:
+            yield fail(f"{line.who}: --kv-transfer-config is not JSON (column {error.colno}: {error.msg})")
+            continue
+        except ValueError as error:
+            yield fail(f"{line.who}: --kv-transfer-config is not JSON: {error}")
+            continue
+        if transfer is None:
+            yield note(f"{line.who}: no --kv-transfer-config, so nothing is put into L3")
+            continue
+        if "kv_connector" not in transfer:
+            yield fail(f"{line.who}: --kv-transfer-config names no kv_connector")
+        if (role := transfer.get("kv_role")) not in ROLES.values():
+            yield fail(f"{line.who}: kv_role is {role!r}, not kv_both, kv_producer or kv_consumer")
+        if line.has_other_store:
+            yield warn(f"{line.who}: the connector's backend is not memcache (its default is mooncake)")
+        layerwise = (line.store or {}).get("use_layerwise") is True
+        if layerwise and "enforce-eager" not in line.flags and _graph_mode(line) != LAYERWISE_GRAPHS:
+            yield fail(
+                f"{line.who}: use_layerwise needs piecewise graphs",
+                f'--compilation-config \'{{"cudagraph_mode": "{LAYERWISE_GRAPHS}"}}\', or --enforce-eager',
+            )
+
+
+def _graph_mode(line: EngineLine) -> str:
+    mode = re.search(r"cudagraph_mode\W+(\w+)", line.flags.get("compilation-config", ""))
+    return line.flags.get("compilation-config.cudagraph_mode") or (mode[1] if mode else "")
+
+
+async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """vLLM, vllm-ascend and the connector's option names fit each other."""
+    for line in lines:
+        ascend, plain = version_of(line.versions.get("vllm-ascend")), version_of(line.versions.get("vllm"))
+        if ascend and plain and ascend[:2] != plain[:2]:
+            yield fail(
+                f"{line.who}: vllm-ascend {line.versions['vllm-ascend']} with vllm {line.versions['vllm']}",
+                f"pip install 'vllm=={ascend[0]}.{ascend[1]}.*'",
+            )
+        for outcome in _store_options(line, ascend):
+            yield outcome
+
+
+def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator[Outcome]:
+    if (store := line.store) is None:
+        return
+    if ascend is None:
+        yield unknown(f"{line.who}: the version of vllm-ascend is not known")
+        return
+    shown = line.versions["vllm-ascend"]
+    old, new = "mooncake_rpc_port", "lookup_rpc_port"
+    if ascend < LOOKUP_PORT_SINCE and new in store and old not in store:
+        yield warn(f"{line.who}: vllm-ascend {shown} does not know {new}", f"call it {old}")
+    if ascend >= NEW_STORE_SINCE and old in store and new not in store:
+        yield warn(f"{line.who}: {old} is an outdated name in vllm-ascend {shown}", f"call it {new}")
+    if ascend < NEW_STORE_SINCE:
+        yield note(
+            f"{line.who}: vllm-ascend {shown} needs Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
+            "add the directory of libmooncake to LD_LIBRARY_PATH if the engine exits on a missing library",
+        )
+        if any("kv_load_failure_policy" in connector for connector in line.connectors):
+            yield warn(f"{line.who}: vllm-ascend {shown} ignores kv_load_failure_policy")
+
+
+async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """The given engine has one pipeline stage, or a version that takes more with MemCache."""
+    users = [line for line in lines if line.store is not None]
+    line = next((line for line in users if line.source == "given"), None)
+    if line is None:
+        if users:
+            yield ok("the plan checks its own engines")
+        return
+    stages, version = line.number("pipeline-parallel-size", 1), line.versions.get("vllm-ascend")
+    if stages <= 1:
+        yield ok(f"one stage ({line.who})")
+        return
+    found = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
+    yield ok(found) if form_of(version, Remarks()).new else fail(found)
+
+
+async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
+    for line in (line for line in lines if line.connectors):
+        outer, *inner = line.connectors
+        policy = outer.get("kv_load_failure_policy", "fail")
+        yield ok(f"{line.who}: {policy}")
+        if any("kv_load_failure_policy" in connector for connector in inner):
+            yield warn(
+                f"{line.who}: kv_load_failure_policy on an inner connector has no effect",
+                "write it beside the MultiConnector's kv_role",
+            )
+        if policy != "recompute" or line.source == "plan":  # the planner knows more of the model
+            continue
+        store = line.store or {}
+        synchronous = store.get("use_layerwise") or not store.get("load_async")
+        if line.hybrid:
+            yield fail(f"{line.who}: recompute does not work for hybrid attention ({line.model})")
+        elif store and synchronous and "no-async-scheduling" not in line.flags:
+            yield warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling")
+
+
+async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Each engine has its own ``lookup_rpc_port``."""
+    # Planned engines may be the very ones that run: those two are not compared with each other.
+    users: dict[tuple[str, str, str], list[str]] = {}
+    for line in lines:
+        store = line.store or {}
+        number = str(store.get("lookup_rpc_port", store.get("mooncake_rpc_port", "0")))
+        for side in ("plan", "running") if line.source == "given" else (line.source,):
+            users.setdefault((side, line.container, number), []).append(line.who)
+    for text in dict.fromkeys(
+        f"{' and '.join(who)} share {number}" for (*_, number), who in users.items() if len(who) > 1
+    ):
+        yield fail(text)
+    yield ok(", ".join(dict.fromkeys(f"{who[0]}: {number}" for (*_, number), who in sorted(users.items()))))
+
+
+async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Prefix caching is on, and blocks are large enough to be reused."""
+    for line in lines:
+        block = line.number("block-size", 0)
+        if 0 < block < SMALLEST_REUSED_BLOCK and "vllm-ascend" in line.versions:
+            yield warn(
+                f"{line.who}: vllm-ascend reuses nothing with blocks of {block} (issue 732)",
+                f"--block-size {SMALLEST_REUSED_BLOCK}",
+            )
+        if "no-enable-prefix-caching" in line.flags:
+            yield note(f"{line.who}: prefix caching is off, so L1 keeps nothing from one request to the next")
+
+
+async def advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """vLLM has the fixes for the advisories about its Mooncake connector."""
+    for line in lines:
+        # vllm-ascend has the same version number as the vLLM that it supports.
+        text = line.versions.get("vllm") or line.versions.get("vllm-ascend")
+        version = version_of(text)
+        if version is None:
+            yield unknown(f"{line.who}: the version of vLLM is not known")
+        elif version < CVE_FLOOR:
+            detail = f"{line.who}: vLLM {text}"
+            yield fail(detail) if line.connectors else note(f"{detail}, without a connector")
+        else:
+            yield ok(f"vLLM is {'.'.join(map(str, CVE_FLOOR))} or later")
+
+
+RULES: Final[Mapping[str, CommandRule]] = {
+    "command": command,
+    "versions": versions,
+    "pipeline": pipeline,
+    "failure-policy": failure_policy,
+    "lookup-port": lookup_port,
+    "reuse": reuse,
+    "advisories": advisories,
+}
