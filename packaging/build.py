@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from kvpack import closure, contents, nfpm, own_python, stage, wheels
@@ -126,14 +127,16 @@ def build(
     stage.stage_distributions(
         workload, wheels.download(closure.locked(lock, base - daemon), arch, cache), arch
     )
-    write(package, forms, release, [root, workload], work, out)
     # The same name with a lower version: changing to the full package is an upgrade, which stops no engine.
     # The reference engine uses the full package's NumPy.
     minimal = dataclasses.replace(
         package, description=DESCRIPTION + MINIMAL, conflicts=("kvtierd-plugin-refengine",)
     )
     lower = dataclasses.replace(release, release=f"{release.release}~minimal")
-    write(minimal, forms, lower, [root], work, out / "minimal")
+    with ThreadPoolExecutor() as threads:  # compressing these two takes most of a build's time
+        full = threads.submit(write, package, forms, release, [root, workload], work, out)
+        write(minimal, forms, lower, [root], work / "minimal", out / "minimal")
+        full.result()
     for name, (summary, description) in PLUGINS.items():
         extra = closure.closure([f"kvtierd-{name}"]) - base
         entries = closure.locked(lock, extra)

@@ -6,6 +6,7 @@ import hashlib
 import os
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -236,14 +237,20 @@ def test_dependencies(dist: Path) -> None:
 
 def test_lintian_finds_nothing(dist: Path, tmp_path: Path) -> None:
     needs("lintian", "lintian")
-    packages = [str(p) for p in sorted(dist.glob("*.deb"))]
-    done = subprocess.run(
-        ["lintian", "--allow-root", *packages],
-        env={**os.environ, "TMPDIR": str(tmp_path)},  # it leaves files behind there
-        capture_output=True,
-        text=True,
-    )
-    assert (done.returncode, done.stdout) == (0, "")
+    arm = sorted(dist.glob("*_arm64.deb"))
+    others = sorted(set(dist.glob("*.deb")) - set(arm))
+
+    def lint(packages: list[Path]) -> tuple[int, str]:
+        done = subprocess.run(
+            ["lintian", "--allow-root", *packages],
+            env={**os.environ, "TMPDIR": str(tmp_path)},  # it leaves files behind there
+            capture_output=True,
+            text=True,
+        )
+        return done.returncode, done.stdout
+
+    with ThreadPoolExecutor() as threads:
+        assert list(threads.map(lint, [arm, others])) == [(0, ""), (0, "")]
 
 
 def test_rpmlint_finds_nothing(dist: Path) -> None:
