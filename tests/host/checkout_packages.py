@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+import httptools
 from kvpack.contents import SYSTEM, project_version
 from kvpack.stage import SITE
 
@@ -39,6 +40,9 @@ def repack(out: Path) -> Path:
             shutil.copytree(source, root / SITE / source.name)
             texts = {"DEBIAN/control": (root / "DEBIAN/control").read_text().replace(old_version, version)}
             if name == "kvtierd":
+                shutil.copytree(
+                    Path(httptools.__file__).parent, root / SITE / "httptools"
+                )  # the release lacks it
                 texts |= {target: (ROOT / "systemd" / file).read_text() for file, target in SYSTEM.items()}
             for target in (*texts, "DEBIAN/md5sums"):
                 (root / target).unlink(missing_ok=True)
