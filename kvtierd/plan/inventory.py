@@ -114,6 +114,15 @@ class MemcacheInstall(Record):
     problem: str | None = None
     interpreter_fault: CommandFault | None = Field(default=None, exclude_if=lambda value: value is None)
 
+    @model_validator(mode="before")
+    @classmethod
+    def _from_earlier_release(cls, content: Any) -> Any:
+        """Finds ``interpreter_fault`` in a file from a release that had it only in the words of ``problem``."""
+        if not isinstance(content, dict) or not str(content.get("problem")).startswith("the interpreter "):
+            return content
+        fault = "timeout" if "no answer within" in content["problem"] else "failed"
+        return {"interpreter_fault": fault, **content}
+
 
 class AscendInstall(Record):
     """Driver and CANN as found on the host."""

@@ -10,7 +10,7 @@ import pytest
 from kvtierd.errors import HostError
 from kvtierd.host.inventory import read_npus, take_inventory
 from kvtierd.host.view import CommandResult, HostView, RecordedRunner
-from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.series import detect_series
 from tests.support.mentions import Mentions
 from tests.unit.host.tree import DRIVER_INFO, DRIVER_VERSION, FIXTURES, plant, toolkit_info
@@ -163,3 +163,16 @@ def test_a_file_of_an_earlier_release_keeps_its_problems_with_npus() -> None:
     problems = ["npu-smi info: exit 1", "listening ports: no answer"]
     stored = {"hostname": "a", "memory_total_bytes": 2, "memory_available_bytes": 1, "problems": problems}
     assert Inventory.model_validate_json(json.dumps(stored)).npu_problems == ("npu-smi info: exit 1",)
+
+
+@pytest.mark.parametrize(
+    ("problem", "fault"),
+    [
+        ("the interpreter /opt/python no answer within 5.0 s, killed", "timeout"),
+        ("the interpreter /opt/python exit 1", "failed"),
+        ("memcache_hybrid not installed in /opt/python", None),
+    ],
+)
+def test_a_file_of_an_earlier_release_keeps_the_fault_of_its_interpreter(problem, fault) -> None:
+    stored = json.dumps({"runtime": "wheel", "python": "/opt/python", "problem": problem})
+    assert MemcacheInstall.model_validate_json(stored).interpreter_fault == fault
