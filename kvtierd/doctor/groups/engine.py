@@ -52,7 +52,8 @@ async def _findings(context: CheckContext, name: str, lines: Sequence[EngineLine
         rules: Mapping[str, CommandRule] | None = getattr(driver, "command_rules", None)
         if rules is None:
             missing = f"{own[0].who}: the plugin with the rules for {kind} is missing or too old"
-            found.append(unknown(missing, f"install kvtierd-plugin-{kind} (with pip: kvtierd-{kind})"))
+            fix = f"install the package kvtierd-plugin-{kind}; in a checkout: pip install ./plugins/kvtierd-{kind}"
+            found.append(unknown(missing, fix))
         elif name in rules:
             found += [outcome async for outcome in rules[name](own, context)]
     return found
