@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 import prometheus_client
@@ -19,18 +19,15 @@ def metric_families(state: ExporterState) -> list[prometheus_client.Metric]:
     """The families that have a value now, in the order of the table."""
     families = []
     for group in GROUPS:
-        items = group.items(state)[: group.max_items]
+        items = [(_labels(labels), item) for labels, item in group.items(state)[: group.max_items]]
         for metric in group.metrics:
+            if not (series := _series(metric, items, state.now_seconds)):
+                continue
             family = prometheus_client.Metric(metric.name.removesuffix("_total"), metric.meaning, metric.kind)
-            series: dict[Labels, float] = {}
-            for labels, value in _series(metric, items, state.now_seconds):
-                series.setdefault(labels, value)  # a series twice would fail the whole scrape
+            label_names = group.labels + metric.labels
             for labels, value in series.items():
-                family.add_sample(
-                    metric.name, dict(zip(group.labels + metric.labels, labels, strict=True)), value
-                )
-            if series:
-                families.append(family)
+                family.add_sample(metric.name, dict(zip(label_names, labels, strict=True)), value)
+            families.append(family)
     return families
 
 
@@ -40,17 +37,18 @@ def encode(families: list[prometheus_client.Metric], *, openmetrics: bool) -> by
     return (openmetrics_exposition if openmetrics else prometheus_client).generate_latest(collector)  # type: ignore[no-any-return]
 
 
-def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> Iterator[tuple[Labels, float]]:
-    """The label values and the number of each series that is known."""
+def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> dict[Labels, float]:
+    """The known numbers by their label values. Of two with the same labels the first counts: both would fail a scrape."""
+    series: dict[Labels, float] = {}
     for item_labels, item in items:
         found = metric.value(item)
         for own, value in found.items() if isinstance(found, Mapping) else [((), found)]:
             if value is not None and math.isfinite(value):
-                labels = (*item_labels, *(own if isinstance(own, tuple) else (own,)))
                 number = max(0.0, now_seconds - value) if isinstance(metric, Age) else float(value)
-                yield tuple(map(_label, labels)), number
+                series.setdefault(item_labels + _labels(own if isinstance(own, tuple) else (own,)), number)
+    return series
 
 
-def _label(text: str) -> str:
-    """Truncates a label value and makes it valid UTF-8."""
-    return text[:MAX_LABEL_CHARS].encode("utf-8", "replace").decode()
+def _labels(values: Labels) -> Labels:
+    """Truncates label values and makes them valid UTF-8."""
+    return tuple(text[:MAX_LABEL_CHARS].encode("utf-8", "replace").decode() for text in values)
