@@ -37,7 +37,6 @@ _MAX_TEXT = 4000  # characters of a text; a longer one is cut
 _REOPEN_SECONDS = 30.0
 
 State = Literal["under way", "done", "failed", "undone", "half done", "dry run", "said"]
-OPEN: tuple[State, ...] = ("under way", "half done")
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS actions (

@@ -156,7 +156,8 @@ def size(
     results so far are printed, error describes the failure, and the exit code is not 0.
     """
     from kvtierd.cli.workload.size_tables import show
-    from kvtierd.workload.sizing.estimate import GB, SizeRequest, estimate
+    from kvtierd.workload.sizing.estimate import SizeRequest, estimate
+    from kvtierd.workload.sizing.figures import GB
     from kvtierd.workload.sizing.from_config import Parallelism
 
     _check_use(trace, requests, input_tokens, output_tokens, plot)

@@ -9,8 +9,7 @@ from kvtierd.cli.common import print_text
 from kvtierd.cli.console import Console, styled
 from kvtierd.quantities import format_size
 from kvtierd.workload.sizing.demand import PoolSize
-from kvtierd.workload.sizing.estimate import GB
-from kvtierd.workload.sizing.figures import TokenFigure, per_1k
+from kvtierd.workload.sizing.figures import GB, TokenFigure, per_1k
 from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, size_for
 from kvtierd.workload.sizing.result import Estimate, TraceResult
 from kvtierd.workload.sizing.ssd import SsdCurve

@@ -15,7 +15,7 @@ from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
 from kvtierd.workload.sizing.config_files import read_config_figure
 from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
-from kvtierd.workload.sizing.figures import TokenFigure, best_of, disagreements
+from kvtierd.workload.sizing.figures import GB, TokenFigure, best_of, disagreements
 from kvtierd.workload.sizing.from_config import Parallelism
 from kvtierd.workload.sizing.hit_rates import hit_rates, size_for
 from kvtierd.workload.sizing.plot import plot
@@ -23,7 +23,6 @@ from kvtierd.workload.sizing.result import Estimate, TraceResult
 from kvtierd.workload.sizing.ssd import SsdSetup, ssd_curve
 from kvtierd.workload.sizing.trace import read_trace
 
-GB: Final = 1000**3
 DEFAULT_BLOCK_TOKENS: Final = 128
 
 

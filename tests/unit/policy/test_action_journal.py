@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.policy.journal import FILE_NAME, OPEN, ActionJournal
+from kvtierd.policy.journal import FILE_NAME, ActionJournal
 from kvtierd.policy.proposals import AddHolder, Advise, Proposal, proposal_from_json
 from tests.support.mentions import InOrder
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def open_entries(journal):
-    return [entry for entry in journal.last(10**6) if entry.state in OPEN]
+    return [entry for entry in journal.last(10**6) if entry.state in {"under way", "half done"}]
 
 
 def proposal(n=1, target="pool"):
