@@ -7,6 +7,7 @@ A deadline of "now + period" also slips: a loop with the same period often comes
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, ParamSpec
 
@@ -52,6 +53,19 @@ async def wait_until(condition: Callable[[], object], seconds: float, poll_secon
             return False
         await asyncio.sleep(poll_seconds)
     return True
+
+
+async def write_in_thread(write: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
+    """Like ``asyncio.to_thread``, but a cancelled caller goes on only when the thread has ended.
+
+    A thread cannot be cancelled. Left to itself, it could replace a file that somebody has written since.
+    """
+    thread = asyncio.get_running_loop().run_in_executor(None, functools.partial(write, *args, **kwargs))
+    try:
+        await asyncio.shield(thread)
+    except asyncio.CancelledError:
+        await asyncio.gather(thread, return_exceptions=True)
+        raise
 
 
 class Job:

@@ -136,6 +136,7 @@ class ClientTraffic:
     provider: bool = False
     seen_data_request: bool = False
     layerwise: bool = False  # it has saved or loaded layer by layer
+    queries: bool = False  # it has made the lookup of a layer-wise engine
     last_found_keys: int = 0  # by its last BATCH_QUERY
     last_leased_keys: int = 0
 

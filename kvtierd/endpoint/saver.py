@@ -16,6 +16,7 @@ from typing import Any
 from kvtierd.base.clock import kernel_boot_id
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import ENDPOINT
+from kvtierd.base.tasks import write_in_thread
 from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import AnyTarget, target_dict
@@ -53,7 +54,7 @@ class StateSaver:
             await asyncio.sleep(SAVE_EVERY_SECONDS)
             async with self._lock:
                 if (value := self._unsaved()) is not None:
-                    await asyncio.to_thread(self._save, value)
+                    await write_in_thread(self._save, value)
 
     def save_now(self) -> None:
         if (value := self._unsaved()) is not None:
@@ -71,7 +72,7 @@ class StateSaver:
                 value |= {"target": target_dict(target), "suspended": False}
             elif self._state.target is not None:
                 value |= {"suspended": True}
-            await asyncio.to_thread(save_state, self._file, value)
+            await write_in_thread(save_state, self._file, value)
 
     def _unsaved(self) -> dict[str, Any] | None:
         """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
@@ -83,6 +84,7 @@ class StateSaver:
                 (c.identity, c.provider, c.left, c.joins, dict(c.rank_owners), tuple(c.carried))
                 for c in joined
             ],
+            [(c.traffic.layerwise, c.traffic.queries) for c in state.clients if c.joined],
         )
         if mark == self._saved:
             return None

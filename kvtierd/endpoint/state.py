@@ -318,6 +318,8 @@ class EndpointState:
                     "provider": c.provider,
                     "stranded": c.fenced,
                     "left": c.left,
+                    "layerwise": c.traffic.layerwise,
+                    "queries": c.traffic.queries,
                     "joins": c.joins,
                     "rank_owners": [[rank, owner] for rank, owner in c.rank_owners.items()],
                     **({"by_rank": _saved_processes(c)} if c.by_rank else {}),
@@ -384,6 +386,8 @@ class _Survivor:
     joins: int
     by_rank: dict[int, ClientProcess]
     carried: bytes  # answers that its callers wait for
+    layerwise: bool
+    queries: bool
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
@@ -404,6 +408,8 @@ class _Survivor:
             int(value.get("joins", 1)),
             {int(rank): _restored_process(*rest) for rank, *rest in value.get("by_rank", [])},
             base64.b64decode(value.get("carried", ""), validate=True),
+            value.get("layerwise") is True,
+            value.get("queries") is True,
         )
 
     def put_into(self, clients: ClientTable, now: float, unix_seconds: float) -> None:
@@ -412,6 +418,7 @@ class _Survivor:
             client.carried.append(self.carried)
             client.carried_since = now
         client.joined, client.has_rank, client.rank = True, self.has_rank, self.rank
+        client.traffic.layerwise, client.traffic.queries = self.layerwise, self.queries
         client.left, client.joins, client.by_rank = self.left, self.joins, self.by_rank
         client.rank_owners, client.ranks_stale = dict(self.rank_owners), bool(self.rank_owners)
         client.provider, client.fenced, client.connection_generations = (

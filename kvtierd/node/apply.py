@@ -15,6 +15,7 @@ from kvtierd import __version__
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.events import Severity
 from kvtierd.base.secrets.redact import redact
+from kvtierd.base.tasks import write_in_thread
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError, PlanError
 from kvtierd.host.hosts_file import check_writable
@@ -164,7 +165,7 @@ class SettingsApplier:
             node.plugins = await asyncio.to_thread(load_plugins)
             new = await self._new_plan(node.settings, node.plugins, adjusted, restart_changed=False)
             await self._check(new, restart_changed=False)
-            await asyncio.to_thread(write_adjustments, self._adjustments, adjusted)
+            await write_in_thread(write_adjustments, self._adjustments, adjusted)
             try:
                 await self._apply_plan(new, restart_changed=False)
             except BaseException:
@@ -230,7 +231,7 @@ class SettingsApplier:
         if node.plan is plan:
             return  # it is in force
         try:
-            await asyncio.to_thread(write_adjustments, self._adjustments, node.adjusted)
+            await write_in_thread(write_adjustments, self._adjustments, node.adjusted)
             if node.plan is not None:
                 await asyncio.to_thread(sync_files, node.plan.files)
         except (KvtierError, OSError) as error:
@@ -419,9 +420,9 @@ class SettingsApplier:
             account = file_owner(plan.tls.user)
             await asyncio.to_thread(prepare_tls, plan.tls, account.owner if account else None)
         if new.adjusted.ssd_failures and new.adjusted != node.adjusted:
-            await asyncio.to_thread(write_adjustments, self._adjustments, new.adjusted)
+            await write_in_thread(write_adjustments, self._adjustments, new.adjusted)
         written = await asyncio.to_thread(sync_files, plan.files)
-        await asyncio.to_thread(save_plan, settings, plan)
+        await write_in_thread(save_plan, settings, plan)
         reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
         node.joined_bytes = node.pool_members()
         self._handle_ssd_changes(new)

@@ -21,7 +21,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import Severity
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import DECIDER
-from kvtierd.base.tasks import Job, next_tick
+from kvtierd.base.tasks import Job, next_tick, write_in_thread
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
@@ -306,7 +306,7 @@ class PolicyController:
         async with self._save_lock:  # keeps the writes in order
             saved = self._state_to_save()
             if DECIDER.encode(saved) != self._written:
-                await asyncio.to_thread(self._write, saved)
+                await write_in_thread(self._write, saved)
 
     def _state_to_save(self) -> dict[str, Any]:
         self._next_save_seconds = time.monotonic() + SAVE_SECONDS

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import Job, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -212,7 +212,7 @@ class StaticCoordinator:
                 record = await asyncio.to_thread(self._store.load)
                 if record is None:
                     record = MasterRecord(1, self._named, self._named)
-                    await asyncio.to_thread(self._store.save, record)
+                    await write_in_thread(self._store.save, record)
             except KvtierError as error:
                 if self._problem != str(error):
                     _log.error(error.message, why=error.why, hint=error.hint)
@@ -284,7 +284,7 @@ class StaticCoordinator:
     async def _become(self, epoch: int, why: str, wait_seconds: float) -> None:
         """Persists the new epoch, then serves and announces it."""
         record = MasterRecord(epoch, self._node, self._named)
-        await asyncio.to_thread(self._store.save, record)
+        await write_in_thread(self._store.save, record)
         self._record, self._unsaved, self._problem, self._why = record, False, "", why
         self._serve(wait_seconds)
         if not self._network.leader_cache.mine:
@@ -340,7 +340,7 @@ class StaticCoordinator:
         self._record, self._unsaved = record, True
         self._notify()
         try:
-            await asyncio.to_thread(self._store.save, record)
+            await write_in_thread(self._store.save, record)
         except KvtierError as error:
             self._problem = str(error)
         else:

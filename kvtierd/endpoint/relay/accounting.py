@@ -111,7 +111,7 @@ class FrameAccounting:
                     traffic.numbers.note(sequence, at)
                     _count_request(traffic, opcode, frame, keys)
                     if opcode == _BATCH_QUERY:
-                        activity.queried_at = at
+                        activity.queried_at, traffic.queries = at, True
                     activity.begun_keys = max(0, activity.begun_keys - framing.finished_keys(opcode, frame))
                 if event != RECEIVED:
                     if not in_flight:

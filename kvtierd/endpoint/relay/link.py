@@ -194,7 +194,7 @@ class Link:
 
     @property
     def _is_layerwise(self) -> bool:
-        return self.client.traffic.layerwise or self._accounting.activity.queried_at > -math.inf
+        return self.client.traffic.layerwise or self.client.traffic.queries
 
     def _transparent(self) -> bool:
         """Whether every frame passes unchanged, whatever it and the open batch contain."""

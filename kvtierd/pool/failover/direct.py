@@ -11,6 +11,7 @@ from pathlib import Path
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import DIRECT
+from kvtierd.base.tasks import write_in_thread
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
@@ -91,7 +92,7 @@ class DirectClients:
         if node.plan is not plan:
             return  # a reload replaced the plan: the next round retries
         node.put_plan(pointed)
-        await asyncio.to_thread(save_plan, node.settings, pointed)
+        await write_in_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
         self._epoch, self._master = epoch, master
         by_name = f", {plan.direct.alias} resolves to it" if plan.direct.alias else ""

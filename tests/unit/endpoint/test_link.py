@@ -277,6 +277,14 @@ def test_shutdown_does_not_wait_long_for_an_idle_layerwise_client() -> None:
     assert kinds(link.tick(7.01)) == [FinishClient, DropServer]
 
 
+def test_shutdown_waits_for_a_layerwise_client_that_has_not_called_since_it_reconnected() -> None:
+    earlier = make(Mode.RECOVER)
+    earlier.client_data(request(Opcode.BATCH_QUERY, 1), 0.1)
+    link = make(Mode.RECOVER, earlier.client, 4.9)
+    link.cut(5.0, shutdown=True)
+    assert link.tick(5.02) == []
+
+
 def test_cut_waits_for_the_real_answer() -> None:
     link = make()
     link.client_data(request(Opcode.IS_EXIST, 1), 1.0)

@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import json
+import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -10,10 +13,11 @@ from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import ENDPOINT
 from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.relay.actions import Mode
-from kvtierd.endpoint.saver import is_of_this_boot, save_state
+from kvtierd.endpoint.saver import StateSaver, is_of_this_boot, save_state
 from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import Address, AnyTarget, PeerTarget, Target
 from kvtierd.errors import EndpointError
+from kvtierd.memcache import framing
 
 TARGET = Target(Address("127.0.0.1", 15000), Address("127.0.0.1", 16000))
 ELSEWHERE = Target(Address("10.0.0.7", 15000), Address("10.0.0.7", 16000))
@@ -317,3 +321,44 @@ def test_a_state_file_that_cannot_be_written_is_an_error_with_a_hint(tmp_path: P
         save_state(StateFile(tmp_path / "file" / "state", ENDPOINT), {})
     assert caught.value.stable_code == "endpoint.state-file"
     assert caught.value.hint
+
+
+def test_the_next_endpoint_knows_which_clients_are_layerwise(tmp_path: Path) -> None:
+    state, after = make(), make()
+    saver = StateSaver(tmp_path / "state.json", state)
+    worker, scheduler = (state.clients.obtain(Identity(pid, 7), "vllm", 100.0) for pid in (41, 42))
+    state.joined(worker)
+    state.joined(scheduler)
+    saver.save_now()
+    worker.traffic.layerwise = scheduler.traffic.queries = True
+    saver.save_now()
+    StateSaver(tmp_path / "state.json", after).restore()
+    assert [(c.traffic.layerwise, c.traffic.queries) for c in after.clients] == [(True, False), (False, True)]
+
+
+async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path, monkeypatch) -> None:
+    """The last one has the answers that layer-wise callers wait for. Without them their calls end in an error."""
+    state, after = make(), make()
+    client = state.clients.obtain(Identity(42, 7), "vllm", 100.0)
+    state.joined(client)
+    began, ended = threading.Event(), threading.Event()
+
+    def slow_the_first_time(file, value):
+        if began.is_set():
+            return save_state(file, value)
+        began.set()
+        time.sleep(0.2)
+        save_state(file, value)
+        return ended.set()
+
+    monkeypatch.setattr("kvtierd.endpoint.saver.save_state", slow_the_first_time)
+    saver = StateSaver(tmp_path / "state.json", state)
+    periodic = asyncio.create_task(saver.run())
+    assert await asyncio.to_thread(began.wait, 10)
+    client.carry(answer := framing.wake_up(5), 101.0)
+    periodic.cancel()
+    await asyncio.gather(periodic, return_exceptions=True)
+    saver.save_now()
+    assert ended.wait(10)
+    StateSaver(tmp_path / "state.json", after).restore()
+    assert [c.take_carried() for c in after.clients] == [answer]
