@@ -280,6 +280,8 @@ class Link:
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
+        if self.state is LinkState.HOLDING:
+            return [DropServer()]  # a caller that is woken now would begin its next call as the FIN arrives
         if self.state is LinkState.RELAY:
             self._enter(LinkState.ORPHAN, now)
         kept = self._flight.release() if self._mode is Mode.HOLD else []

@@ -269,6 +269,17 @@ def test_shutdown_sends_a_layerwise_client_off_while_it_waits_for_an_answer() ->
     assert successor.tick(10.0) == [], "a guessed number could be that of the next call"
 
 
+def test_a_caller_stays_waiting_when_the_metaservice_closes_just_before_the_fin() -> None:
+    """It closes a rank's connection as soon as that rank's connection to the config store has closed."""
+    link = make(Mode.RECOVER)
+    link.client_data(request(Opcode.BATCH_QUERY, 1), 0.1)
+    link.cut(5.0, shutdown=True)
+    assert link.client_data(request(Opcode.BATCH_QUERY, 2), 5.001) == []
+    assert kinds(link.server_lost(5.002)) == [DropServer]
+    assert kinds(link.tick(5.02)) == [FinishClient]
+    assert [frame.sequence for frame in FrameDecoder().feed(link.client.take_carried())] == [2]
+
+
 def test_shutdown_does_not_wait_long_for_an_idle_layerwise_client() -> None:
     link = make(Mode.RECOVER)
     link.client_data(request(Opcode.BATCH_QUERY, 1), 0.1)
