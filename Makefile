@@ -72,7 +72,7 @@ endif
 
 test: setup  ## the unit tests, then the main paths with the real MemCache
 	$(BIN)/pytest -n 4 --dist worksteal $(PYTEST_UNIT) $(PYTEST_ARGS)
-	$(BIN)/pytest -n 3 --dist worksteal $(MAIN_PATHS) $(PYTEST_ARGS)
+	$(BIN)/pytest -n 5 --dist worksteal $(MAIN_PATHS) $(PYTEST_ARGS)
 
 test-slow: setup  ## the simulations and the slow unit tests; CI runs them after make test
 	$(BIN)/pytest -n 4 --dist worksteal $(SLOW) $(PYTEST_ARGS)

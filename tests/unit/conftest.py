@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 
 from tests.support.virtual_time import virtual_clocks
@@ -12,6 +13,8 @@ settings.register_profile(
     "seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("seeded")
+# By default structlog draws a traceback with rich, and all its local variables, which takes a second.
+structlog.get_config()["processors"][-1].exception_formatter = structlog.dev.plain_traceback
 
 
 @pytest.fixture

@@ -17,6 +17,11 @@ from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
 
 
+@pytest.fixture(autouse=True)
+def _quick_keys(monkeypatch) -> None:
+    monkeypatch.setattr("kvtierd.cluster.certificates.authority.KEY_BITS", 2048)
+
+
 @dataclasses.dataclass
 class Certificates:
     directory: Path

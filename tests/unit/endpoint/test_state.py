@@ -4,7 +4,6 @@ import asyncio
 import dataclasses
 import json
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -341,13 +340,13 @@ async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path
     state, after = make(), make()
     client = state.clients.obtain(Identity(42, 7), "vllm", 100.0)
     state.joined(client)
-    began, ended = threading.Event(), threading.Event()
+    began, go_on, ended = threading.Event(), threading.Event(), threading.Event()
 
     def slow_the_first_time(file, value):
         if began.is_set():
             return save_state(file, value)
         began.set()
-        time.sleep(0.2)
+        go_on.wait(10)
         save_state(file, value)
         return ended.set()
 
@@ -356,9 +355,12 @@ async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path
     periodic = asyncio.create_task(saver.run())
     assert await asyncio.to_thread(began.wait, 10)
     client.carry(answer := framing.wake_up(5), 101.0)
+    periodic.add_done_callback(lambda _: saver.save_now())
     periodic.cancel()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    go_on.set()
     await asyncio.gather(periodic, return_exceptions=True)
-    saver.save_now()
     assert ended.wait(10)
     StateSaver(tmp_path / "state.json", after).restore()
     assert [c.take_carried() for c in after.clients] == [answer]
