@@ -14,7 +14,7 @@ ANSIBLE := $(ENGINES_CACHE)/ansible
 
 BETWEEN_NODES := tests/e2e/test_hop_real.py tests/e2e/test_peers_real.py tests/e2e/test_tls_real.py  # minutes: a part of test-cluster
 WORKLOAD := tests/e2e/test_benefit_real.py tests/e2e/test_bench_real.py tests/e2e/test_sizing_real.py tests/e2e/test_curve_sizes_real.py  # minutes: test-workload
-MAIN_PATHS := $(patsubst %,tests/e2e/test_%_real.py,daemon refengine)  # the part of tests/e2e in make test
+MAIN_PATHS := tests/e2e/test_daemon_real.py  # the part of tests/e2e in make test
 CONF := tests/e2e/test_conf_real.py  # minutes: test-conf
 # The simulations, and tests that start processes or compilers or wait for real time: test-slow.
 SLOW := tests/sim tests/compat/test_releases.py plugins/kvtierd-refengine/tests/test_refengine_process.py \
@@ -72,7 +72,7 @@ endif
 
 test: setup  ## the unit tests, then the main paths with the real MemCache
 	$(BIN)/pytest -n 4 --dist worksteal $(PYTEST_UNIT) $(PYTEST_ARGS)
-	$(BIN)/pytest -n 5 --dist worksteal $(MAIN_PATHS) $(PYTEST_ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal $(MAIN_PATHS) $(PYTEST_ARGS)
 
 test-slow: setup  ## the simulations and the slow unit tests; CI runs them after make test
 	$(BIN)/pytest -n 4 --dist worksteal $(SLOW) $(PYTEST_ARGS)

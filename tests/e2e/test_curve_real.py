@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 
 from kvtierd.workload.demo import DemoNode
-from tests.e2e.test_daemon_real import ask, kvtierctl, quiet
+from tests.support.demo_node import ask, kvtierctl, quiet
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]

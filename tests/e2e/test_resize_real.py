@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from kvtierd.workload.demo import DemoNode, free_ports
-from tests.e2e.test_daemon_real import ask, kvtierctl, quiet, units
+from tests.support.demo_node import ask, kvtierctl, quiet, units
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]

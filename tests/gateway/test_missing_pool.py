@@ -9,7 +9,7 @@ import pytest
 
 from kvtierd.plan.pool_wait import WITHOUT_POOL
 from kvtierd.workload.stream import complete
-from tests.e2e.test_daemon_real import ask, kvtierctl, units
+from tests.support.demo_node import ask, kvtierctl, units
 from tests.support.gateway_lab import GatewayNode, edit_settings, wait_for_workers
 from tests.support.waiting import wait_until
 

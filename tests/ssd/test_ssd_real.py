@@ -20,7 +20,7 @@ from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB, MIB
 from kvtierd.workload.demo import DemoNode
-from tests.e2e.test_daemon_real import ask, kvtierctl, quiet, units
+from tests.support.demo_node import ask, kvtierctl, quiet, units
 from tests.support.private_dev import private_dev, run
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until

@@ -1,6 +1,7 @@
 """Fixtures for all unit tests."""
 
 import asyncio
+import gc
 
 import pytest
 import structlog
@@ -15,6 +16,10 @@ settings.register_profile(
 settings.load_profile("seeded")
 # By default structlog draws a traceback with rich, and all its local variables, which takes a second.
 structlog.get_config()["processors"][-1].exception_formatter = structlog.dev.plain_traceback
+
+
+def pytest_collection_finish():
+    gc.freeze()  # or every full collection walks through all modules and thousands of tests
 
 
 @pytest.fixture

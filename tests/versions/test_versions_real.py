@@ -17,7 +17,7 @@ import pytest
 from kvtierd.base.http import http_get
 from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
-from tests.e2e.test_daemon_real import TEXT, ask, kvtierctl, quiet, units
+from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units
 from tests.support.waiting import wait_until
 from tests.versions.wheels import RELEASES, directory_of
 

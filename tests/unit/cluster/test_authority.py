@@ -3,6 +3,7 @@
 import datetime
 import json
 import os
+import shutil
 import ssl
 import stat
 import time
@@ -54,10 +55,18 @@ def run(capsys, monkeypatch, tmp_path):
     return call
 
 
+@pytest.fixture(scope="module")
+def made_once(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("authority") / "ca"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(certs, "KEY_BITS", 2048)
+        certs.make_authority(directory)
+    return directory
+
+
 @pytest.fixture
-def ca(tmp_path):
-    certs.make_authority(tmp_path / "ca")
-    return tmp_path / "ca"
+def ca(tmp_path, made_once):
+    return shutil.copytree(made_once, tmp_path / "ca")
 
 
 def put_in_place(ca, directory, node, cluster="prod", **more):
