@@ -17,7 +17,7 @@ import pytest
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, told, units
+from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, told, units, was_started_with
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
@@ -41,7 +41,7 @@ def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node):
     assert {name: u.pid for name, u in after.items()} == before
     assert all(u.restarts == 0 for u in after.values())
     metas = [p for p in psutil.process_iter() if "run_meta.py" in " ".join(_cmdline(p))]
-    ours = [p for p in metas if _mentions(p, str(node.directory))]
+    ours = [p for p in metas if was_started_with(p, str(node.directory))]
     assert len(ours) == 1, "the next daemon started no second one"
 
 
@@ -50,13 +50,6 @@ def _cmdline(process: psutil.Process) -> list[str]:
         return process.cmdline()
     except psutil.Error:
         return []
-
-
-def _mentions(process: psutil.Process, text: str) -> bool:
-    try:
-        return any(text in value for value in [*process.cmdline(), *process.environ().values()])
-    except psutil.Error:
-        return False
 
 
 def test_sigterm_leaves_the_units_running(node):

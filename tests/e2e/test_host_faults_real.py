@@ -17,7 +17,7 @@ import pytest
 from kvtierd.emulator.launch import shm_dir_for
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import quiet, told, units
+from tests.support.demo_node import quiet, told, units, was_started_with
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
@@ -78,7 +78,7 @@ def test_an_interrupted_demo_leaves_nothing_behind(short_directory, number):
     assert "Traceback" not in errors
     assert list(tmp_path.iterdir()) == []
     assert not shm.exists()
-    assert not [p for p in psutil.process_iter() if _mentions(p, str(directory))]
+    assert not [p for p in psutil.process_iter() if was_started_with(p, str(directory))]
 
 
 def test_a_demo_whose_reader_goes_away_leaves_nothing_behind(short_directory):
@@ -95,7 +95,7 @@ def test_a_demo_whose_reader_goes_away_leaves_nothing_behind(short_directory):
     demo.wait(60)
     assert list(short_directory.iterdir()) == []
     assert not shm_dir_for(directory / "run" / "emulation").exists()
-    assert not [p for p in psutil.process_iter() if _mentions(p, str(directory))]
+    assert not [p for p in psutil.process_iter() if was_started_with(p, str(directory))]
 
 
 def test_a_full_disk_in_the_state_directory(tmp_path):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import psutil
+
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
 
@@ -35,3 +37,11 @@ def kvtierctl(node: DemoNode, *arguments: str, code: int = 0):
     )  # fmt: skip
     assert result.returncode == code, (result.stdout, result.stderr)
     return result.stdout
+
+
+def was_started_with(process: psutil.Process, text: str) -> bool:
+    """Whether the text is in its command line or environment."""
+    try:
+        return any(text in value for value in [*process.cmdline(), *process.environ().values()])
+    except psutil.Error:
+        return False
