@@ -17,7 +17,7 @@ from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.readable import readable
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_WORKERS
-from kvtierd.base.tasks import Job, write_in_thread
+from kvtierd.base.tasks import Job
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
@@ -166,7 +166,7 @@ class LocalGateway:
                 seconds=ASK_SECONDS,
             )
             if not await asyncio.to_thread(holds, plan.workers_file, data, mode=0o644):
-                await write_in_thread(write_atomic, plan.workers_file, data, mode=0o644)
+                await asyncio.to_thread(write_atomic, plan.workers_file, data, mode=0o644)
             self._write_problem = ""
         except KvtierError as error:
             self._write_problem = error.message_with_reason()
