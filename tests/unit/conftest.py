@@ -19,11 +19,19 @@ structlog.get_config()["processors"][-1].exception_formatter = structlog.dev.pla
 
 
 def pytest_collection_finish():
-    gc.freeze()  # or every full collection walks through all modules and thousands of tests
+    gc.freeze()  # otherwise each full garbage collection walks through all modules and thousands of tests
 
 
 @pytest.fixture
 async def virtual_time():
     """Runs an async test in virtual time. Not for tests with real processes or sockets."""
     with virtual_clocks(asyncio.get_running_loop()):
+        yield
+
+
+@pytest.fixture(scope="module")
+def quick_keys():
+    """Has the certificate authority make keys of 2048 bits, which takes a quarter of the time."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvtierd.cluster.certificates.authority.KEY_BITS", 2048)
         yield

@@ -16,10 +16,7 @@ from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
 
-
-@pytest.fixture(autouse=True)
-def _quick_keys(monkeypatch) -> None:
-    monkeypatch.setattr("kvtierd.cluster.certificates.authority.KEY_BITS", 2048)
+pytestmark = pytest.mark.usefixtures("quick_keys")
 
 
 @dataclasses.dataclass

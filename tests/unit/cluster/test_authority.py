@@ -32,11 +32,7 @@ peers = [{ name = "host-a", address = "10.0.0.1" }, { name = "host-b", address =
 
 
 FULL_KEY_BITS = certs.KEY_BITS
-
-
-@pytest.fixture(autouse=True)
-def quick_keys(monkeypatch):
-    monkeypatch.setattr(certs, "KEY_BITS", 2048)  # a quarter of the time
+pytestmark = pytest.mark.usefixtures("quick_keys")
 
 
 @pytest.fixture
@@ -56,17 +52,15 @@ def run(capsys, monkeypatch, tmp_path):
 
 
 @pytest.fixture(scope="module")
-def made_once(tmp_path_factory):
+def shared_ca(tmp_path_factory, quick_keys):
     directory = tmp_path_factory.mktemp("authority") / "ca"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certs, "KEY_BITS", 2048)
-        certs.make_authority(directory)
+    certs.make_authority(directory)
     return directory
 
 
 @pytest.fixture
-def ca(tmp_path, made_once):
-    return shutil.copytree(made_once, tmp_path / "ca")
+def ca(tmp_path, shared_ca):
+    return shutil.copytree(shared_ca, tmp_path / "ca")
 
 
 def put_in_place(ca, directory, node, cluster="prod", **more):

@@ -171,8 +171,7 @@ async def test_a_certificate_for_two_peers_must_say_which(ca, tmp_path):
         assert await ask(both, port, claimed="host-c") == "host-c"
 
 
-async def test_our_own_certificates_work(tmp_path, monkeypatch):
-    monkeypatch.setattr(certs, "KEY_BITS", 2048)
+async def test_our_own_certificates_work(tmp_path, quick_keys):
     authority = certs.make_authority(tmp_path / "ca")
     nodes = {}
     for name in ("host_a", "host-b.x"):
