@@ -16,11 +16,12 @@ BETWEEN_NODES := tests/e2e/test_hop_real.py tests/e2e/test_peers_real.py tests/e
 WORKLOAD := tests/e2e/test_benefit_real.py tests/e2e/test_bench_real.py tests/e2e/test_sizing_real.py tests/e2e/test_curve_sizes_real.py  # minutes: test-workload
 MAIN_PATHS := tests/e2e/test_daemon_real.py  # the part of tests/e2e in make test
 CONF := tests/e2e/test_conf_real.py  # minutes: test-conf
-# The simulations, and tests that start processes or compilers or wait for real time: test-slow.
+# The simulations, and tests that start processes or compilers, wait for real time or compute for long: test-slow.
 SLOW := tests/sim tests/compat/test_releases.py plugins/kvtierd-refengine/tests/test_refengine_process.py \
-  $(patsubst %,tests/unit/%.py,cli/test_plugin_new cluster/test_clusters cluster/test_elector_machine cluster/test_etcd_simulated \
+  $(patsubst %,tests/unit/%.py,base/test_redact cli/test_plugin_new cluster/test_clusters cluster/test_elector_machine cluster/test_etcd_simulated \
     emulator/test_driver_build endpoint/test_endpoint_process endpoint/test_hop_process endpoint/test_hop_refusals \
-    endpoint/test_relay_processes engines/test_engine_processes testing/test_conformance workload/compare/test_sequence \
+    endpoint/test_relay_processes engines/test_engine_processes policy/test_decider policy/test_decider_properties \
+    testing/test_conformance workload/compare/test_sequence \
     workload/load/test_runner workload/report/test_report)
 PYTEST_UNIT := tests/unit tests/compat tests/endurance $(PLUGINS:%=%/tests) $(SLOW:%=--ignore %)
 ELECTIONS ?= 100000

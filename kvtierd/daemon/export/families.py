@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import types
-from collections.abc import Mapping
 from typing import Any, Final
 
 import prometheus_client
@@ -34,7 +33,9 @@ def metric_families(state: ExporterState) -> list[prometheus_client.Metric]:
 def encode(families: list[prometheus_client.Metric], *, openmetrics: bool) -> bytes:
     """The body of a scrape, in the text format of Prometheus or of OpenMetrics."""
     collector = types.SimpleNamespace(collect=lambda: families)
-    return (openmetrics_exposition if openmetrics else prometheus_client).generate_latest(collector)  # type: ignore[no-any-return]
+    exposition = openmetrics_exposition if openmetrics else prometheus_client
+    # The table's names need no escaping. The library's default would copy each one letter by letter.
+    return exposition.generate_latest(collector, escaping=openmetrics_exposition.ALLOWUTF8)  # type: ignore[no-any-return]
 
 
 def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> dict[Labels, float]:
@@ -42,10 +43,13 @@ def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> dict[
     series: dict[Labels, float] = {}
     for item_labels, item in items:
         found = metric.value(item)
-        for own, value in found.items() if isinstance(found, Mapping) else [((), found)]:
+        if found is None:
+            continue
+        for own, value in [((), found)] if isinstance(found, int | float) else found.items():
             if value is not None and math.isfinite(value):
                 number = max(0.0, now_seconds - value) if isinstance(metric, Age) else float(value)
-                series.setdefault(item_labels + _labels(own if isinstance(own, tuple) else (own,)), number)
+                own_labels = _labels(own if isinstance(own, tuple) else (own,)) if metric.labels else ()
+                series.setdefault(item_labels + own_labels, number)
     return series
 
 
