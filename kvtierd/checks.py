@@ -118,6 +118,7 @@ class CheckContext:
         settings_file: Where they are.
         confs: Hand-written MemCache files to check, paths on the machine doctor runs on.
         engine_argv: An engine's command line to check, or nothing.
+        engine_faults: Where a shell would cut that command short.
         daemon: What a running kvtierd says, or ``None``.
         inventory: Takes the inventory of ``view``.
         plan: Plans for it, or ``None`` where nothing can be planned (no settings).
@@ -134,6 +135,7 @@ class CheckContext:
         settings_problems: tuple[str, ...] = (),
         confs: tuple[Path, ...] = (),
         engine_argv: tuple[str, ...] = (),
+        engine_faults: tuple[str, ...] = (),
         daemon: Daemon | None = None,
         plan: Callable[[Inventory], Awaitable[NodePlan]] | None = None,
         now_unix: float = 0.0,
@@ -143,7 +145,7 @@ class CheckContext:
         self.settings_file = settings_file
         self.settings_problems = settings_problems
         self.confs = confs
-        self.engine_argv = engine_argv
+        self.engine_argv, self.engine_faults = engine_argv, engine_faults
         self.daemon = daemon
         self.now_unix = now_unix
         self._take_inventory, self._make_plan = inventory, plan

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from packaging.version import InvalidVersion, Version
 
 from kvtierd.base.foreign import DeadlineCalls
+from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
 from kvtierd.plan.engine import (
     EngineContext,
     EngineDriver,
@@ -95,6 +96,12 @@ class BoundedDriver:
         if not hasattr(self._driver, "profile"):
             return ProfileSource()
         return self._call("profile", version)  # type: ignore[no-any-return]
+
+    def import_command(self, command: EngineCommand) -> ImportedEngine | None:
+        """``None`` for a driver without this optional method."""
+        if getattr(self._driver, "import_command", None) is None:
+            return None
+        return self._call("import_command", command)  # type: ignore[no-any-return]
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         return self._call("launch", context)  # type: ignore[no-any-return]

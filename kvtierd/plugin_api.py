@@ -18,6 +18,9 @@ from kvtierd.checks import (
     warn,
 )
 from kvtierd.command_lines.engine import EngineLine, version_of
+from kvtierd.command_lines.engine import read_line as read_engine_line
+from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
+from kvtierd.command_lines.options import split_options
 from kvtierd.drivers import recorded_profile
 from kvtierd.errors import ConfError, KvtierError
 from kvtierd.hookspecs import hookimpl
@@ -92,6 +95,7 @@ __all__ = [
     "CheckContext",
     "CommandRule",
     "ConfError",
+    "EngineCommand",
     "EngineContext",
     "EngineDriver",
     "EngineLaunch",
@@ -106,6 +110,7 @@ __all__ = [
     "Group",
     "HttpCall",
     "HttpProbe",
+    "ImportedEngine",
     "Inventory",
     "KvInputs",
     "KvtierError",
@@ -144,12 +149,14 @@ __all__ = [
     "ok",
     "only_samples",
     "read_buckets",
+    "read_engine_line",
     "read_samples",
     "recorded_profile",
     "render_local",
     "render_sglang_meta",
     "render_sglang_storage",
     "resolve_version",
+    "split_options",
     "unknown",
     "uses_hcom",
     "version_of",

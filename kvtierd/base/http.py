@@ -12,7 +12,7 @@ import contextvars
 import functools
 import os
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -79,6 +79,7 @@ async def http_get(
     bearer: str | None = None,
     tls: TlsFiles | None = None,
     keep: bool = False,
+    headers: Mapping[str, str] | None = None,
 ) -> HttpAnswer:
     """Sends one request, by default a GET, and returns the response.
 
@@ -94,7 +95,7 @@ async def http_get(
         HttpError: There was no answer; see its codes.
     """
     address = _checked(url, "https" if tls is not None else "http")
-    headers = {} if method == "GET" else {"Content-Type": "application/json"}
+    headers = {**(headers or {}), **({} if method == "GET" else {"Content-Type": "application/json"})}
     if bearer is not None:
         headers["Authorization"] = f"Bearer {bearer}"
     kept = _kept.get(None) if keep else None

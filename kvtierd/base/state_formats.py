@@ -112,6 +112,11 @@ STARTED_SPEC = StateFormat(
     holds="the specification that a unit was started with",
     when_lost="the unit is probed and stopped as the plan in force says",
 )
+ENGINE_PARTS = StateFormat(
+    "engine-parts.json",
+    holds="which runs of a multi-host engine's parts belong together, and the last start or stop of an operator",
+    when_lost="the parts that run now count as belonging together",
+)
 CONTAINER_PROCESS = StateFormat(
     "container-*.json",
     holds="the first process of a unit's container, for a daemon that starts while docker's is away",

@@ -25,6 +25,7 @@ GROUPS = {
         "stop": ("units:stop", "Stop units."),
         "restart": ("units:restart", "Restart units."),
         "drain": ("units:drain", "Stop an engine when it is idle."),
+        "import": ("import_engines:import_engines", "Make settings from a running engine or its script."),
         "conf": ("conf:conf_app", "Check configuration files."),
         "plan": ("plan:plan", "Show the planned units, files and memory."),
         "apply": ("apply:apply", "Apply the settings and restart changed units."),

@@ -47,7 +47,8 @@ def status(
     JSON: node, series, emulated, epoch, master, backend, version, memcache_version, tier_state, tier_reasons;
     tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, hit_rate_5m,
     age_seconds, ...; for L4 read_share and disks [{name, written_bytes_per_day, life_left_days, ...}]}];
-    units [{id, kind, name, state, reason, remark, pid, since, restarts, last_lines, ...}]; clients of the endpoint;
+    units [{id, kind, name, state, reason, remark, pid, since, restarts, last_lines,
+    other_parts [{node, state, reason}], ...}]; clients of the endpoint;
     hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,
     why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run; pending_restarts;
@@ -242,6 +243,8 @@ def _units(reply: pb.StatusReply) -> Any:
             str(unit.restarts),
             why,
         )
+        for part in unit.other_parts:
+            table.add_row(f"  on {part.node}", _state(part.state), "-", "-", "-", part.reason)
     return table
 
 

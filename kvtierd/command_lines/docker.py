@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -12,7 +12,7 @@ DEFAULT_SHM_BYTES: Final = 64 * 1024**2
 SHM: Final = "/dev/shm"  # noqa: S108 - a mount point
 
 _PROGRAMS: Final = frozenset({"docker", "podman", "nerdctl", "isula", "kvtierd.engines.docker_run"})
-_ALIASES: Final = {"v": "volume", "e": "env", "p": "publish", "net": "network"}
+_ALIASES: Final = {"v": "volume", "e": "env", "p": "publish", "net": "network", "w": "workdir", "u": "user"}
 _SWITCH: Final = re.compile(
     r"-[ditPq]+(=\w+)?|--(detach|disable-content-trust|env-host|init|interactive|no-healthcheck|no-hosts"
     r"|oom-kill-disable|privileged|publish-all|quiet|read-only|replace|rmi?|sig-proxy|tty|use-api-socket)"
@@ -21,10 +21,11 @@ _SWITCH: Final = re.compile(
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DockerLine:
-    """The options in front of the image, as (long name, value) in their order, and the image."""
+    """The options in front of the image, as (long name, value) in their order, the image, and the command after it."""
 
     options: tuple[tuple[str, str], ...]
     image: str
+    command: tuple[str, ...] = ()
 
     def values(self, name: str) -> list[str]:
         """All values of an option."""
@@ -81,11 +82,11 @@ class DockerLine:
         return next((int(match[1]) for match in matches if match), None)
 
 
-def read_docker_line(argv: Sequence[str]) -> DockerLine | None:
-    """The container that a command creates; ``None`` if it creates none."""
+def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "create")) -> DockerLine | None:
+    """The container that a command creates; ``None`` if it creates none. For ``exec``, ``image`` is its name."""
     in_docker = False
     for at, word in enumerate(argv):
-        if in_docker and word in {"run", "create"}:
+        if in_docker and word in verbs:
             return _parse(argv[at + 1 :])
         in_docker = word.rpartition("/")[2] in _PROGRAMS or (in_docker and word not in {"exec", "compose"})
     return None
@@ -104,8 +105,15 @@ def _parse(argv: Sequence[str]) -> DockerLine:
         elif word.startswith("$") and not re.search("image|img", word, flags=re.IGNORECASE):
             options.append(("variable", word))  # may stand for any options
         elif word != "--":
-            return DockerLine(tuple(options), word)
+            return DockerLine(tuple(options), word, tuple(words))
     return DockerLine(tuple(options), "")
+
+
+def mount_fields(text: str) -> tuple[str, str, str]:
+    """The source, target and mode of a value of ``--mount``."""
+    mount = _fields(text)
+    read_only = mount.get("readonly", mount.get("ro", "false")) not in {"false", "0"}
+    return mount.get("source") or mount.get("src", ""), _target(mount), "ro" if read_only else ""
 
 
 def _fields(text: str) -> dict[str, str]:

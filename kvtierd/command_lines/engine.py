@@ -23,8 +23,8 @@ _SGLANG_NAMES: Final = {"tp-size": "tensor-parallel-size", "pp-size": "pipeline-
                         "dp-size": "data-parallel-size", "enable-hicache": "enable-hierarchical-cache"}  # fmt: skip
 # Models whose layers do not all keep the same kind of KV, by name: those that vllm-ascend's and SGLang's documents name.
 _HYBRID: Final = re.compile(
-    r"deepseek[-_. ]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_.]?next|kimi[-_.]?(linear|k3)|gpt[-_.]?oss|minimax|nemotron[-_.]?h"
-    r"|jamba",
+    r"deepseek[-_. ]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_.]?next|kimi[-_.]?(linear|k3)|gpt[-_.]?oss|nemotron[-_.]?h"
+    r"|minimax[-_. ]?(text|vl|m1)|jamba",
     re.IGNORECASE,
 )
 
@@ -46,6 +46,7 @@ class EngineLine:
         words: Its options as they were given.
         container: The container it runs in, "" for the host: unix sockets are not shared between them.
         docker: The ``docker run`` in front of a command given to doctor.
+        hybrid_by_config: Whether the model's config.json has several kinds of KV; ``None`` if it does not tell.
     """
 
     who: str
@@ -60,6 +61,7 @@ class EngineLine:
     words: tuple[str, ...] = ()
     container: str = ""
     docker: DockerLine | None = None
+    hybrid_by_config: bool | None = None
 
     def number(self, name: str, default: int) -> int:
         """An option that is a whole number; the default where it is something else (the engine refuses that itself)."""
@@ -73,8 +75,8 @@ class EngineLine:
 
     @property
     def hybrid(self) -> bool:
-        """Whether the model's name is that of one with several kinds of KV."""
-        return _HYBRID.search(self.model) is not None
+        """Whether the model has several kinds of KV: by its config.json, else by its name."""
+        return bool(_HYBRID.search(self.model)) if self.hybrid_by_config is None else self.hybrid_by_config
 
     @property
     def transfer(self) -> Mapping[str, Any] | None:
@@ -86,7 +88,14 @@ class EngineLine:
         value = json.loads(text) if text is not None else {}
         if not isinstance(value, dict):
             raise ValueError("it is not a JSON object")
-        return {**value, **parts}
+        for path, part in parts.items():
+            *outer, key = path.split(".")
+            table = value
+            for name in outer:
+                if not isinstance(table := table.setdefault(name, {}), dict):
+                    raise ValueError(f"its {name} is not a JSON object")
+            table[key] = {"true": True, "false": False}.get(part, int(part) if part.isdecimal() else part)
+        return value
 
     @property
     def connectors(self) -> tuple[Mapping[str, Any], ...]:
@@ -101,17 +110,21 @@ class EngineLine:
         return (outer, *(c for c in inner if isinstance(c, dict))) if isinstance(inner, list) else (outer,)
 
     @property
+    def stores(self) -> list[Mapping[str, Any]]:
+        """vllm-ascend's pool connectors among them, whatever their back end."""
+        return [connector for connector in self.connectors if connector.get("kv_connector") in STORES]
+
+    @property
     def store(self) -> Mapping[str, Any] | None:
         """The options of the connector to MemCache's pool; ``None``: it does not use one."""
-        for connector in self.connectors:
-            if connector.get("kv_connector") in STORES and _extra(connector).get("backend") == "memcache":
-                return _extra(connector)
-        return None
+        return next(
+            (_extra(store) for store in self.stores if _extra(store).get("backend") == "memcache"), None
+        )
 
     @property
     def has_other_store(self) -> bool:
         """Whether vllm-ascend's pool connector is there with another back end than MemCache."""
-        return self.store is None and any(c.get("kv_connector") in STORES for c in self.connectors)
+        return self.store is None and bool(self.stores)
 
     @property
     def transfers_kv(self) -> bool:

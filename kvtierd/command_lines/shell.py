@@ -1,10 +1,13 @@
-"""Turns a command as operators pass it to doctor into the words that the program would get. Nothing is expanded or run."""
+"""Turns a command as operators pass it to doctor into the words that the program would get. Nothing is run."""
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
+
+from kvtierd.command_lines.compose import is_compose, read_compose
+from kvtierd.command_lines.script import Command, read_script, shell_script
+from kvtierd.command_lines.words import as_written, unknowns
 
 
 def command_words(argv: Sequence[str]) -> tuple[str, ...]:
@@ -19,12 +22,15 @@ def command_words(argv: Sequence[str]) -> tuple[str, ...]:
         start = next((at for at, word in enumerate(words) if _begins_command(word)), 0)
         kept = words[start:] if words[0].startswith("#") else words
         words = _split(" ".join(word for word in kept if word != "\\")) or words
-    for at in range(1, len(words) - 1):
-        if re.fullmatch(r"-[eilux]*c", words[at]) and any(
-            re.search(r"(^|[/=])(ba|da|z)?sh$", word) for word in words[:at]
-        ):
-            return (*words[: at + 1], *(_split(words[at + 1]) or [words[at + 1]]), *words[at + 2 :])
+    if (at := shell_script(words)) is not None:
+        return (*words[:at], *(_split(words[at]) or [words[at]]), *words[at + 1 :])
     return tuple(words)
+
+
+def lost_backslashes(argv: Sequence[str]) -> tuple[str, ...]:
+    """Says where a shell would end a command of a script that is given as one word, although it goes on."""
+    words = (word for command in _commands(argv[0]) for word in command.words) if len(argv) == 1 else ()
+    return tuple(f"line {u.line}: {u.text} {u.why}" for word in words for u in unknowns(word) if u.cuts_short)
 
 
 def _begins_command(word: str) -> bool:
@@ -33,13 +39,15 @@ def _begins_command(word: str) -> bool:
     )
 
 
-def _split(script: str) -> list[str]:
-    """The words of a script without comments, separators, redirections and pipes; empty if a quote is not closed."""
-    tokens = (
-        r"""('[^']*'|"(?:\\.|[^"\\])*"|\\.)|(?<!\S)#[^\n]*|;|&&|(?<!\S)(?:[\d&]?>>?\s*[^\s;]+|\|[^\n;&]*|&)"""
-    )
-    joined = re.sub(r"\r\n?", "\n", script).replace("\\\n", "")
+def _commands(text: str) -> list[Command]:
+    text = text.removeprefix("\ufeff")
     try:
-        return shlex.split(re.sub(tokens, lambda match: match[1] or " ", joined))
+        return (read_compose(text) if is_compose(text) else read_script(text)).commands
     except ValueError:
         return []
+
+
+def _split(text: str) -> list[str]:
+    """The words of all commands of a script or compose file, with unknown parts as written; empty if it is unreadable."""
+    words = (word for command in _commands(text) for word in (*command.assigned, *command.words))
+    return [as_written(word) for word in words if not any(unknown.cuts_short for unknown in unknowns(word))]

@@ -124,23 +124,25 @@ class Gates:
 
 
 def make_start_checks(node: Node) -> StartChecks:
-    """Doctor's checks before a start, over this host with the settings and the plan in force."""
+    """Doctor's checks before a start."""
+    return StartChecks(blocking_checks(node.plugins), lambda: check_context(node), node.events.add)
+
+
+def check_context(node: Node) -> CheckContext:
+    """What doctor's checks see in the daemon: this host, with the settings and the plan in force."""
 
     async def plan(_: Inventory) -> NodePlan:
         if node.plan is None:
             raise CannotTellError("there is no plan yet")
         return node.plan
 
-    def context() -> CheckContext:
-        return CheckContext(
-            HostView(),
-            inventory=lambda: inventory_of_this_host(
-                node.settings, node.plugins, command_seconds=COMMAND_SECONDS
-            ),
-            settings=node.settings,
-            settings_file=node.settings_file,
-            plan=plan,
-            now_unix=time.time(),
-        )
-
-    return StartChecks(blocking_checks(node.plugins), context, node.events.add)
+    return CheckContext(
+        HostView(),
+        inventory=lambda: inventory_of_this_host(
+            node.settings, node.plugins, command_seconds=COMMAND_SECONDS
+        ),
+        settings=node.settings,
+        settings_file=node.settings_file,
+        plan=plan,
+        now_unix=time.time(),
+    )

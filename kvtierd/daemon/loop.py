@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -25,6 +25,7 @@ from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.crashes import explain_crash
 from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.gates import Gates, make_start_checks
 from kvtierd.daemon.heap import keep_heap_trimmed
@@ -41,6 +42,7 @@ from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.proof import GenerationProof
+from kvtierd.engines.whole import WholeEngines
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.memcache import traces
@@ -112,7 +114,8 @@ class NodeDaemon:
         self._keys = KeyKeeper(node, identities)
         self._engines = engines = EngineMonitor(node, pool)
         l3 = L3Control(node, pool, engines.scraper, identities)
-        self._gateway = gateway = GatewayMembership(node, engines.hangs.reason)
+        self._whole = WholeEngines(node)
+        self._gateway = gateway = GatewayMembership(node, self._why_unfit)
         self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node))
 
         self._sources = NodeSources(node, pool, engines, self._curve)
@@ -123,7 +126,7 @@ class NodeDaemon:
             None  # its journal needs the node's name from the first plan
         )
 
-        self._operations = UnitOperations(node, pool, gateway, engines.scraper)
+        self._operations = UnitOperations(node, pool, gateway, engines.scraper, self._whole)
         self._restarter = Restarter(node, pool, gateway, self._operations)
         status = NodeStatus(
             node,
@@ -150,6 +153,7 @@ class NodeDaemon:
             gate=self._why_not_start,
             stop_gate=self._why_not_stop,
             prepare=self._prepare,
+            explain_crash=self._explain_crash,
             extra_checks={"meta": self._check_meta, "engine": self._proof.check},
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
@@ -159,6 +163,7 @@ class NodeDaemon:
             connected=lambda view: self._pool.recovery.connected(view.id, view.instance),
             routing=lambda: self._gateway,
             constraints=lambda: self._controller.restart_constraints() if self._controller else NO_BUDGET,
+            other_parts=lambda restart: self._whole.why_not_restart(restart),  # noqa: PLW0108 - built later
         )
         return Node(
             settings_file=settings_file,
@@ -182,6 +187,7 @@ class NodeDaemon:
             gateway=self._gateway,
             operations=self._operations,
             l3=l3,
+            whole=self._whole,
             policy=policy,
             reload=self._reload,
             preview=self._applier.preview,
@@ -279,6 +285,7 @@ class NodeDaemon:
                 await self._operations.stop_all(STOP_ALL_SECONDS, persist=False)
             looping.cancel()
         self._restarter.cancel()
+        self._whole.cancel()
         self._ssd.job.cancel()
         self._tasks.cancel()
         await self._metrics_server.close()
@@ -328,6 +335,7 @@ class NodeDaemon:
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
         self._gates.cards.observe(self._observer.npus)
         self._keys.round(plan)
+        self._whole.round(plan)
         self._ssd.round()
         self._gateway.round()
         await self._tier.round(steady=self._is_steady())
@@ -412,6 +420,7 @@ class NodeDaemon:
             self._mastership.add_facts(facts_of(self.node.plan, self.node.settings)),
             engine_parts=self._gates.pool_wait.parts.own,
             engine_keys=self._keys.own,
+            part_runs=self._whole.own,
         )
         if self._controller is None:
             return facts
@@ -428,14 +437,21 @@ class NodeDaemon:
 
     def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         cards = self._replanner.why_wait() if spec.kind in {"pool", "engine"} else None
-        return cards or self._gates.why_not(spec, views) or self._ssd.why_not_start(spec)
+        why = cards or self._whole.why_not_start(spec.id)
+        return why or self._gates.why_not(spec, views) or self._ssd.why_not_start(spec)
 
     async def _prepare(self, spec: UnitSpec) -> UnitSpec:
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         return await self._keys.prepare(spec)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
-        return self._gateway.why_not_stop(unit_id)
+        return self._gateway.why_not_stop(unit_id) or self._whole.why_not_stop(unit_id)
+
+    def _why_unfit(self, unit_id: str) -> str:
+        return "it is hung" if self._engines.hangs.reason(unit_id) else self._whole.broken(unit_id)
+
+    async def _explain_crash(self, spec: UnitSpec, process: UnitProcess, lines: Sequence[str]) -> str:
+        return await explain_crash(self.node, self._engines.lines, spec, process, lines)
 
     async def _check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
         return await self._gates.check_meta(spec, process)

@@ -9,10 +9,12 @@ from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.launch import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
 from kvtierd.engines.scraper import EngineScraper
+from kvtierd.engines.whole import WholeEngines
 from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
 from kvtierd.node.assembly import emulation_root
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
@@ -24,9 +26,27 @@ class UnitOperations:
     """A stop is only requested here; the daemon's loop carries it out, so it must be running."""
 
     def __init__(
-        self, node: Node, pool: PoolLink, gateway: GatewayMembership, scraper: EngineScraper
+        self,
+        node: Node,
+        pool: PoolLink,
+        gateway: GatewayMembership,
+        scraper: EngineScraper,
+        whole: WholeEngines,
     ) -> None:
         self._node, self._pool, self._gateway, self._scraper = node, pool, gateway, scraper
+        self._whole = whole
+
+    def start(self, unit_id: str) -> None:
+        """Requests the start of a unit, with its parts on other nodes."""
+        self._node.supervisor.request_start(unit_id)
+        self._whole.order(unit_id, "start")
+
+    def restart(self, unit_id: str, *, force: bool) -> Restart:
+        """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
+        self._whole.order(unit_id, "start")
+        return self._node.queue_restart(
+            Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
+        )
 
     async def drain(self, unit_id: str, deadline_seconds: float) -> Drained:
         """Waits until an engine has no requests, or until the deadline. Call it inside ``GatewayMembership.withdrawn``.
@@ -46,11 +66,13 @@ class UnitOperations:
     async def stop(self, unit_id: str, *, persist: bool = True) -> None:
         """Lets the pool's clients finish, then requests the unit's stop.
 
-        With ``persist``, the next daemon leaves it stopped too.
+        With ``persist``, the next daemon leaves it stopped, and its parts on other nodes stop too.
         """
         self._node.restarts.drop(unit_id, "it was stopped")
         await self._pool.quiesce(unit_id)
         self._node.supervisor.request_stop(unit_id, persist=persist)
+        if persist:
+            self._whole.order(unit_id, "stop")
 
     async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""

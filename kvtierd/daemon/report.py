@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from kvtierd import __version__
 from kvtierd.cluster.membership import ClusterState
+from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.observe.snapshot import Snapshot, sum_known
@@ -59,6 +60,15 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
     )
+
+
+def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
+    """An engine's parts on other nodes."""
+    silent = PartRun(
+        "", state="unknown", reason="its kvtierd does not answer, or does not report this engine"
+    )
+    runs = {name: run or silent for name, run in others.items()}
+    return [pb.OtherPart(node=name, state=run.state, reason=run.reason) for name, run in runs.items()]
 
 
 def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:

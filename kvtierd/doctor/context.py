@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
-from kvtierd.command_lines.shell import command_words
+from kvtierd.command_lines.shell import command_words, lost_backslashes
 from kvtierd.doctor.recorded import DirectoryRunner
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
@@ -94,6 +94,7 @@ def build_context(
         settings_problems=problems,
         confs=confs,
         engine_argv=command_words(engine_argv),
+        engine_faults=lost_backslashes(engine_argv),
         daemon=daemon,
         plan=None if settings is None else plan,
         now_unix=time.time() if now_unix is None else now_unix,

@@ -12,6 +12,7 @@ from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
 from kvtierd.doctor.processes import host_processes
 from kvtierd.host.interpreters import probe_interpreter
+from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
 
@@ -57,6 +58,9 @@ async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
+    if line.model.startswith("/"):
+        config = await context.look(line.model, lambda: context.view.text(f"{line.model}/config.json"))
+        line = dataclasses.replace(line, hybrid_by_config=is_hybrid(config) if config else None)
     if line.source == "given" and (docker := read_docker_line(context.engine_argv)):
         # What is installed on the host says nothing about the image.
         return dataclasses.replace(line, python=None, versions=docker.versions, docker=docker)

@@ -123,7 +123,7 @@ def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
 
 
 def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
-    top = next((a for a in _ancestors(process, processes) if not a.is_worker), None)
+    top = next((a for a in ancestors(process, processes) if not a.is_worker), None)
     if top is None:
         return True
     return not top.is_server and (top.pid == 1 or top.name in REAPERS)
@@ -135,13 +135,14 @@ def families(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]
     return {
         server.pid: (
             server,
-            *(p for p in engine_processes(processes) if server in tuple(_ancestors(p, processes))),
+            *(p for p in engine_processes(processes) if server in tuple(ancestors(p, processes))),
         )
         for server in servers
     }
 
 
-def _ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Process]:
+def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Process]:
+    """Its parent, that one's parent, and so on."""
     seen = {process.pid}
     while (parent := processes.get(process.ppid)) is not None and parent.pid not in seen:
         seen.add(parent.pid)
@@ -166,11 +167,12 @@ def _read(view: HostView, pid: int) -> Process | None:
         ppid, name = stat.ppid, stat.comm
     process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
     if process.is_worker or process.is_server:
-        return dataclasses.replace(process, container=_container_id(view, pid))
+        return dataclasses.replace(process, container=container_id(view, pid))
     return process
 
 
-def _container_id(view: HostView, pid: int) -> str:
+def container_id(view: HostView, pid: int) -> str:
+    """The short id of the container that the process is in; "" on the host."""
     match = CONTAINER_ID.search(view.text(f"/proc/{pid}/cgroup") or "")
     return match[1][:12] if match else ""
 

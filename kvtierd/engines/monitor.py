@@ -43,21 +43,21 @@ class EngineMonitor:
         self._next_seconds = 0.0
 
     def round(self, plan: NodePlan) -> None:
-        """Starts a scrape in the background when one is due, every ``[observe] interval``."""
+        """Follows new runs at once, and starts a scrape in the background when one is due, every ``[observe] interval``."""
         node = self._node
         self.hangs.round(plan)
+        units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
+        watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
         if time.monotonic() < self._next_seconds or self._scraping.busy:
             return
         self._next_seconds = next_tick(time.monotonic(), node.settings.observe.interval)
         targets = {}
-        units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
         for unit in units:
             view = node.view(unit.id)
             driver = node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.started:
                 targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
         self._scraping.start(self.scraper.scrape, targets)
-        watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
 
     def problems(self) -> list[str]:
         """Says whose metrics or output cannot be read."""

@@ -11,13 +11,15 @@ import contextlib
 import dataclasses
 import functools
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.tasks import wait_until
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
+from kvtierd.units.first_error import Crash, FirstError
 from kvtierd.units.supervisor import Supervisor
 
 LINES_BEFORE = 400  # an adopted engine logged its capacity long ago
@@ -28,6 +30,7 @@ MAX_BATCH_LINES = 200
 MAX_WAITING = 1000  # lines; the rest waits in the log
 DRIVER_SECONDS = 5.0  # for a batch
 MAX_LINE_CHARS = 64 * 1024
+CATCH_UP_SECONDS = 3.0  # for the lines that an ended run has written last
 
 
 class Follow(Protocol):
@@ -57,6 +60,7 @@ class LineObserver:
         self._follow = follow
         self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
         self._calls = DeadlineCalls()
+        self._stats: dict[tuple[str, str], _DriverStats] = {}  # by unit and instance
         self.readings: dict[str, EngineObservation] = {}
         self.problems: dict[str, str] = {}
 
@@ -65,14 +69,39 @@ class LineObserver:
         for unit_id, (instance, task) in list(self._tasks.items()):
             if engines.get(unit_id, ("", None))[0] != instance:
                 task.cancel()
-                del self._tasks[unit_id]
+                del self._tasks[unit_id], self._stats[unit_id, instance]
                 self.readings.pop(unit_id, None)
                 self.problems.pop(unit_id, None)
         for unit_id, (instance, driver) in engines.items():
             if unit_id not in self._tasks:
-                reading = self._read(unit_id, instance, driver)
+                self._stats[unit_id, instance] = stats = _DriverStats()
+                reading = self._read(unit_id, instance, driver, stats)
                 task = asyncio.create_task(reading, name=f"lines of {unit_id}")
                 self._tasks[unit_id] = (instance, task)
+
+    def crash(self, unit_id: str, instance: str) -> Crash | None:
+        """What has begun the crash of a run that is followed; ``None`` while it has announced none."""
+        stats = self._stats.get((unit_id, instance))
+        return stats.crash if stats else None
+
+    async def final_crash(
+        self, unit_id: str, instance: str, driver: EngineDriver, last_lines: Sequence[str]
+    ) -> Crash | None:
+        """The same for an ended run. One that was too short to be followed is judged by its last lines."""
+        followed = self._stats.get((unit_id, instance))
+        if followed is not None and followed.fault is None and last_lines:
+            await wait_until(
+                lambda: followed.first_error.is_complete or followed.last_line == last_lines[-1],
+                CATCH_UP_SECONDS,
+                0.02,
+            )
+            if followed.crash is not None:
+                return followed.crash
+        stats = _DriverStats()
+        with contextlib.suppress(PluginError):
+            read = functools.partial(_read_batch, driver, last_lines, stats)
+            await self._calls.ask(f"read_line() for the end of {unit_id}", read, seconds=DRIVER_SECONDS)
+        return stats.crash
 
     async def close(self) -> None:
         tasks = [task for _, task in self._tasks.values()]
@@ -81,12 +110,11 @@ class LineObserver:
         await asyncio.gather(*tasks, return_exceptions=True)
         self._tasks.clear()
 
-    async def _read(self, unit_id: str, instance: str, driver: EngineDriver) -> None:
+    async def _read(self, unit_id: str, instance: str, driver: EngineDriver, stats: _DriverStats) -> None:
         lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
         follower = asyncio.create_task(
             self._follow_into(lines, unit_id, instance), name=f"output of {unit_id}"
         )
-        stats = _DriverStats()
         try:
             while stats.fault is None:
                 batch = await _next_batch(lines, follower)
@@ -133,18 +161,21 @@ def watch_output(
             followed[unit.id] = (view.instance, driver)
     lines.watch(followed)
     for unit_id, (instance, _) in followed.items():
-        reading = lines.readings.get(unit_id)
-        supervisor.report_output(unit_id, instance, reading.fatal if reading is not None else None)
+        crash = lines.crash(unit_id, instance)
+        supervisor.report_output(unit_id, instance, crash.cause if crash else None)
 
 
 @dataclasses.dataclass(slots=True)
 class _DriverStats:
-    """A driver's errors and slow calls on one instance's output. ``fault`` is why it was disabled."""
+    """A driver's progress, errors and slow calls on one instance's output. ``fault`` is why it was disabled."""
 
     slow: int = 0
     errors: int = 0
     error: str | None = None
     fault: str | None = None
+    first_error: FirstError = dataclasses.field(default_factory=FirstError)
+    crash: Crash | None = None  # as of the last batch; ``first_error`` belongs to the driver's thread
+    last_line: str = ""
 
 
 async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
@@ -163,7 +194,7 @@ async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -
     return batch
 
 
-def _read_batch(driver: EngineDriver, batch: list[str], stats: _DriverStats) -> EngineObservation | None:
+def _read_batch(driver: EngineDriver, batch: Sequence[str], stats: _DriverStats) -> EngineObservation | None:
     """Parses the lines into one observation. Runs in its own thread."""
     combined: EngineObservation | None = None
     for line in batch:
@@ -176,6 +207,7 @@ def _read_batch(driver: EngineDriver, batch: list[str], stats: _DriverStats) -> 
             stats.errors += 1
             stats.error = f"its driver cannot read a line of its output: {describe_exception(error)}"
         else:
+            stats.first_error.read(line[:MAX_LINE_CHARS], parsed.fatal if parsed else None)
             if parsed is not None:
                 combined = parsed if combined is None else _accumulated(combined, parsed)
         stats.slow += time.thread_time() - started > SLOW_SECONDS
@@ -183,4 +215,5 @@ def _read_batch(driver: EngineDriver, batch: list[str], stats: _DriverStats) -> 
             fault = "fails" if stats.errors >= MAX_ERRORS else "is too slow"
             stats.fault = f"its driver {fault} at reading its output and is not asked any more"
             break
+    stats.crash, stats.last_line = stats.first_error.crash, batch[-1] if batch else ""
     return combined

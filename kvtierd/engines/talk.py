@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from kvtierd.base.http import HttpError, http_get
 from kvtierd.base.secrets.files import MASK, read_secret
 from kvtierd.errors import UnitError
@@ -20,7 +22,9 @@ class EngineRefusedError(UnitError):
         self.status = status
 
 
-async def ask(spec: UnitSpec, call: HttpCall, *, timeout_seconds: float) -> bytes:
+async def ask(
+    spec: UnitSpec, call: HttpCall, *, timeout_seconds: float, headers: Mapping[str, str] | None = None
+) -> bytes:
     """The body of the engine's answer.
 
     Raises:
@@ -39,6 +43,7 @@ async def ask(spec: UnitSpec, call: HttpCall, *, timeout_seconds: float) -> byte
             method=call.method,
             json_body=call.body,
             bearer=key,
+            headers=headers,
         )
     except HttpError as error:
         raise UnitError(f"{spec.id}: {error.message}", why=error.why, code="engine.no-answer") from error

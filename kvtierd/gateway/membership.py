@@ -55,16 +55,16 @@ class GatewayMembership:
     """The engines' side of the gateways. Does nothing without ``[gateway]``.
 
     Args:
-        hung: Returns why an engine counts as hung, else "".
+        unfit: Returns why a running engine cannot serve, else "".
 
     Attributes:
         local: The gateway's side on this node.
     """
 
-    def __init__(self, node: Node, hung: Callable[[str], str]) -> None:
+    def __init__(self, node: Node, unfit: Callable[[str], str]) -> None:
         self._node = node
         self.local = LocalGateway(node)
-        self._hung = hung
+        self._unfit = unfit
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self._claim: RestartClaim = ""
@@ -119,7 +119,7 @@ class GatewayMembership:
                 before.get(view.id),
                 now_unix_seconds=time.time(),
                 draining=(view.id, view.instance) in self._withdrawn,
-                hung=bool(self._hung(view.id)),
+                unfit=self._unfit(view.id),
             )
             for view in self._node.supervisor.views()
             if view.kind == "engine"

@@ -85,13 +85,14 @@ def engine_entry(
     *,
     now_unix_seconds: float,
     draining: bool = False,
-    hung: bool = False,
+    unfit: str = "",
 ) -> EngineEntry:
     """An engine's next entry.
 
     Args:
         planned: The worker that it would become now, or why it is none.
         before: Its last entry, which an earlier daemon may have saved.
+        unfit: Why it cannot serve although it runs, such as a hang.
     """
     if view.pid is None or before is None or before.instance != view.instance:
         before = EngineEntry(view.id, view.instance or "")
@@ -104,8 +105,8 @@ def engine_entry(
         return entry("out", worker)
     if view.pid is None or view.state is UnitState.STOPPING:
         return entry("out", f"it is {_STATES.get(view.state, view.state)}")
-    if draining or hung:
-        return entry("out", "it is hung" if hung else "it is being drained")
+    if draining or unfit:
+        return entry("out", unfit or "it is being drained")
     if view.serving:
         return EngineEntry(view.id, before.instance, worker, "in")
     if view.started:

@@ -110,7 +110,7 @@ class DockerClient:
     def container(self, name: str) -> ContainerState | None:
         """The container with this name or id; ``None`` if there is none."""
         try:
-            found = self._inspect("container", name)
+            found = self.inspect("container", name)
         except HostError as error:
             if error.stable_code == "docker.no-container":
                 return None
@@ -130,7 +130,7 @@ class DockerClient:
 
     def image(self, name: str) -> tuple[str, dict[str, str]]:
         """The id and the environment of an image that is on this host."""
-        found = self._inspect("image", name)
+        found = self.inspect("image", name)
         entries = (entry.partition("=") for entry in (found.get("Config") or {}).get("Env") or ())
         return found["Id"], {variable: value for variable, _, value in entries}
 
@@ -142,7 +142,8 @@ class DockerClient:
             if self.container(container_id) is not None:
                 raise
 
-    def _inspect(self, kind: str, name: str) -> dict[str, Any]:
+    def inspect(self, kind: str, name: str) -> dict[str, Any]:
+        """All that docker says of a container or image."""
         output = self.call(kind, "inspect", name).stdout
         try:
             found: dict[str, Any] = json.loads(output)[0]

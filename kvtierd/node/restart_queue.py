@@ -101,6 +101,7 @@ class RestartQueue:
         connected: Whether a unit's instance is known to be registered with the MetaService.
         routing: Returns the gateways in front of the engines, or ``None``.
         constraints: Returns what else holds restarts back now.
+        other_parts: Returns why an engine's parts on other nodes hold its restart back, or "".
     """
 
     def __init__(
@@ -109,7 +110,9 @@ class RestartQueue:
         connected: Callable[[UnitView], bool | None],
         routing: Callable[[], Routing | None],
         constraints: Callable[[], Constraints],
+        other_parts: Callable[[Restart], str],
     ) -> None:
+        self._other_parts = other_parts
         self._get_routing = routing
         self._constraints = constraints
         self._connected = connected
@@ -185,7 +188,7 @@ class RestartQueue:
             return ""
         if constraints.paused and restart.requester in AUTOMATIC:
             return "the node is paused; kvtierctl resume"
-        why = self._not_helped(restart, units) if unit.serving else ""
+        why = self._other_parts(restart) or (self._not_helped(restart, units) if unit.serving else "")
         # One that was just adopted, or missed a probe, may serve all the same.
         if unit.serving or (unit.pid is not None and restart.drain):
             why = why or self._group_is_busy(restart, units)

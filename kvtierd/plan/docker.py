@@ -57,6 +57,7 @@ def docker_argv(
     ascend: AscendInstall = IMAGE_ASCEND,
     disks: Iterable[str] = (),
     model: str = "",
+    inputs: Iterable[str] = (),
     directories: Iterable[str] = (),
     read_only: Iterable[str] = (),
     workdir: str | None = None,
@@ -79,6 +80,7 @@ def docker_argv(
         ascend: where the host has its driver.
         disks: block devices that the unit owns.
         model: an engine's model; mounted read-only if it is a path of the host.
+        inputs: further paths that it reads; mounted like the model.
         directories: kvtierd's own directories that must be seen inside under the same path.
         read_only: the same, and the container may not write to them.
         workdir: its working directory. MemFabric's logs are kept beside it, in WORKDIR.memfabric.
@@ -93,7 +95,8 @@ def docker_argv(
         [*volumes, *(toolchain.emulation.mounts if toolchain.emulation else ())], settings.mounts
     )
     optional = driver_mounts(ascend, series) if cards else []
-    optional += [f"{path}:{path}:ro" for path in _model_paths(model)]
+    paths = dict.fromkeys(PurePosixPath(path) for named in (model, *inputs) for path in _model_paths(named))
+    optional += [f"{path}:{path}:ro" for path in paths if paths.keys().isdisjoint(path.parents)]
     if workdir:
         optional.append(f"{workdir}.memfabric:{MEMFABRIC_LOGS}")
     theirs = {option for option, _ in _by_option(operator_options(settings))}

@@ -185,6 +185,7 @@ class EngineObservation(Record):
 
     ``progress`` is the sum of the engine's counters that grow only while it computes (tokens, steps); hangs are found by
     it. ``paused`` says why the engine computes nothing on purpose: it then gets no probe and does not count as hung.
+    ``rank_progress`` is ``progress`` by data-parallel rank, for a driver with ``rank_header``.
     ``failed_requests`` were refused or ended with an error since the engine's start; aborts by clients do not count.
 
     Whether the pool pays is judged from ``ttft_count``, ``ttft_sum_seconds`` and the prompt tokens by source
@@ -227,6 +228,7 @@ class EngineObservation(Record):
     prefill_local_tokens: int | None = None
     prefill_l3_tokens: int | None = None
     queued: int | None = None
+    rank_progress: dict[str, int] | None = None
 
 
 class TierTokens(Record):

@@ -25,6 +25,7 @@ from kvtierd.plan.model import (
     Tier,
     UnitSpec,
 )
+from kvtierd.plan.option_paths import option_paths
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.plan.units import engine_id
@@ -50,6 +51,7 @@ def _command(
         series=planned.context.series,
         ascend=planned.context.inventory.ascend,
         model=engine.model,
+        inputs=option_paths(engine.args),
         directories=(path for path in directories if path != conf_dir),
         read_only=(path for path in directories if path == conf_dir),
         workdir=planned.workdir,

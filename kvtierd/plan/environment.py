@@ -140,9 +140,14 @@ def with_npu_env(env: Mapping[str, str], ascend: Mapping[str, str], python: str)
     return merged | {"PATH": ":".join(sorted(entries, key=lambda entry: entry in UNIT_PATH.split(":")))}
 
 
+def is_search_path(name: str) -> bool:
+    """Whether ``$NAME`` in this variable of the settings is expanded."""
+    return name.endswith(("PATH", "LD_PRELOAD"))
+
+
 def split_references(env: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
     """The operator's variables in two parts: plain ones, and search paths that refer to other variables."""
-    referring = {n: v for n, v in env.items() if n.endswith(("PATH", "LD_PRELOAD")) and _REFERENCE.search(v)}
+    referring = {n: v for n, v in env.items() if is_search_path(n) and _REFERENCE.search(v)}
     return {n: v for n, v in env.items() if n not in referring}, referring
 
 

@@ -33,7 +33,7 @@ def plan_keys(engine: EngineSettings, model_link: str, launch: EngineLaunch, say
     if not stated and (names := [name for name in inputs.weights if not name.startswith("/")]):
         say.note(CLASH, f"{risk} {names[0]!r} is only a name; write an absolute path, or weights_id")
     return KeyPlan(
-        weights=tuple(_on_host(PurePosixPath(path), engine.mounts) for path in inputs.weights),
+        weights=tuple(path_on_host(path, engine.mounts) for path in inputs.weights),
         image=engine.image or "",
         stated=stated,
         options=short_hash(engine.plugin, inputs.options),
@@ -41,8 +41,9 @@ def plan_keys(engine: EngineSettings, model_link: str, launch: EngineLaunch, say
     )
 
 
-def _on_host(path: PurePosixPath, mounts: tuple[str, ...]) -> str:
-    """Where the host has what a container sees at ``path``."""
+def path_on_host(inside: str, mounts: tuple[str, ...]) -> str:
+    """Where the host has what a container sees at ``inside``."""
+    path = PurePosixPath(inside)
     sources = {PurePosixPath(mount.split(":")[1]): mount.split(":")[0] for mount in mounts}
     target = next((above for above in (path, *path.parents) if above in sources), None)
     return str(path if target is None else sources[target] / path.relative_to(target))

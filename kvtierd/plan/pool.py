@@ -274,7 +274,7 @@ def check_memory(
             f"mount -o remount,size={total_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
         )
     total = inventory.memory_total_bytes
-    reserve = _host_reserve(pool, inventory)
+    reserve = host_reserve_bytes(pool, inventory)
     named = "[pool] host_reserve" if pool.host_reserve is not None else "max(16 GiB, 10 % of memory)"
     already = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
     planned_pages = hugepages.pages * hugepages.page_size_bytes
@@ -318,7 +318,7 @@ def check_available_memory(
     """Warns if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
     needed = total_bytes(planned) + ssd_bytes
     available = inventory.memory_available_bytes
-    if available - needed < min(_host_reserve(pool, inventory), inventory.memory_total_bytes // 2):
+    if available - needed < min(host_reserve_bytes(pool, inventory), inventory.memory_total_bytes // 2):
         remarks.note(
             "memory.busy-now",
             f"the pool needs {format_size(needed)} and {format_size(available)} are available now, which leaves the host"
@@ -332,7 +332,8 @@ def check_available_memory(
         )
 
 
-def _host_reserve(pool: PoolSettings, inventory: Inventory) -> int:
+def host_reserve_bytes(pool: PoolSettings, inventory: Inventory) -> int:
+    """The memory that the plan leaves to the host."""
     if pool.host_reserve is not None:
         return pool.host_reserve
     return max(16 * GIB, inventory.memory_total_bytes // 10)

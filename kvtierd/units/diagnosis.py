@@ -7,29 +7,29 @@ import signal
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvtierd.base.readable import readable
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit
+from kvtierd.units.first_error import COLOUR, LOG_PREFIX, MAX_CAUSE_CHARS, REFERS_BACK, shortened
 from kvtierd.units.progress import informative_line
 
 START_LINES: Final = 1000  # searched after a failed start: each worker adds a traceback after the cause
 CRASH_LINES: Final = 100  # searched for an exception when the run had been ready
 RECENT_LINES: Final = 20
-MAX_CAUSE_CHARS: Final = 300
 
-_COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
-_LOG_PREFIX: Final = re.compile(r"^(\(\w+ pid=\d+\) )?([A-Z]+ [\d-]+ [\d:]+ \[[^\]]*\] )?")
 _ERROR: Final = re.compile(r"\w(Error|Exception): |\b(error|fatal): |\[Errno \d+\]|^kvtierd[- ]\w+: ")
 _COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|already)\b", re.IGNORECASE)
 # The first word that tells a line's level counts: the text behind it may name any other.
 _LEVEL: Final = re.compile(
     r"(?P<harmless>\b(TRACE|DEBUG|INFO|WARN|WARNING)\b|Warning: |ERROR: ld\.so: .*: ignored)|\bERROR\b|[Ee]rror: "
 )
-_REFERS_BACK: Final = re.compile(r"\b[Ss]ee .{0,30}above|in the lines above|most recent call last")
 _BAD_OPTION: Final = re.compile(r"error: (argument |unrecognized arguments|the following arguments)")
 _REMEDIES: Final = (
     (_BAD_OPTION, "correct its options in the settings and run kvtierctl reload"),
+    (
+        re.compile(r"max seq len|context_length|must be divisible by"),
+        "change the option that the engine names, under [engine.args], and run kvtierctl reload",
+    ),
     (
         re.compile(r"cannot (run|execute) |: (command )?not found"),
         "install the program, or correct its path in the settings and run kvtierctl reload",
@@ -52,19 +52,28 @@ class Diagnosis(NamedTuple):
     fatal: bool
 
 
-def diagnose(spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_start: bool) -> Diagnosis:
-    """Diagnoses an ended run. ``during_start``: it was never ready, so its output contains no text from clients."""
+def diagnose(
+    spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_start: bool, crash: str = ""
+) -> Diagnosis:
+    """Diagnoses an ended run.
+
+    Args:
+        during_start: It was never ready, so its output contains no text from clients.
+        crash: The first error of the crash, if the engine has announced one. A signal is then its own: SGLang sends it.
+    """
     lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
-    killed = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested
+    killed = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested and not crash
     serious = list(filter(_is_serious, lines))
     recent = list(filter(_is_serious, lines[-RECENT_LINES:]))
+    if during_start and crash and any(pattern in crash for pattern in spec.restart.fatal_patterns):
+        return Diagnosis(crash, fatal=True)
     for line in reversed(serious if during_start and not killed else recent):
         for pattern in spec.restart.fatal_patterns:
             if pattern in line:
                 return Diagnosis(_excerpt(line, pattern), fatal=True)
     if killed:  # killed externally, so the output does not show the cause
         return Diagnosis("", fatal=False)
-    cause = _newest(_ERROR, serious)
+    cause = crash or _newest(_ERROR, serious)
     if end.requested:
         return Diagnosis(cause, fatal=False)
     cause = cause or _newest(_COMPLAINT, recent)
@@ -99,11 +108,11 @@ def _is_serious(line: str) -> bool:
 
 def _prepared(output: Sequence[str]) -> list[str]:
     """Without colours; a validation error of pydantic gets the field and the message from the lines below it."""
-    lines = [_COLOUR.sub("", line) for line in output]
+    lines = [COLOUR.sub("", line) for line in output]
     for index, line in enumerate(lines):
         if re.search(r"validation errors? for \w+$", line):
             below = (
-                _LOG_PREFIX.sub("", one).partition(" [type=")[0].strip()
+                LOG_PREFIX.sub("", one).partition(" [type=")[0].strip()
                 for one in lines[index + 1 : index + 3]
             )
             lines[index] = ": ".join((line, *(one for one in below if not one.startswith("For further"))))
@@ -113,13 +122,13 @@ def _prepared(output: Sequence[str]) -> list[str]:
 def _newest(pattern: re.Pattern[str], lines: Sequence[str]) -> str:
     for line in reversed(lines):
         found = pattern.search(line)
-        if found and not _REFERS_BACK.search(line):
+        if found and not REFERS_BACK.search(line):
             return _excerpt(line, found[0])
     return ""
 
 
 def _excerpt(line: str, match: str) -> str:
     """The line without its logger's prefix; of a long one the part around ``match``."""
-    text = _LOG_PREFIX.sub("", line).strip()
+    text = LOG_PREFIX.sub("", line).strip()
     start = max(0, text.find(match) - MAX_CAUSE_CHARS // 3) if len(text) > MAX_CAUSE_CHARS else 0
-    return readable(text[start : start + MAX_CAUSE_CHARS])
+    return shortened(text[start:])

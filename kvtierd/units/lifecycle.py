@@ -13,6 +13,7 @@ reconcile loop, also when nothing changed. Times are monotonic seconds.
 from __future__ import annotations
 
 from dataclasses import replace
+from signal import SIGKILL
 
 from kvtierd.base.events import Severity
 from kvtierd.plan.model import Readiness, RestartPolicy, UnitSpec
@@ -35,6 +36,7 @@ from kvtierd.units.unit_state import (
 
 STOP_ORDER_LIMIT_SECONDS = 120.0  # the longest that a stop waits for the units that depend on this one
 STOP_RETRY_SECONDS = 2.0
+NEVER_READY = "it cannot become ready"
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
@@ -159,7 +161,7 @@ class _Pass:
             if probe is not None:
                 self.enter(UnitState.STARTING, self.sample.informative_line or probe.reason)
         if self.sample.fatal_sign is not None and not self.status.adopted:
-            reason = f"it cannot become ready: {self.sample.fatal_sign}"
+            reason = f"{NEVER_READY}: {self.sample.fatal_sign}"
             return self.begin_stop(Cause.FAILURE, reason, saw_fatal_sign=True)
         if now >= start_ends_at(readiness, self.status.run_since, self.sample.progress_at):
             detail = f": {probe.reason}" if probe is not None and not probe.ok else ""
@@ -199,6 +201,7 @@ class _Pass:
                     Cause.FAILURE,
                     f"unhealthy for {format_duration(failing_seconds)}: {wrong[0]}",
                     hung=True,
+                    saw_fatal_sign=self.sample.fatal_sign is not None,
                 )
         if wrong:
             if self.status.state is UnitState.READY:
@@ -303,7 +306,15 @@ class _Pass:
         if self.sample.port_conflict is not None and self.status.in_start:
             self.fail(self.sample.port_conflict)  # never fatal: the port may become free
             return
-        cause, fatal = diagnose(self.run_spec, end, self.sample.last_lines, during_start=self.status.in_start)
+        # An engine that is stopped logs errors too.
+        crash = self.sample.crash if self.status.saw_fatal_sign or not end.requested else ""
+        cause, fatal = diagnose(
+            self.run_spec, end, self.sample.last_lines, during_start=self.status.in_start, crash=crash
+        )
+        if crash and not end.requested:
+            reason = "crashed and ended with SIGKILL" if end.signal == SIGKILL else f"crashed ({reason})"
+        elif crash and self.status.in_start:
+            reason = NEVER_READY
         # What a process writes when it is stopped at a deadline is not why it was late.
         if cause not in reason and (fatal or not end.requested or self.status.saw_fatal_sign):
             reason = f"{reason.rstrip('.')}: {cause}"

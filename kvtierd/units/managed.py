@@ -53,6 +53,7 @@ class Managed:
     port_conflict: str | None = None
     ports_checked_at: float = float("-inf")
     output: tuple[str, ...] = ()
+    crash: str = ""  # the first error of the ended run
     fatal_sign: tuple[str, str] | None = None
     last_lines: tuple[str, ...] = ()
     lines_at: float = float("-inf")

@@ -42,7 +42,15 @@ from kvtierd.units.unit_state import (
     UnitState,
     UnitStatus,
 )
-from kvtierd.units.views import ExtraCheck, Gate, UnitEvent, UnitView, after_units_ready, placeholder_spec
+from kvtierd.units.views import (
+    ExplainCrash,
+    ExtraCheck,
+    Gate,
+    UnitEvent,
+    UnitView,
+    after_units_ready,
+    placeholder_spec,
+)
 
 SAMPLE_LIMIT_SECONDS = 1.0  # the longest that a pass waits for the backend to sample units
 LINES_SHOWN = 20
@@ -72,6 +80,7 @@ class Supervisor:
         wall_clock: Unix seconds.
         stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
+        explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
     """
 
     def __init__(
@@ -84,6 +93,7 @@ class Supervisor:
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
         stop_gate: Callable[[str], str | None] = lambda _unit_id: None,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
+        explain_crash: ExplainCrash | None = None,
         on_event: Callable[[UnitEvent], None] | None = None,
         state_dir: Path | None = None,
         wall_clock: Callable[[], float] = time.time,
@@ -95,6 +105,7 @@ class Supervisor:
         self._gate = gate
         self._stop_gate = stop_gate
         self._prepare = prepare
+        self._explain_crash = explain_crash
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -274,7 +285,7 @@ class Supervisor:
         managed = self._units.get(unit_id)
         if managed is None:
             return
-        sign = (instance, fatal) if fatal is not None else None
+        sign = (instance, _redactor(managed)(fatal)) if fatal is not None else None
         if sign != managed.fatal_sign:
             managed.fatal_sign = sign
             self._wake.set()
@@ -453,7 +464,14 @@ class Supervisor:
         due = unready and self._clock() >= next_tick(managed.lines_at, LINES_AGE_UNREADY_SECONDS)
         if run != managed.lines_of or (process.running and due):
             lines = await self._backend.tail(managed.spec.id, LINES_SHOWN if process.running else START_LINES)
-            managed.output = await _redacted(managed, lines)
+            managed.output, managed.crash = await _redacted(managed, lines), ""
+            if (
+                self._explain_crash
+                and process.exit
+                and (managed.status.saw_fatal_sign or not process.exit.requested)
+            ):
+                crash = await self._explain_crash(managed.run_spec, process, lines)
+                (managed.crash,) = await _redacted(managed, [crash])
             # A retry that has written nothing yet does not hide what the failed run wrote.
             if lines or not (process.running and unready and managed.status.failures):
                 managed.last_lines = managed.output[-LINES_SHOWN:]
@@ -491,6 +509,7 @@ class Supervisor:
             and managed.fatal_sign[0] == process.instance
             else None,
             last_lines=managed.output,
+            crash=managed.crash,
             # For kvtierd's and MemCache's own processes, probe results are more informative than logs.
             informative_line=managed.progress.line if spec.kind == "engine" else "",
             progress_at=managed.progress.at,
@@ -676,10 +695,14 @@ class Supervisor:
                 self._emit("", LifecycleEvent("intents", problem, "warning"))
 
 
+def _redactor(managed: Managed) -> Redactor:
+    specs = (managed.spec, managed.run_spec)
+    return Redactor(secret for spec in specs for secret in secrets_in((spec.argv, spec.env)))
+
+
 async def _redacted(managed: Managed, lines: Sequence[str]) -> tuple[str, ...]:
     """The lines without the unit's secrets: engines print their options."""
-    specs = (managed.spec, managed.run_spec)
-    redact = Redactor(secret for spec in specs for secret in secrets_in((spec.argv, spec.env)))
+    redact = _redactor(managed)
     if len(lines) > LINES_SHOWN:
         return await asyncio.to_thread(lambda: tuple(map(redact, lines)))
     return tuple(map(redact, lines))

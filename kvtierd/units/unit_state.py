@@ -92,6 +92,7 @@ class UnitSample:
         fatal_sign: A fatal error found in this run's output. It aborts a start, and degrades a ready unit:
             a serving unit is never stopped because of a log line.
         last_lines: The last output of an ended run.
+        crash: The first error of an ended run that has announced its crash, or "".
         informative_line: The last informative output line of an engine, or "".
         progress_at: When the run last made progress; before its start when it has made none.
         restart_requested: Why a restart was asked for, or ``None``. Given once.
@@ -114,6 +115,7 @@ class UnitSample:
     problems: tuple[str, ...] = ()
     fatal_sign: str | None = None
     last_lines: tuple[str, ...] = ()
+    crash: str = ""
     informative_line: str = ""
     progress_at: float = float("-inf")
     restart_requested: str | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from kvtierd.base.events import Severity
@@ -62,6 +62,7 @@ class UnitEvent:
 
 Gate = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
 ExtraCheck = Callable[[UnitSpec, UnitProcess], Awaitable[str | None]]
+ExplainCrash = Callable[[UnitSpec, UnitProcess, Sequence[str]], Awaitable[str]]
 
 
 def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:

@@ -127,7 +127,9 @@ def make_node(directory, *units, group=None, routing=lambda: None, **fields):
         "events": EventLog(directory),
         "backend": FakeBackend(),
         "supervisor": supervisor,
-        "restarts": RestartQueue(lambda: supervisor.shown, lambda _: None, routing, Constraints),
+        "restarts": RestartQueue(
+            lambda: supervisor.shown, lambda _: None, routing, Constraints, lambda _: ""
+        ),
         "plan": NodePlan(node="a", master="a", series="emulated", units=specs),
         "plan_state": PlanState.COMPLETE,
     }

@@ -7,6 +7,7 @@ import dataclasses
 import json
 import random
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from kvtierd.workload.verify.proof import Proof
     from kvtierd.workload.verify.subject import EngineUnderTest
 
+PLANNING_SECONDS = 300.0
 _STEPS = {
     "cold": "first: computed",
     "warm": "again: from L1",
@@ -74,6 +76,9 @@ def verify(
     yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Confirm that L1 and L2 may be emptied for all users.")
     ] = False,
+    wait: Annotated[
+        float, typer.Option(metavar="SECONDS", min=0, help="How long to wait for an engine that is starting.")
+    ] = 0.0,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
@@ -96,6 +101,8 @@ def verify(
         length=length, max_tokens=max_tokens, model=model, deadline_seconds=deadline, settle_seconds=settle,
         yes=yes, restart=restart,
     )  # fmt: skip
+    if wait and engine_name:
+        _wait_for_start(engine_name, settings, socket, wait)
     subject = (
         _foreign(url, engine, env or [], api_key_file)
         if url
@@ -120,6 +127,24 @@ def verify(
         _show(proof)
     if proof.fault is not None:
         raise typer.Exit(1)
+
+
+def _wait_for_start(name: str, settings: Path | None, socket: Path | None, seconds: float) -> None:
+    """Returns when the engine serves, has ended or will not start, or when the time is over."""
+    deadline, said = time.monotonic() + seconds, ""
+    with connect(settings, socket) as client:
+        while time.monotonic() < deadline:
+            status = client.status()
+            unit = next(
+                (u for u in status.units if name in {u.name, u.id, u.id.removeprefix("kvtier-")}), None
+            )
+            # A daemon that has just started has no units until it has asked the images and planned.
+            planning = not status.units and status.at - status.started < PLANNING_SECONDS
+            if not (unit.state in {"planned", "starting"} if unit else planning):
+                return
+            if unit and unit.reason != said and sys.stderr.isatty():
+                print_text(f"  {unit.state}: {(said := unit.reason)}", error=True)
+            time.sleep(1.0)
 
 
 def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds: float) -> EngineUnderTest:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
+from collections.abc import Mapping
 from typing import NamedTuple
 
 OLD_KEYS = "old"
@@ -36,6 +37,22 @@ class EnginePart(NamedTuple):
     unit: str
     state: str  # "l3-on" or "l3-off" while it runs, else "waiting"
     pool_ready: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PartRun:
+    """The current or last run of a node's part of a multi-host engine; peers.proto explains the fields."""
+
+    unit: str
+    instance: str = ""
+    running: bool = False
+    state: str = ""
+    reason: str = ""
+    partners: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    options: str = ""
+    asks: str = ""
+    order: str = ""
+    order_number: int = 0
 
 
 class EngineKeys(NamedTuple):
@@ -106,6 +123,7 @@ class NodeFacts:
     busy_groups: tuple[str, ...] = ()
     engine_parts: tuple[EnginePart, ...] = ()
     engine_keys: tuple[EngineKeys, ...] = ()
+    part_runs: tuple[PartRun, ...] = ()
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

@@ -5,6 +5,7 @@ An authenticated peer may still be faulty, so numbers and strings are validated 
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Sequence
 from typing import Any, TypeVar, get_args
@@ -22,7 +23,15 @@ from kvtierd.cluster.election.messages import (
     Willing,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
-from kvtierd.cluster.peers.facts import EngineFacts, EngineKeys, EnginePart, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.facts import (
+    EngineFacts,
+    EngineKeys,
+    EnginePart,
+    HostMemory,
+    NodeFacts,
+    OwnRank,
+    PartRun,
+)
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 
@@ -268,6 +277,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         busy_groups=facts.busy_groups[:MAX_ENGINES],
         engine_parts=[pb.EnginePart(**part._asdict()) for part in facts.engine_parts[:MAX_ENGINES]],
         engine_keys=[pb.EngineKeys(**keys._asdict()) for keys in facts.engine_keys[:MAX_ENGINES]],
+        part_runs=[pb.PartRun(**dataclasses.asdict(run)) for run in facts.part_runs[:MAX_ENGINES]],
     )  # fmt: skip
 
 
@@ -323,6 +333,18 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             EngineKeys(*(text(name, getattr(keys, name)) for name in EngineKeys._fields))
             for keys in bounded("engine keys", wire.engine_keys, MAX_ENGINES)
         ),
+        part_runs=tuple(map(_run_from_wire, bounded("runs of parts", wire.part_runs, MAX_ENGINES))),
+    )
+
+
+def _run_from_wire(wire: pb.PartRun) -> PartRun:
+    texts = ("unit", "instance", "state", "reason", "options", "asks", "order")
+    partners = bounded("partners", list(wire.partners.items()), MAX_RANKS)
+    return PartRun(
+        running=wire.running,
+        partners={text("node", name): text("instance", instance) for name, instance in partners},
+        order_number=min(wire.order_number, 2**62),
+        **{name: text(name, getattr(wire, name)) for name in texts},
     )
 
 

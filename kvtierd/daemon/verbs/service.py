@@ -14,16 +14,16 @@ from kvtierd import __version__
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
-from kvtierd.daemon.report import status_message, unit_message
+from kvtierd.daemon.report import part_messages, status_message, unit_message
 from kvtierd.daemon.status import NodeStatus
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
+from kvtierd.engines.whole import WholeEngines
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.detached import OPERATOR
-from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.pool.link import PoolLink
@@ -61,19 +61,22 @@ class NodeVerbs:
         gateway: GatewayMembership,
         operations: UnitOperations,
         l3: L3Control,
+        whole: WholeEngines,
         policy: PolicyVerbs,
         reload: Reload,
         preview: Callable[[], Awaitable[pb.ReloadReply]],
     ) -> None:
         self._node, self._status, self._pool, self._gateway = node, status, pool, gateway
         self._operations, self._l3, self._policy = operations, l3, policy
-        self._reload, self._preview = reload, preview
+        self._whole, self._reload, self._preview = whole, reload, preview
 
     @verb("Status")
     async def status(self) -> pb.StatusReply:
         """The node as last seen."""
         await self._node.supervisor.refresh_lines()
         reply = status_message(self._status.read())
+        for unit in reply.units:
+            unit.other_parts.extend(part_messages(self._whole.others(unit.id)))
         self._policy.decisions(reply)
         snapshot = self._status.observer.current()
         reply.benefits.extend(pb.PoolBenefit(**b) for b in benefit_reports(snapshot))
@@ -125,15 +128,13 @@ class NodeVerbs:
         before = node.view(unit_id)
         restart = None
         if action == "start":
-            node.supervisor.request_start(unit_id)
+            self._operations.start(unit_id)
             if before is not None and before.ready:
                 await node.supervisor.refresh_lines()
         elif action == "stop":
             await self._operations.stop(unit_id)
         else:
-            restart = node.queue_restart(
-                Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
-            )
+            restart = self._operations.restart(unit_id, force=force)
         deadline = time.monotonic() + wait_seconds
         # An operator may stop what somebody else has just restarted.
         wanted = (

@@ -23,6 +23,7 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.command_lines.engine import EngineLine, version_of
+from kvtierd.command_lines.words import PASTE_MARK
 from kvtierd.doctor.engine_lines import engine_lines, running_lines
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
@@ -78,7 +79,10 @@ def _combined(found: Sequence[Outcome], does_not_apply: str) -> Outcome:
 )
 async def command(context: CheckContext) -> Outcome:
     """``--kv-transfer-config`` is valid JSON and selects MemCache."""
-    found: list[Outcome] = []
+    found = [
+        fail(text, "end each line but the last with a backslash, and nothing after it")
+        for text in context.engine_faults
+    ]
     lines = await engine_lines(context)
     if context.engine_argv and not any(line.source == "given" for line in lines):
         found.append(
@@ -87,7 +91,7 @@ async def command(context: CheckContext) -> Outcome:
             )
         )
     for number, word in enumerate(context.engine_argv, 1):
-        if odd := re.search(r"[\xa0\u200b\u202f\u3000\x1b]|^[\u2013\u2014]", word):
+        if odd := PASTE_MARK.search(word):
             detail = f"word {number} of the command line contains U+{ord(odd[0]):04X}"
             found.append(warn(detail, "retype it with plain spaces and hyphens; a shell accepts no others"))
     for line in lines:
@@ -208,6 +212,9 @@ async def port(context: CheckContext) -> Outcome:
     metrics = await context.look("--conf files", lambda: _metrics_ports(context))
     found: list[Outcome] = []
     for line in lines:
+        if not line.flags.get("port", "0").isdecimal():
+            found.append(unknown(f"{line.who}: the port is {line.flags['port']}, whose value is not known"))
+            continue
         number = line.docker.host_port(line.port) if line.docker else line.port
         if number is None:
             continue

@@ -19,6 +19,7 @@ from kvtierd.base.tasks import sleep_to_tick
 from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
+from kvtierd.engines.hangs.ranks import RankWatch
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError, UnitError
@@ -87,6 +88,8 @@ class _InstanceWatch:
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
         self._detector = HangDetector(boottime_seconds())
+        self._ranks = RankWatch(self._ask_rank, boottime_seconds)
+        self._rank_header = getattr(node.plugins.drivers.get(spec.plugin or ""), "rank_header", "")
         self._dumped = False  # in this stall
         self._probing: asyncio.Task[None] | None = None
         self._watching = asyncio.create_task(self._watch(), name=f"hang watch {spec.id}")
@@ -94,6 +97,7 @@ class _InstanceWatch:
     def cancel(self) -> None:
         self._watching.cancel()
         self._cancel_probe()
+        self._ranks.cancel()
         self._node.supervisor.set_problem(self._spec.id, PROBLEM_SOURCE, None)
 
     async def _watch(self) -> None:
@@ -126,13 +130,24 @@ class _InstanceWatch:
             fresh=detector.stalled or detector.probe_due(boottime_seconds(), limits)
         )
         now = boottime_seconds()
-        reason = detector.check(now, seen, activity, limits, pool_away=spec.uses_pool and self._pool_away())
+        pool_away = spec.uses_pool and self._pool_away()
+        reason = detector.check(now, seen, activity, limits, pool_away=pool_away)
         if spec.talk is not None and spec.talk.generation is not None and detector.probe_due(now, limits):
             self._cancel_probe()  # one that other requests have overtaken
             detector.probe_sent()
             self.filter.expect_probe()
             self._probing = asyncio.create_task(self._probe(spec.talk.generation), name=f"probe {spec.id}")
+        if seen is not None and self._rank_header:
+            # The rank may be on another host, so the processes here say nothing about it.
+            reason = reason or self._ranks.check(seen, Activity(), limits, pool_away=pool_away)
         return reason
+
+    async def _ask_rank(self, rank: str) -> None:
+        if self._spec.talk is not None and (call := self._spec.talk.generation) is not None:
+            self.filter.expect_probe()
+            await ask(
+                self._spec, call, timeout_seconds=PROBE_TIMEOUT_SECONDS, headers={self._rank_header: rank}
+            )
 
     async def _observation(self, *, fresh: bool) -> EngineObservation | None:
         scraper, unit_id = self._scraper, self._spec.id
@@ -161,7 +176,7 @@ class _InstanceWatch:
         node.supervisor.set_problem(
             unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True
         )
-        self._dumped &= self._detector.stalled
+        self._dumped &= self._detector.stalled or bool(reason)
         if reason and not self._dumped:
             self._dumped = True
             logs = Path(node.settings.paths.logs)

@@ -18,6 +18,7 @@ from kvtierd.workload.dataset.conversations import (
 )
 from kvtierd.workload.dataset.forms import Form, form_of
 from kvtierd.workload.dataset.records import read_records
+from kvtierd.workload.dataset.sessions import WHOLE_PROMPT, unpacked
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
 from kvtierd.workload.dataset.times import TimeUnit, detect_unit
 
@@ -49,7 +50,7 @@ class RequestReader:
         progress: Progress | None = None,
     ) -> None:
         self._path, self._skips, self._unknown_fields = path, skips, ""
-        records = self._known(read_records(path, skips, progress=progress), form)
+        records = self._known(unpacked(read_records(path, skips, progress=progress)), form)
         first = list(itertools.islice(records, 1))
         if first and (first[0][2] in _TRACE_FORMS or "timestamp" in first[0][1]):
             first += itertools.islice(records, _PROBED_RECORDS - 1)
@@ -95,7 +96,7 @@ class RequestReader:
             if (parsed := parse_trace_request(record, self.time_unit or "ms", self._skips, where)) is None:
                 continue
             request, earlier = parsed, latest.get(parsed.session)
-            if earlier and _adds_to(earlier, request, block_tokens):
+            if earlier and WHOLE_PROMPT not in record and _adds_to(earlier, request, block_tokens):
                 self._skips.add("a turn without its session's prefix was appended to the history", where)
                 tokens = earlier.input_tokens + earlier.output_tokens + request.input_tokens
                 shared = earlier.hash_ids[: earlier.input_tokens // block_tokens]

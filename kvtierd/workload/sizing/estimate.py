@@ -15,7 +15,7 @@ from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
 from kvtierd.workload.sizing.config_files import read_config_figure
 from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
-from kvtierd.workload.sizing.figures import GB, TokenFigure, best_of, disagreements
+from kvtierd.workload.sizing.figures import GB, TokenFigure, best_of, disagreements, equal_stages_condition
 from kvtierd.workload.sizing.from_config import Parallelism
 from kvtierd.workload.sizing.hit_rates import hit_rates, size_for
 from kvtierd.workload.sizing.plot import plot
@@ -118,6 +118,12 @@ def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
             engine=request.engine,
             need_bytes=alone,
         )
+        if request.config is not None:  # it has each stage's layers
+            settled = equal_stages_condition(logged.stages or 1)
+            conditions, notes = (
+                tuple(t for t in texts if t != settled) for texts in (logged.conditions, logged.notes)
+            )
+            logged = dataclasses.replace(logged, conditions=conditions, notes=notes)
         yield logged
         block_tokens, cards = block_tokens or logged.block_tokens, logged.cards or cards
         if cards and logged.stages and spread.tensor * spread.pipeline == 1:

@@ -101,6 +101,8 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
     if best.source in {"log", "metrics"} and config is not None and best.bytes_on_cards is not None:
         if config.state_bytes:  # an engine's figure lacks the states that the pool keeps
             return config
+        if _has_uneven_stages(best, config):
+            return config
         assert config.bytes_per_token is not None
         assert config.bytes_on_cards is not None
         copies = config.bytes_on_cards / config.bytes_per_token
@@ -115,6 +117,16 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
     return best
 
 
+def equal_stages_condition(stages: int) -> str:
+    """What a log's figure assumes of pipeline stages."""
+    return f"the figure holds if the {stages} pipeline stages have equally many layers; for uneven stages use --config"
+
+
+def _has_uneven_stages(measured: TokenFigure, config: TokenFigure) -> bool:
+    """Whether the pipeline stages explain a difference: a log gives only the memory of the smallest stage."""
+    return (measured.stages or 1) > 1 and _differ(measured.bytes_on_cards, config.bytes_on_cards)
+
+
 def _differ(one: float | None, other: float | None) -> bool:
     if not one or not other:
         return False
@@ -122,6 +134,10 @@ def _differ(one: float | None, other: float | None) -> bool:
 
 
 def _advice(one: TokenFigure, other: TokenFigure) -> str:
+    if {one.source, other.source} == {"log", "config"} and (
+        (one if one.source == "log" else other).stages or 1
+    ) > 1:
+        return "the log's figure is that of its smallest pipeline stage, so the config's counts"
     if "config" in {one.source, other.source}:
         return "check --cards, --tp, --pp and --dtype against how the engine was started, and what else it caches"
     return "they are not of the same engine or start, or --cards is not its number of cards"

@@ -15,7 +15,7 @@ from typing import Final
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine_start import StartFacts
 from kvtierd.quantities import format_size
-from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure
+from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure, equal_stages_condition
 from kvtierd.workload.sizing.log_lines import LineWriter
 from kvtierd.workload.sizing.log_starts import RANK, StartLine
 
@@ -206,10 +206,10 @@ class StartFigure:
             )
         seen = {stage for writer in (*self._memory, *self._pools) for stage in _STAGE.findall(writer.name)}
         stages = max(facts.stages or 1, len(seen))
+        if stages > 1:
+            self._facts = facts.updated(StartFacts(stages=stages))
         if stages > 1 and (self._memory or len(seen) < stages):
-            self._conditions.append(
-                f"the figure holds if the {stages} pipeline stages have equally many layers; for uneven stages use --config"
-            )
+            self._conditions.append(equal_stages_condition(stages))
 
 
 def _least(values: Iterable[int | None]) -> int | None:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import math
 import random
 import re
 import time
@@ -38,6 +39,8 @@ from kvtierd.workload.verify.verdict import (
 
 TEXT = "alice_in_wonderland.txt"
 TRIES = 3
+PUSH_OUT_FACTOR = 1.25  # times the tokens of L1
+PUSH_OUT_REQUESTS = 4  # at a time
 STABLE_SECONDS = 1.5
 COUNTED_SECONDS = 5.0
 SCRAPE_SECONDS = 5.0
@@ -111,6 +114,7 @@ class _Verification:
         self.doing = "none"
         self.l1_only = False
         self._l1_is_off = False
+        self._pushed = 0
         self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
 
@@ -247,6 +251,8 @@ class _Verification:
             return True
         if self._l1_is_off:
             return True
+        if subject.flush is None and await self._push_out():
+            return True
         if subject.flush is None:
             self._stop(
                 Fault(
@@ -262,6 +268,29 @@ class _Verification:
         self._say("emptying L1 and L2, not L3")
         for call in subject.flush:
             await subject.ask(call, timeout_seconds=30.0)
+        return True
+
+    async def _push_out(self) -> bool:
+        """Fills L1 with other prompts, for an engine without a flush. ``False`` if it has an L2, or L1's size is unknown."""
+        sample, tokens = await self._scrape(), self.steps[0].tokens.prompt
+        if sample is None or not (sample.l1_capacity_tokens and tokens) or sample.l2_capacity_tokens:
+            return False
+        count = math.ceil(PUSH_OUT_FACTOR * sample.l1_capacity_tokens / tokens)
+        self._say(f"pushing the prompt out of L1 with {count} others, since the engine has no flush")
+        self.doing, numbers = "pushing the prompt out of L1", iter(range(self._pushed, self._pushed + count))
+        self._pushed += count
+
+        async def send() -> None:
+            for number in numbers:
+                call = self._call()
+                other = {
+                    "prompt": prompt_of(self._options.seed + 1 + number, self._options.length),
+                    "max_tokens": 1,
+                }
+                call = call.model_copy(update={"body": {**(call.body or {}), **other}})
+                await self._subject.ask(call, timeout_seconds=self._options.deadline_seconds)
+
+        await asyncio.gather(*(send() for _ in range(PUSH_OUT_REQUESTS)))
         return True
 
     async def _wait_written(self, wanted: int) -> None:

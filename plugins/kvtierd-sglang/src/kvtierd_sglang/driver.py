@@ -12,12 +12,14 @@ from packaging.specifiers import SpecifierSet
 from kvtierd.plugin_api import (
     API_VERSION,
     ENGINE_BASE_ENV,
+    EngineCommand,
     EngineContext,
     EngineLaunch,
     EngineObservation,
     FileSpec,
     HttpCall,
     HttpProbe,
+    ImportedEngine,
     LogProbe,
     Probe,
     ProfileSource,
@@ -35,6 +37,7 @@ from kvtierd.plugin_api import (
 from kvtierd_sglang import http_api, lines, metrics, start_lines
 from kvtierd_sglang.command_rules import RULES
 from kvtierd_sglang.flags import Options, arguments_of, read_options
+from kvtierd_sglang.importing import import_command
 from kvtierd_sglang.kv_inputs import kv_inputs
 from kvtierd_sglang.sizing import ranks_of, size_l2
 from kvtierd_sglang.storage import (
@@ -93,6 +96,10 @@ class SglangDriver:
         recorded = recorded_profile("kvtierd_sglang.profiles", "sglang", version)
         return ProfileSource(start=("-m", "sglang.launch_server"), recorded=recorded)
 
+    def import_command(self, command: EngineCommand) -> ImportedEngine | None:
+        """See :func:`kvtierd_sglang.importing.import_command`. A command is never taken for a CPU's."""
+        return import_command(command, self.profile(None).recorded) if self.uses_memcache else None
+
     # -- the launch
 
     def launch(self, context: EngineContext) -> EngineLaunch:
@@ -102,7 +109,7 @@ class SglangDriver:
         files: list[FileSpec] = []
         ports: dict[str, int] = {}
         ranks_here = self._ranks_here(context, options, remarks)
-        serves_http = hosts_spanned(options) == 1 or context.node_index == 0
+        serves_http = _node_rank(context, options) == 0
         argv = [
             *(context.python, "-m", "sglang.launch_server"),
             *("--model-path", context.model),
@@ -123,6 +130,10 @@ class SglangDriver:
             argv += self._l3(context, options, remarks, files)
             if context.l3_switch and serves_http:
                 argv += self._key(context, options, remarks, files)
+        if hosts_spanned(options) == 1:  # this flag would tell kvtierd that the engine spans hosts
+            options = dataclasses.replace(
+                options, flags={k: v for k, v in options.flags.items() if k != "node-rank"}
+            )
         argv += options.arguments()
         probes = self._probes(context, options, remarks, serves_http=serves_http)
         self._add_notes(context, options, tiers, remarks)
@@ -148,6 +159,7 @@ class SglangDriver:
                     lines.PORT_TAKEN,
                     lines.NO_MODEL,
                     lines.NOT_CACHED,
+                    lines.CONTEXT_TOO_LONG,
                     *lines.BAD_ARGUMENTS,
                 ),
                 fatal_exit_codes=(_ARGUMENTS_EXIT,),
@@ -224,7 +236,12 @@ class SglangDriver:
     def _ranks_here(self, context: EngineContext, options: Options, remarks: Remarks) -> int:
         ranks, hosts = ranks_of(options), hosts_spanned(options)
         here = max(1, ranks // hosts)
-        if context.devices and here != len(context.devices):
+        if context.devices and here < len(context.devices):
+            idle = len(context.devices) - here
+            remarks.note(
+                "engine.devices-unused", f"{idle} of {len(context.devices)} devices stay idle: {here} rank(s)"
+            )
+        elif context.devices and here > len(context.devices):
             remarks.refuse(
                 "engine.ranks",
                 f"{ranks} ranks (tp-size x pp-size x dp-size) over {hosts} host{'s' if hosts > 1 else ''} are {here}"
@@ -239,20 +256,26 @@ class SglangDriver:
         hosts = hosts_spanned(options)
         if hosts == 1:
             return []
+        rank = [] if "node-rank" in options.flags else ["--node-rank", str(context.node_index)]
+        if options.flags.keys() & {
+            "dist-init-addr",
+            "nccl-init-addr",
+        }:  # the other hosts may be in other settings
+            return rank
         if hosts != len(context.nodes):
             remarks.refuse(
                 "engine.nodes",
                 f"nnodes = {hosts}, but the engine runs on {len(context.nodes)} nodes: {', '.join(context.nodes)}",
-                "name exactly those in [[engine]] nodes",
+                "name exactly those in [[engine]] nodes, or write dist-init-addr and node-rank",
             )
             return []
         head = context.nodes[0]
         address = context.addresses.get(head, head)
-        if context.node_index == 0:
+        if _node_rank(context, options) == 0:
             ports["rendezvous of its hosts"] = _RENDEZVOUS_PORT + context.index
         shown = f"[{address}]" if ":" in address else address
         return [
-            *("--node-rank", str(context.node_index)),
+            *rank,
             *("--dist-init-addr", f"{shown}:{_RENDEZVOUS_PORT + context.index}"),
         ]
 
@@ -410,8 +433,7 @@ class SglangDriver:
 
     def metrics_url(self, context: EngineContext) -> str | None:
         """See :class:`kvtierd.plan.engine.EngineDriver`. Only the first host of an engine has metrics."""
-        spanned = hosts_spanned(self._options(context))
-        return f"{context.url}/metrics" if spanned == 1 or context.node_index == 0 else None
+        return None if _node_rank(context, self._options(context)) else f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return metrics.observe(metrics_text)
@@ -469,6 +491,12 @@ def _unless_given(defaults: Mapping[str, str | bool], options: Options) -> list[
 def _shows_key(context: EngineContext) -> bool:
     """Whether this SGLang answers /server_info with its admin key; an unknown version may."""
     return (version_of(context.version) or (0,)) < (1,)
+
+
+def _node_rank(context: EngineContext, options: Options) -> int:
+    if hosts_spanned(options) == 1:
+        return 0
+    return options.number("node-rank", default=0) if "node-rank" in options.flags else context.node_index
 
 
 def hosts_spanned(options: Options) -> int:

@@ -40,9 +40,6 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
     "hicache-size": 'it is per rank; write the host\'s budget instead: l2 = "64GiB" in [[engine]]',
     "hicache-storage-backend": 'write l3 = "on" or l3 = "off"',
     "disaggregation-mode": 'write role = "prefill" or role = "decode" in [[engine]]',
-    "node-rank": "kvtierd counts the engine's nodes",
-    "dist-init-addr": "kvtierd takes the address of the engine's first node",
-    "nccl-init-addr": "kvtierd takes the address of the engine's first node",
     "api-key": _READABLE,
     "admin-api-key": _ADMIN,
 }

@@ -35,6 +35,7 @@ _HOST_POOL: Final = re.compile(
 PORT_TAKEN: Final = "[Errno 98] error while attempting to bind on address"
 NO_MODEL: Final = "OSError: We couldn't connect to 'https://huggingface.co' to load the files"
 NOT_CACHED: Final = "huggingface_hub.errors.LocalEntryNotFoundError"
+CONTEXT_TOO_LONG: Final = "is greater than the derived context_length"
 BAD_ARGUMENTS: Final = ("sglang serve: error: ", "launch_server.py: error: ")
 FATAL: Final = (
     PORT_TAKEN,
@@ -45,6 +46,9 @@ FATAL: Final = (
     "Ascend MemCache configuration failed:",
     "Ascend MemCache store initialization failed:",
     "Scheduler hit an exception:",
+    "DataParallelController hit an exception:",
+    "DetokenizerManager hit an exception:",
+    "TokenizerManager hit an exception:",
     "Received sigquit from a child process",
 )
 """Prefixes of fatal error messages."""

@@ -21,7 +21,8 @@ RESERVE_BYTES: Final = 10 * GIB  # HICACHE_HOST_MEMORY_RESERVE_BYTES
 _DEEPSEEK_V4: Final = re.compile(r"deepseek[-_. ]?v4", re.IGNORECASE)
 # Attention and another kind of state (sliding window, Mamba, linear attention) side by side.
 _HYBRID: Final = re.compile(
-    r"deepseek[-_. ]?v4|qwen3[-_.]?next|qwen3\.5|kimi[-_.]?(linear|k3)|gpt[-_.]?oss|minimax|nemotron[-_.]?h|jamba",
+    r"deepseek[-_. ]?v4|qwen3[-_.]?next|qwen3\.5|kimi[-_.]?(linear|k3)|gpt[-_.]?oss|minimax[-_. ]?(text|vl|m1)"
+    r"|nemotron[-_.]?h|jamba",
     re.IGNORECASE,
 )
 

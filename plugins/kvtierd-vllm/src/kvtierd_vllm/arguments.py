@@ -23,11 +23,6 @@ OWNED: Final[Mapping[str, str]] = {
     "port": "write port = ... in [[engine]]",
     "uds": "kvtierd talks to engines over TCP: write host and port in [[engine]]",
     "kv-transfer-config": "kvtierd writes it; its options go under [engine.args.kv-transfer]",
-    "headless": "kvtierd sets it on every node of the engine but the first",
-    "data-parallel-start-rank": "kvtierd derives it from the node's place among the engine's nodes",
-    "data-parallel-rank": "kvtierd derives it from the node's place among the engine's nodes",
-    "data-parallel-address": "kvtierd takes the address of the engine's first node from [cluster] peers",
-    "config": "vLLM's own file would hide options from kvtierd: write them under [engine.args]",
 }
 
 

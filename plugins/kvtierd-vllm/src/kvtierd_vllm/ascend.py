@@ -8,13 +8,13 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import (
     IDENTITY_MARK,
+    EngineCommand,
     EngineContext,
     EngineLaunch,
     EngineProfile,
     HttpCall,
-    LogProbe,
+    ImportedEngine,
     ProfileSource,
-    Readiness,
     Remarks,
     Tier,
     recorded_profile,
@@ -28,7 +28,8 @@ from kvtierd_vllm.ascend_env import (
 )
 from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
-from kvtierd_vllm.hosts import Placement, place
+from kvtierd_vllm.hosts import Placement, follower_readiness, place
+from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
 from kvtierd_vllm.pool_faults import note_faults, own_conf, with_safe_loads
 from kvtierd_vllm.serving import (
@@ -57,8 +58,6 @@ from kvtierd_vllm.transfer import (
 
 READY_SECONDS: Final = 1800.0  # hundreds of GB of weights, then graph capture
 _STOP_SECONDS: Final = 60
-# vLLM 0.11 and later write it once the ranks of this node have their weights and their cache.
-_FOLLOWER_READY: Final = "init engine (profile, create kv cache, warmup model) took"
 _ADDITIONAL_CONFIG: Final = "additional-config"
 _HYBRID_CACHE: Final = "disable-hybrid-kv-cache-manager"
 # Where vllm-ascend reads the keys of its JSON options.
@@ -86,6 +85,10 @@ class VllmAscendDriver(VllmServer):
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
         return ProfileSource(start=("vllm", "serve"), tables=TABLES, recorded=recorded)
 
+    def import_command(self, command: EngineCommand) -> ImportedEngine | None:
+        """See :func:`kvtierd_vllm.importing.import_command`."""
+        return import_command(command, self.profile(None).recorded)
+
     @staticmethod
     def miss_memory_seconds(argv: Sequence[str]) -> float:
         """The layer-wise scheduler of 0.30 does not ask again for a block that the pool lacked within so long.
@@ -100,17 +103,11 @@ class VllmAscendDriver(VllmServer):
         form = form_of(context.version, remarks)
         options = with_identity(read_options(named.get(OPTIONS_KEY), context, remarks))
         options = with_safe_loads(context, named, options, remarks)
-        transfer = ascend_transfer(context, form, options, remarks)
         uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
-        if not uses_pool and context.role != "both":
-            remarks.refuse(
-                "engine.l3-off-role",
-                f"role {context.role} hands its KV to the other half: it cannot be without a KV connector",
-                'take args.l3 = "off" out' if context.local_conf_path else "add [pool] to the settings",
-            )
+        transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
         placement = place(context, named, remarks)
         uses_pool_itself = uses_pool and pool_in_decode(context, form)
-        workers = _check_devices(context, named, placement, remarks)
+        workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:
             _check_pool(context, named, form, remarks)
             note_faults(context, named, options, remarks)
@@ -135,7 +132,7 @@ class VllmAscendDriver(VllmServer):
             *quiet_access_log(context),
             *stop_argv,
             *command_line(args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
-            *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
+            *(("--kv-transfer-config", transfer.rendered()) if transfer else ()),
         )
         separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
         ports = dict(placement.ports)
@@ -149,17 +146,14 @@ class VllmAscendDriver(VllmServer):
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
-            readiness=_follower_readiness() if placement.headless else self.readiness(context),
+            readiness=follower_readiness(placement, READY_SECONDS)
+            if placement.headless
+            else self.readiness(context),
             restart=restart_policy(first_seconds=1.0, longest_seconds=300.0),
             stop=stop,
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
         )
-
-    def metrics_url(self, context: EngineContext) -> str | None:
-        """``None`` on a headless follower: it has no HTTP server."""
-        headless = place(context, by_name(context.args), Remarks()).headless
-        return None if headless else f"{context.url}/metrics"
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
         """L1, when the engine's developer endpoints are on. vllm-ascend's connector cannot empty the pool."""
@@ -225,19 +219,16 @@ def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, re
         )
 
 
-def _check_devices(
-    context: EngineContext, named: Mapping[str, Any], placement: Placement, remarks: Remarks
-) -> int:
+def _check_devices(context: EngineContext, placement: Placement, remarks: Remarks) -> int:
     """Worker processes on this node, each with a device and a MemCache rank of its own."""
-    pipeline = count_of(named, _PIPELINE, remarks)
-    workers = count_of(named, _TENSOR, remarks) * pipeline * placement.ranks
+    workers = len(context.devices) if placement.workers is None else placement.workers
     if not context.devices:
         remarks.refuse("engine.no-devices", "an NPU engine needs devices", "write devices = [0, 1, ...]")
     elif workers > len(context.devices):
         remarks.refuse(
             "engine.too-few-devices",
             f"{workers} worker processes on this node need as many devices; it has {len(context.devices)}",
-            f"make {_TENSOR} times the node's data-parallel ranks the number of devices",
+            "make the product of the tensor, pipeline, prefill context and local data parallel sizes the number of devices",
         )
     elif workers < len(context.devices):
         idle = len(context.devices) - workers
@@ -277,7 +268,3 @@ def _env(context: EngineContext, form: Form, placement: Placement, conf_path: st
         **placement.env,
     }
     return complete_env(context, context.memcache_env, own)
-
-
-def _follower_readiness() -> Readiness:
-    return Readiness(probes=(LogProbe(contains=_FOLLOWER_READY),), deadline_seconds=READY_SECONDS)

@@ -26,6 +26,7 @@ from kvtierd.plugin_api import (
 from kvtierd_vllm.arguments import by_name, command_line
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
+from kvtierd_vllm.hosts import follower_readiness, place
 from kvtierd_vllm.kv_inputs import kv_inputs
 from kvtierd_vllm.serving import (
     DEV_MODE,
@@ -69,6 +70,7 @@ class VllmCpuDriver(VllmServer):
         check_env(context, remarks)
         uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
         transfer = _transfer(named.get(OPTIONS_KEY), remarks)
+        placement, readiness = place(context, named, remarks), self.readiness(context)
         python_path, files = _connector_path(context)
         own = {
             "PYTHONPATH": python_path,
@@ -94,7 +96,8 @@ class VllmCpuDriver(VllmServer):
                 context.host,
                 "--port",
                 str(context.port),
-                *command_line(context.args, remarks, handled={OPTIONS_KEY, L3_KEY}),
+                *placement.argv,
+                *command_line(context.args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
                 *quiet_access_log(context),
                 *stop_argv,
                 *(() if _DETAILS_OPTION in named else (f"--{_DETAILS_OPTION}",)),
@@ -104,7 +107,11 @@ class VllmCpuDriver(VllmServer):
             files=files,
             clients=1 if uses_pool else 0,
             kv_inputs=kv_inputs(context),
-            readiness=self.readiness(context),
+            extra_ports=dict(placement.ports),
+            serves_http=not placement.headless,
+            readiness=follower_readiness(placement, readiness.deadline_seconds)
+            if placement.headless
+            else readiness,
             restart=restart_policy(first_seconds=1.0, longest_seconds=60.0),
             stop=stop,
             notes=tuple(remarks.notes),

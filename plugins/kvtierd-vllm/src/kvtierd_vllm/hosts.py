@@ -1,79 +1,179 @@
-"""Places an engine on several hosts: data parallelism with a head and headless followers.
+"""Places an engine on its hosts, deriving only the options that the operator has not written.
 
-The head has the API server; every other node runs its share of the ranks and serves no HTTP. All come from the same
-settings: a node's place among the engine's nodes decides.
+An engine spans hosts by data parallelism, or with ``nnodes``. Its head has the API server and the others are headless,
+unless a load balancer in front wants a server on each host. A node's place among the engine's nodes decides its rank.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import EngineContext, Remarks
+from kvtierd.plugin_api import EngineContext, LogProbe, Readiness, Remarks
 from kvtierd_vllm.arguments import count_of
 
 DEFAULT_RPC_PORT: Final = 13389  # of the practice guide
+DEFAULT_MASTER_PORT: Final = 29501  # vLLM's
 RPC_PORT_OPTION: Final = "data-parallel-rpc-port"
 API_SERVERS_OPTION: Final = "api-server-count"
+WORKER_OPTIONS: Final = ("tensor-parallel-size", "pipeline-parallel-size", "prefill-context-parallel-size")
+_ADDRESS: Final = "data-parallel-address"
+_RANK: Final = "data-parallel-rank"
+_START_RANK: Final = "data-parallel-start-rank"
+# A follower's first line of output once it has done its part of the start.
+_CORE_READY: Final = "init engine (profile, create kv cache, warmup model) took"  # vLLM 0.11 and later
+_WORKERS_LAUNCHED: Final = "headless multiproc executor"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Placement:
-    """This node's part. ``ranks`` are the data-parallel ranks on it. ``handled``: options the part has dealt with."""
+    """This node's part.
 
-    ranks: int = 1
+    Attributes:
+        workers: The worker processes on it; ``None`` if Ray or a file of options decides that.
+        ready_line: What a headless part logs when it is ready.
+        handled: Options of the operator that ``argv`` has dealt with.
+    """
+
+    workers: int | None = 1
     spans_hosts: bool = False
     headless: bool = False
+    ready_line: str = _CORE_READY
     argv: tuple[str, ...] = ()
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)
     ports: Mapping[str, int] = dataclasses.field(default_factory=dict)
     handled: frozenset[str] = frozenset()
 
 
+def count_workers(named: Mapping[str, Any], remarks: Remarks) -> int | None:
+    """The worker processes on each host, which need a device each; ``None`` if the options do not tell."""
+    per_rank = math.prod(count_of(named, name, remarks) for name in WORKER_OPTIONS)
+    size, hosts = count_of(named, "data-parallel-size", remarks), count_of(named, "nnodes", remarks)
+    in_file = "config" in named and named.keys().isdisjoint({*WORKER_OPTIONS, "data-parallel-size"})
+    if in_file or "ray" in (named.get("distributed-executor-backend"), named.get("data-parallel-backend")):
+        return None
+    if hosts > 1:
+        return max(1, per_rank * size // hosts)
+    return per_rank * local_ranks(named, size, remarks)
+
+
 def place(context: EngineContext, named: Mapping[str, Any], remarks: Remarks) -> Placement:
     """This node's part of the engine.
 
-    An engine spans its nodes when ``data-parallel-size`` is more than ``data-parallel-size-local``; otherwise each
-    node runs one of its own.
+    An engine spans its nodes with ``nnodes``, or when ``data-parallel-size`` is more than the ranks of one node;
+    otherwise each node runs one of its own.
     """
-    size = count_of(named, "data-parallel-size", remarks)
-    local = count_of(named, "data-parallel-size-local", remarks, default=size)
-    if size <= local:
+    workers, size = count_workers(named, remarks), count_of(named, "data-parallel-size", Remarks())
+    local = local_ranks(named, size, Remarks())
+    if count_of(named, "nnodes", Remarks()) > 1:
+        placement = _by_nodes(context, named, size, remarks)
+    elif size > local and named.get("data-parallel-backend") != "ray":
+        placement = _by_data_parallelism(context, named, size, local, remarks)
+    else:
         # Prefill and decode send KV to each other, over the nodes' links where they are on several.
         links = _links(context, remarks) if context.role != "both" and len(context.addresses) > 1 else {}
-        return Placement(ranks=local, env=links)
-    nodes = len(context.nodes) or 1
-    if local * nodes != size:
+        # As words of their own, these two options would tell kvtierd that the engine spans hosts.
+        joined = {name: f"--{name}={named[name]}" for name in (_ADDRESS, "node-rank") if name in named}
+        return Placement(workers, env=links, argv=tuple(joined.values()), handled=frozenset(joined))
+    # A headless node has no API servers to count: vLLM refuses the option there.
+    handled = placement.handled | ({API_SERVERS_OPTION} if placement.headless else set())
+    env = _links(context, remarks) | {"OMP_PROC_BIND": "false", "OMP_NUM_THREADS": "10"}
+    return dataclasses.replace(placement, workers=workers, spans_hosts=True, env=env, handled=handled)
+
+
+def follower_readiness(placement: Placement, deadline_seconds: float) -> Readiness:
+    """A headless part serves no HTTP, so only its log tells."""
+    return Readiness(probes=(LogProbe(contains=placement.ready_line),), deadline_seconds=deadline_seconds)
+
+
+def _has_one_server_per_rank(named: Mapping[str, Any]) -> bool:
+    return _RANK in named or named.get("data-parallel-external-lb") is True
+
+
+def _has_own_server(named: Mapping[str, Any]) -> bool:
+    """Whether a load balancer in front of the engine wants an API server on each host."""
+    switches = ("data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb")
+    # vLLM takes a start rank without --headless for the hybrid mode.
+    return (
+        _has_one_server_per_rank(named) or _START_RANK in named or any(named.get(s) is True for s in switches)
+    )
+
+
+def local_ranks(named: Mapping[str, Any], size: int, remarks: Remarks) -> int:
+    """The data-parallel ranks on each host."""
+    default = 1 if _has_one_server_per_rank(named) else size
+    return count_of(named, "data-parallel-size-local", remarks, default=default, minimum=0)
+
+
+def _by_data_parallelism(
+    context: EngineContext, named: Mapping[str, Any], size: int, local: int, remarks: Remarks
+) -> Placement:
+    nodes, per_rank = len(context.nodes) or 1, _has_one_server_per_rank(named)
+    rank_option = _RANK if per_rank else _START_RANK
+    # With a rank or the head's address written, the other parts may be in other settings.
+    if local * nodes != size and rank_option not in named and _ADDRESS not in named:
         remarks.refuse(
             "engine.data-parallel",
             f"data-parallel-size is {size}, but {nodes} node(s) with data-parallel-size-local {local} are {local * nodes}",
-            "make data-parallel-size the sum over the engine's nodes",
+            f"make data-parallel-size the sum over the engine's nodes, or write {_ADDRESS} and {rank_option}",
         )
-    headless = context.node_index > 0
+    rank = count_of(named, rank_option, remarks, default=context.node_index * local, minimum=0)
+    derived = _headless(named, follows=context.node_index > 0)
+    if rank_option not in named and (rank or _has_own_server(named)):
+        derived += [f"--{rank_option}", str(rank)]
+    if _ADDRESS not in named:
+        derived += [f"--{_ADDRESS}", _head_address(context, _ADDRESS, remarks)]
+    port = _port(named, RPC_PORT_OPTION, DEFAULT_RPC_PORT, remarks)
+    headless = "--headless" in derived
+    return Placement(
+        headless=headless,
+        argv=(*derived, f"--{RPC_PORT_OPTION}", str(port)),
+        ports={} if headless or rank else {"data-parallel RPC": port},
+        handled=frozenset({RPC_PORT_OPTION, "headless"}),
+    )
+
+
+def _by_nodes(context: EngineContext, named: Mapping[str, Any], size: int, remarks: Remarks) -> Placement:
+    hosts = count_of(named, "nnodes", Remarks())
+    rank = count_of(named, "node-rank", remarks, default=context.node_index, minimum=0)
+    if hosts != max(1, len(context.nodes)) and "node-rank" not in named and "master-addr" not in named:
+        remarks.refuse(
+            "engine.nodes",
+            f"nnodes is {hosts}, but the engine runs on {max(1, len(context.nodes))} node(s)",
+            "name its nodes in [[engine]] nodes, or write master-addr and node-rank",
+        )
+    only_workers = rank % max(1, hosts // size) > 0  # of a data-parallel rank that begins on another host
+    derived = _headless(named, follows=rank > 0, only_workers=only_workers)
+    if "node-rank" not in named:
+        derived += ["--node-rank", str(rank)]
+    if "master-addr" not in named:
+        derived += ["--master-addr", _head_address(context, "master-addr", remarks)]
+    port = _port(named, "master-port", DEFAULT_MASTER_PORT, remarks)
+    return Placement(
+        headless="--headless" in derived,
+        ready_line=_WORKERS_LAUNCHED if only_workers else _CORE_READY,
+        argv=tuple(derived),
+        ports={} if rank else {"rendezvous of its hosts": port},
+        handled=frozenset({"headless"}),
+    )
+
+
+def _headless(named: Mapping[str, Any], *, follows: bool, only_workers: bool = False) -> list[str]:
+    derived = only_workers or (follows and not _has_own_server(named))
+    return ["--headless"] if named.get("headless", derived) is True else []
+
+
+def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
     head = context.nodes[0] if context.nodes else context.node
-    address = context.addresses.get(head)
-    if address is None:
+    if head not in context.addresses:
         remarks.refuse(
             "engine.head-address",
             f"the address of the engine's first node {head!r} is not known",
-            "name it among [cluster] peers",
+            f"name it among [cluster] peers, or write {option}",
         )
-    port = _port(named, remarks)
-    argv: list[str] = []
-    if headless:
-        argv += ["--headless", "--data-parallel-start-rank", str(context.node_index * local)]
-    argv += ["--data-parallel-address", address or "", "--data-parallel-rpc-port", str(port)]
-    return Placement(
-        ranks=local,
-        spans_hosts=True,
-        headless=headless,
-        argv=tuple(argv),
-        env=_links(context, remarks) | {"OMP_PROC_BIND": "false", "OMP_NUM_THREADS": "10"},
-        ports={} if headless else {"data-parallel RPC": port},
-        # A headless node has no API servers to count: vLLM refuses the option there.
-        handled=frozenset({RPC_PORT_OPTION, *({API_SERVERS_OPTION} if headless else ())}),
-    )
+    return context.addresses.get(head, "")
 
 
 def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
@@ -82,6 +182,8 @@ def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
     address = context.addresses.get(context.node)
     if address is not None:
         env["HCCL_IF_IP"] = address
+    if context.nic is None and "GLOO_SOCKET_IFNAME" in context.env:
+        return env
     if context.nic is None:
         remarks.note(
             "engine.nic-unknown",
@@ -92,9 +194,9 @@ def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
     return env | dict.fromkeys(("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME", "HCCL_SOCKET_IFNAME"), context.nic)
 
 
-def _port(named: Mapping[str, Any], remarks: Remarks) -> int:
-    port = count_of(named, RPC_PORT_OPTION, remarks, default=DEFAULT_RPC_PORT)
+def _port(named: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:
+    port = count_of(named, option, remarks, default=default)
     if port > 65535:
-        remarks.refuse("engine.bad-argument", f"args.{RPC_PORT_OPTION} is {port}, not a port")
-        return DEFAULT_RPC_PORT
+        remarks.refuse("engine.bad-argument", f"args.{option} is {port}, not a port")
+        return default
     return port

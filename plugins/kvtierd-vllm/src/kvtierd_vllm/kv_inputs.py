@@ -17,7 +17,7 @@ _OPTIONS: Final = frozenset(
         *("mamba-cache-dtype", "mamba-ssm-cache-dtype", "lora-dtype"),
         *("quantization", "quantization-config", "load-format", "revision", "code-revision"),
         *("hf-overrides", "hf-config-path", "rope-scaling", "rope-theta", "disable-sliding-window"),
-        *("model-impl", "model-class-overrides", "mm-processor-kwargs"),
+        *("model-impl", "model-class-overrides", "mm-processor-kwargs", "config"),
         *("speculative-config.method", "speculative-config.model"),  # a draft model's layers are in the block
         *("additional-config.enable_kv_nz", "additional-config.enable_kvpp"),
         *("additional-config.enable_sparse_c8", "additional-config.enable_sparse_li_c8"),

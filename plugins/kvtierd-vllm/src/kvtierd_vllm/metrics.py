@@ -56,7 +56,10 @@ def read_metrics(text: str) -> EngineObservation:
     samples = read_samples(text, _NAMES)
     capacities = [_capacity_tokens(sample.labels) for sample in samples.get(_INFO, ())]
     known = [c for c in capacities if c is not None]
-    progress = [sample.value for name in _PROGRESS for sample in samples.get(name, ())]
+    progress: dict[str, int] = {}
+    for sample in (sample for name in _PROGRESS for sample in samples.get(name, ())):
+        rank = sample.labels.get("engine", "")
+        progress[rank] = progress.get(rank, 0) + int(sample.value)
     asleep = any(s.labels.get("sleep_state") == "awake" and not s.value for s in samples.get(_SLEEP, ()))
     return EngineObservation(
         l1_query_tokens=_total(samples, _L1_QUERIES),
@@ -73,7 +76,8 @@ def read_metrics(text: str) -> EngineObservation:
         l3_saving_requests=_total(samples, _SAVING_REQUESTS),
         l3_saving_blocks=_total(samples, _SAVING_BLOCKS),
         kv_memory_bytes=_memory_bytes(samples.get(_INFO, ())),
-        progress=int(sum(progress)) if progress else None,
+        progress=sum(progress.values()) if progress else None,
+        rank_progress=progress if len(progress) > 1 else None,
         paused="it is in sleep mode" if asleep else None,
         failed_requests=_failed_requests(samples),
         ttft_count=_total(samples, _TTFT_COUNT),

@@ -23,6 +23,7 @@ from kvtierd.plugin_api import (
 )
 from kvtierd_vllm import lines, start_lines
 from kvtierd_vllm.arguments import by_name, count_of
+from kvtierd_vllm.hosts import place
 from kvtierd_vllm.metrics import read_metrics
 
 DEV_MODE: Final = "VLLM_SERVER_DEV_MODE"
@@ -37,6 +38,9 @@ FATAL_PATTERNS: Final = (
     "error: unrecognized arguments",
     "Unsupported connector type: ",
     "validation error for ",  # of ModelConfig, VllmConfig, KVTransferConfig: a setting that does not fit
+    "To serve at least one request with the model",  # max-model-len does not fit into the KV cache
+    "The model's max seq len (",  # the same in older versions
+    "must be divisible by tensor parallel size",
     "LocalEntryNotFoundError",
     "RepositoryNotFoundError",
     "Invalid repository ID or local directory specified",
@@ -59,7 +63,8 @@ class VllmServer:
     ready_seconds: float = 300.0
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        return f"{context.url}/metrics"
+        """``None`` on a headless follower: it has no HTTP server."""
+        return None if place(context, by_name(context.args), Remarks()).headless else f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return read_metrics(metrics_text)
@@ -67,7 +72,8 @@ class VllmServer:
     ignored_metrics = ("process_", "python_")
     start_markers = start_lines.MARKERS
     pool_options = ("--kv-transfer-config",)
-    multi_host_options = ("--data-parallel-address", "--nnodes")
+    multi_host_options = ("--data-parallel-address", "--node-rank")
+    rank_header = "X-data-parallel-rank"
 
     def read_start(self, line: str) -> StartFacts | None:
         return start_lines.read_start(line)

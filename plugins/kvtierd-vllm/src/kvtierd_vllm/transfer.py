@@ -25,6 +25,14 @@ DECODE_HDK: Final = "26.1.0"
 DEFAULT_KV_PORT: Final = 20001  # vllm-ascend's guide; ranks count up from it
 _KV_PORTS_PER_ENGINE: Final = 100
 
+DEFAULT_CONNECTOR: Final = "MooncakeConnectorV1"  # between prefill and decode
+SIDES: Final = ("prefill", "decode")
+DIRECT_FIELDS: Final = (
+    *("kv_connector_module_path", "engine_id", "kv_buffer_device", "kv_buffer_size"),
+    *("kv_rank", "kv_parallel_size", "kv_ip"),
+)
+"""Fields of vLLM's own that go to the connector beside the pool's."""
+
 # Renamed options of decode engines: old name -> new name.
 _RENAMED: Final = {"consumer_is_to_put": "save_decode_cache", "consumer_is_to_load": "enable_lookup"}
 
@@ -35,6 +43,8 @@ ROLES: Final[dict[str, Role]] = {"both": "kv_both", "prefill": "kv_producer", "d
 
 class KvTransferConfig(Record):
     """The argument's value, in vLLM's names. The failure policy belongs to the outermost connector only."""
+
+    model_config = ConfigDict(extra="allow")  # the fields of ``DIRECT_FIELDS``
 
     kv_connector: str
     kv_connector_module_path: str | None = None
@@ -53,7 +63,7 @@ class KvTransferConfig(Record):
 class Side(BaseModel):
     """How one side of prefill/decode disaggregation is split."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
+    model_config = ConfigDict(frozen=True, extra="allow", strict=True)
 
     dp_size: int = Field(1, ge=1)
     tp_size: int = Field(ge=1)
@@ -71,6 +81,15 @@ class TransferOptions(BaseModel):
     hybrid: bool | None = (
         None  # kvtierd's own: the model has hybrid attention; default: as its config.json says
     )
+    kv_connector: str | None = None  # between prefill and decode, or another one beside the pool's
+    kv_connector_module_path: str | None = None
+    kv_connector_extra_config: dict[str, Any] | None = None
+    engine_id: str | int | None = None
+    kv_buffer_device: str | None = None
+    kv_buffer_size: int | float | None = None
+    kv_rank: int | None = None
+    kv_parallel_size: int | None = None
+    kv_ip: str | None = None
     kv_port: int | None = Field(None, ge=1024, le=65535)
     prefill: Side | None = None
     decode: Side | None = None
@@ -86,9 +105,8 @@ class TransferOptions(BaseModel):
 
     def for_the_store(self) -> dict[str, Any]:
         """The options of AscendStoreConnector among these."""
-        return self.model_dump(
-            exclude_none=True, exclude={"kv_load_failure_policy", "hybrid", "kv_port", "prefill", "decode"}
-        )
+        others = {"kv_load_failure_policy", "hybrid", "kv_connector", "kv_connector_extra_config", "kv_port"}
+        return self.model_dump(exclude_none=True, exclude={*others, *SIDES, *DIRECT_FIELDS})
 
 
 def read_options(table: object, context: EngineContext, remarks: Remarks) -> TransferOptions:
@@ -107,11 +125,13 @@ def read_options(table: object, context: EngineContext, remarks: Remarks) -> Tra
             near = difflib.get_close_matches(
                 name, [*TransferOptions.model_fields, *(known.keys if known else ())], n=1
             )
-            remarks.refuse(
-                "engine.kv-transfer",
-                f"args.{OPTIONS_KEY}.{name} is not an option of the KV connector",
-                f"did you mean {near[0]}?" if near else "",
-            )
+            text = f"args.{OPTIONS_KEY}.{name} is not an option of the KV connector"
+            if known is not None and context.profile.applies_to(context.version):
+                remarks.refuse("engine.kv-transfer", text, f"did you mean {near[0]}?" if near else "")
+            else:
+                remarks.note(
+                    "engine.kv-transfer", f"{text} in the versions that kvtierd knows; it is passed on"
+                )
     return options
 
 
@@ -153,9 +173,9 @@ def pool_in_decode(context: EngineContext, form: Form) -> bool:
 
 
 def ascend_transfer(
-    context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks
-) -> KvTransferConfig:
-    """The whole value for vllm-ascend: the store alone, or under a MultiConnector for prefill and decode."""
+    context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks, *, with_pool: bool = True
+) -> KvTransferConfig | None:
+    """The whole value for vllm-ascend: the store, another connector, both under a MultiConnector, or none."""
     role = ROLES[context.role]
     store_options = _for_the_store(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy
@@ -168,32 +188,12 @@ def ascend_transfer(
             **store_options,
         },
     )
-    if context.role == "both":
-        for name in ("kv_port", "prefill", "decode"):
-            if getattr(options, name) is not None:
-                remarks.refuse(
-                    "engine.kv-transfer",
-                    f'args.{OPTIONS_KEY}.{name} belongs to prefill/decode, but role is "both"',
-                    'write role = "prefill" or "decode", or leave it out',
-                )
-        return store.model_copy(update={"kv_load_failure_policy": policy})
-    if options.prefill is None or options.decode is None:
-        remarks.refuse(
-            "engine.kv-transfer",
-            f'role "{context.role}" needs the split of both sides',
-            f"[engine.args.{OPTIONS_KEY}] prefill = {{ dp_size = 1, tp_size = 8 }} and decode = {{ ... }}",
-        )
-    sides = {
-        name: side.model_dump()
-        for name, side in (("prefill", options.prefill), ("decode", options.decode))
-        if side is not None
-    }
-    mooncake = KvTransferConfig(
-        kv_connector="MooncakeConnectorV1",
-        kv_role=role,
-        kv_port=str(kv_port(context, options)),
-        kv_connector_extra_config=sides,
-    )
+    direct = _direct_connector(context, options, remarks)
+    if direct is None:
+        fields = options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True)
+        return store.model_copy(update={"kv_load_failure_policy": policy, **fields}) if with_pool else None
+    if not with_pool:
+        return direct.model_copy(update={"kv_load_failure_policy": policy})
     if not pool_in_decode(context, form):
         driver = context.inventory.ascend.driver_version
         why = f"a decode engine of vllm-ascend {context.version} opens the pool with HDK {DECODE_HDK} or later, not {driver}"
@@ -201,12 +201,43 @@ def ascend_transfer(
             remarks.refuse("engine.decode-pool", why, "install a newer driver, or take these options out")
         else:
             remarks.note("engine.decode-pool", f"{why}: it runs without; prefill engines use the pool")
-        return mooncake.model_copy(update={"kv_load_failure_policy": policy})
+        return direct.model_copy(update={"kv_load_failure_policy": policy})
     return KvTransferConfig(
         kv_connector="MultiConnector",
         kv_role=role,
         kv_load_failure_policy=policy,
-        kv_connector_extra_config={"connectors": [mooncake.fields(), store.fields()]},
+        kv_connector_extra_config={"connectors": [direct.fields(), store.fields()]},
+        **options.model_dump(include={"engine_id"}, exclude_none=True),
+    )
+
+
+def _direct_connector(
+    context: EngineContext, options: TransferOptions, remarks: Remarks
+) -> KvTransferConfig | None:
+    """The connector beside the pool's: the one that is named, or else the default between prefill and decode."""
+    if context.role == "both" and options.kv_connector is None:
+        for name in ("kv_port", "kv_connector_extra_config", *SIDES):
+            if getattr(options, name) is not None:
+                remarks.refuse(
+                    "engine.kv-transfer",
+                    f'args.{OPTIONS_KEY}.{name} belongs to prefill/decode, but role is "both"',
+                    'write role = "prefill" or "decode", or leave it out',
+                )
+        return None
+    connector = options.kv_connector or DEFAULT_CONNECTOR
+    if connector == DEFAULT_CONNECTOR and (options.prefill is None or options.decode is None):
+        remarks.refuse(
+            "engine.kv-transfer",
+            f'role "{context.role}" needs the split of both sides',
+            f"[engine.args.{OPTIONS_KEY}] prefill = {{ dp_size = 1, tp_size = 8 }} and decode = {{ ... }}",
+        )
+    sides = options.model_dump(include=set(SIDES), exclude_none=True)
+    return KvTransferConfig(
+        kv_connector=connector,
+        kv_role=ROLES[context.role],
+        kv_port=str(kv_port(context, options)) if context.role != "both" or options.kv_port else None,
+        kv_connector_extra_config=sides | (options.kv_connector_extra_config or {}),
+        **options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True),
     )
 
 
@@ -215,8 +246,8 @@ def without_store(rendered: str) -> str | None:
     config = KvTransferConfig.model_validate_json(rendered)
     if config.kv_connector != "MultiConnector":
         return None
-    mooncake, _store = config.kv_connector_extra_config["connectors"]
-    return KvTransferConfig(**mooncake, kv_load_failure_policy=config.kv_load_failure_policy).rendered()
+    direct, _store = config.kv_connector_extra_config["connectors"]
+    return KvTransferConfig(**direct, kv_load_failure_policy=config.kv_load_failure_policy).rendered()
 
 
 def kv_port(context: EngineContext, options: TransferOptions) -> int:

@@ -1,0 +1,213 @@
+"""kvtierctl import: print settings for the engines that run already, or for their start scripts."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from kvtierd.cli.common import JsonOption, print_json, print_raw, print_text
+from kvtierd.cli.plan import InventoryOption
+from kvtierd.errors import KvtierError
+
+if TYPE_CHECKING:
+    from kvtierd.importing.differences import Difference
+    from kvtierd.importing.found import FoundEngine, StartsEngine
+    from kvtierd.importing.result import ImportResult
+
+DEFAULT_OUTPUT = Path("/etc/kvtierd/conf.d/imported.toml")
+MAX_SHOWN_CHARS = 100
+
+
+def import_engines(
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="[FILE]...", help="Start scripts, docker run lines or compose files; default: what runs."
+        ),
+    ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option("--output", "-o", metavar="FILE", help="Write the settings to this new file."),
+    ] = None,
+    inventory: InventoryOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Print settings for engines that run here or that FILE starts, and how their commands would change.
+
+    Nothing is run or stopped. With --output, secrets go into files of mode 0600 beside it. Exit 1 when something
+    cannot be known, or the plan is refused. JSON: settings (TOML), written, remarks, refusals [{code, message, hint}],
+    engines [{name, source, remarks, differences [{kind, name, old, new, reason}]}]. Secrets are ***.
+    """
+    from kvtierd.base.secrets.redact import Redactor, secrets_in
+    from kvtierd.importing.toml_text import toml_text
+
+    result = _import(files or (), (output or DEFAULT_OUTPUT).absolute(), inventory)
+    text = toml_text(result.tables)
+    written = _write(output.absolute(), text, result) if output else []
+    redact = Redactor(s for e in result.engines for s in secrets_in((e.found.argv, dict(e.found.env))))
+    refusals = result.plan.refusals if result.has_npus else ()
+    if as_json:
+        print_json(redact(_as_json(result, text, written) | {"refusals": [r.model_dump() for r in refusals]}))
+    else:
+        if not output:
+            print_raw(text)
+        # As comments, so that the whole output is a settings file.
+        print_text(
+            *(f"# {' '.join(redact(line).splitlines())}".rstrip() for line in _report(result, written))
+        )
+    if refusals:
+        raise typer.Exit(1)
+
+
+def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> ImportResult:
+    from kvtierd.command_lines.imported import EngineCommand
+    from kvtierd.importing.result import import_engines as convert
+    from kvtierd.importing.scripts import engines_in_files
+    from kvtierd.node.assembly import inventory_of_this_host, read_inventory
+    from kvtierd.plugins import load_plugins
+
+    plugins = load_plugins()
+
+    def starts_engine(argv: tuple[str, ...]) -> bool:
+        try:
+            return any(driver.import_command(EngineCommand(argv=argv)) for driver in plugins.bounded.values())
+        except ValueError:  # it is one; converting it will say what is wrong
+            return True
+
+    found, node, meta_conf = (
+        (engines_in_files(files, starts_engine), {}, "") if files else _running(starts_engine)
+    )
+    return convert(
+        found,
+        plugins,
+        lambda settings: (
+            read_inventory(inventory) if inventory else asyncio.run(inventory_of_this_host(settings, plugins))
+        ),
+        secret_directory=str(output.parent),
+        node=node,
+        meta_conf=meta_conf,
+    )
+
+
+def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, Any], str]:
+    """The engines that run here, the keys of ``[node]`` that they need, and the text of their MetaService's file."""
+    from kvtierd.doctor.memcache_files import confs_of
+    from kvtierd.doctor.processes import read_processes
+    from kvtierd.host.view import HostView
+    from kvtierd.importing.found import read_small
+    from kvtierd.importing.processes import CLIENTS, running_engines
+    from kvtierd.settings.model import PathsSettings
+    from kvtierd.units.owned import owned_pids
+
+    view, ours = HostView(), owned_pids(Path(PathsSettings().runtime))
+    processes = read_processes(view)
+    found, client = running_engines(processes, starts_engine, view, ours)
+    if not found:
+        raise KvtierError(
+            "no engine runs on this host but those of kvtierd",
+            hint="name its start script or compose file: kvtierctl import FILE",
+            code="import.no-engine",
+        )
+    metas = (conf for process, _, conf in confs_of(view, processes.values()) if process.pid not in ours)
+    meta_conf = next((read_small(conf.path) or "" for conf in metas if conf.kind == "meta"), "")
+    return found, {} if client == CLIENTS[0] else {"container_client": client}, meta_conf
+
+
+def _write(output: Path, text: str, result: ImportResult) -> list[str]:
+    """Writes the settings and the secrets, all or none, and returns their paths."""
+    from kvtierd.base.accounts import find_account
+    from kvtierd.importing.toml_text import toml_text
+    from kvtierd.settings.sources import DROP_IN_DIRECTORY
+
+    files = {
+        Path(p): (f"{c}\n", 0o600, e.found.user) for e in result.engines for p, c in e.secret_files.items()
+    }
+    if secrets := [{"name": e.table["name"], **e.secrets} for e in result.engines if e.secrets]:
+        directory = (
+            output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
+        )
+        files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, "")
+    files[output] = (text, 0o644, "")
+    made: list[Path] = []
+    try:
+        for path, (content, mode, user) in files.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with os.fdopen(
+                os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8"
+            ) as file:
+                made.append(path)
+                file.write(content)
+                if user:
+                    os.fchown(file.fileno(), *find_account(user).owner)
+    except OSError as error:
+        for own in made:
+            own.unlink()
+        raise KvtierError(
+            f"{error.filename or output} cannot be written: {error.strerror}",
+            hint=f"import overwrites nothing; name a new file, such as {DEFAULT_OUTPUT}, and run it as root",
+            code="import.output",
+        ) from None
+    return [str(path) for path in reversed(made)]
+
+
+def _as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, Any]:
+    engines = [
+        {
+            "name": name,
+            "source": engine.found.where,
+            "remarks": engine.remarks,
+            "differences": [d._asdict() for d in found],
+        }
+        for engine, (name, found) in zip(result.engines, result.differences.items(), strict=True)
+    ]
+    return {"settings": text, "written": written, "remarks": result.remarks, "engines": engines}
+
+
+def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+    for engine, (name, found) in zip(result.engines, result.differences.items(), strict=True):
+        yield f"Engine {name} is {engine.found.where}. What kvtierd adds (+), drops (-) or changes (~):"
+        for reason in dict.fromkeys(difference.reason for difference in found):
+            yield from (f"  {line}" for line in _lines([d for d in found if d.reason == reason]))
+            yield f"      why: {reason}"
+        yield from (f"  note: {remark}" for remark in engine.remarks)
+        yield ""
+    yield from (f"note: {remark}" for remark in result.remarks)
+    if not result.has_npus:
+        yield "note: this host has no NPU, so the settings are not checked; run kvtierctl plan where they will run"
+    for note in result.plan.notes if result.has_npus else ():
+        yield f"note: {note.message}"
+    for refusal in result.plan.refusals if result.has_npus else ():
+        yield from (f"REFUSED: {refusal.message}", f"      do: {refusal.hint or 'correct the settings'}")
+    if not written:
+        secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
+        yield f"Next: add --output {DEFAULT_OUTPUT}{', which also writes the secrets to files' if secrets else ''}."
+        return
+    yield f"Written: {', '.join(written)}"
+    yield "Next: stop the old engine, its container and its MetaService. Then:"
+    yield "  systemctl enable --now kvtierd"
+    yield f"  kvtierctl verify {result.engines[0].table['name']} --yes --wait 1800"
+
+
+def _lines(found: Sequence[Difference]) -> Iterator[str]:
+    """A line for each difference; many added variables share one."""
+    added = [d.name for d in found if d.kind == "variable" and d.old is None]
+    if len(added) > 3:
+        yield f"+ {', '.join(added)}"
+    for one in (d for d in found if len(added) <= 3 or d.name not in added):
+        name = f"--{one.name} " if one.kind == "option" else f"{one.name}="
+        old, new = (
+            t and (t if len(t) <= MAX_SHOWN_CHARS else f"{t[:MAX_SHOWN_CHARS]}...")
+            for t in (one.old, one.new)
+        )
+        yield (
+            f"+ {name}{new}"
+            if old is None
+            else f"- {name}{old}"
+            if new is None
+            else f"~ {name}{old} -> {new}"
+        )

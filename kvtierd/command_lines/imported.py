@@ -1,0 +1,52 @@
+"""What ``kvtierctl import`` gives to a driver's optional ``import_command``, and what it gets back."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import Field
+
+from kvtierd.plan.record import Record
+
+
+class EngineCommand(Record):
+    """A command that may start an engine.
+
+    Attributes:
+        argv: It may begin with other programs, such as ``nohup``.
+        files: The text of each ``@FILE`` in it that could be read, by that word.
+        secret_stem: How the names of files for its secrets begin: an absolute path without an extension.
+    """
+
+    argv: tuple[str, ...]
+    env: dict[str, str] = Field(default_factory=dict)
+    files: dict[str, str] = Field(default_factory=dict)
+    secret_stem: str = "/engine"  # noqa: S105 - a path
+
+
+class ImportedEngine(Record):
+    """The same engine as settings.
+
+    Attributes:
+        settings: Keys of ``[[engine]]``: ``model``, ``host``, ``port``, ``args``, and others such as ``role``.
+        options: The command's options by name, as ``split_options`` has them, with the model under ``model``.
+        workers: The devices that it needs on this host; ``None`` if the command does not tell.
+        uses_pool: Whether MemCache is its L3.
+        memcache: Keys of mmc-local.conf that the command itself has.
+        api_key: The key that clients must send.
+        secret_files: The content of files that ``settings`` name, by path. They get mode 0600.
+        moved_variables: Variables whose secrets are in those files now.
+        reasons: Why the planned command differs in an option or variable, by the beginning of its name.
+        remarks: What else the operator should know.
+    """
+
+    settings: dict[str, Any]
+    options: dict[str, list[str]]
+    workers: int | None = 1
+    uses_pool: bool = False
+    memcache: dict[str, str] = Field(default_factory=dict)
+    api_key: str = ""
+    secret_files: dict[str, str] = Field(default_factory=dict)
+    moved_variables: tuple[str, ...] = ()
+    reasons: dict[str, str] = Field(default_factory=dict)
+    remarks: tuple[str, ...] = ()

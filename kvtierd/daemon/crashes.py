@@ -1,0 +1,35 @@
+"""Says why an engine has crashed: its first error and, after an error of a device, what is wrong with cards and links."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from kvtierd.checks import CheckContext
+from kvtierd.daemon.gates import check_context
+from kvtierd.doctor.registry import built_in, chosen
+from kvtierd.doctor.run import examine
+from kvtierd.engines.output import LineObserver
+from kvtierd.node.state import Node
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units.backend import UnitProcess
+
+DEVICE_CHECKS = ("ascend.health", "network.hccn-link", "network.hccn-health")
+
+
+async def explain_crash(
+    node: Node, lines: LineObserver, spec: UnitSpec, process: UnitProcess, last_lines: Sequence[str]
+) -> str:
+    """The cause of an engine's crash; "" for another unit, or if the engine has announced none."""
+    driver = node.plugins.drivers.get(spec.plugin or "")
+    crash = await lines.final_crash(spec.id, process.instance, driver, last_lines) if driver else None
+    if crash is None:
+        return ""
+    return "; ".join([crash.cause, *(await device_faults(check_context(node)) if crash.of_device else ())])
+
+
+async def device_faults(context: CheckContext) -> list[str]:
+    """What doctor finds wrong with the cards and their links now. It takes 9 s at most."""
+    checks = await asyncio.to_thread(built_in, ("ascend_cards", "network_cards"))
+    results = await examine(context, chosen(checks, DEVICE_CHECKS))
+    return [f"doctor {r.check.id}: {r.outcome.found}" for r in results if r.severity in {"warn", "fail"}]

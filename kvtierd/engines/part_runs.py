@@ -1,0 +1,96 @@
+"""Decides for one part of a multi-host engine when it must end or wait, so that all parts live and die together. Pure.
+
+The parts of vLLM and SGLang connect to each other once, at their start. A run of a part is therefore paired with the
+first run of each other part that it meets, and is useless once one of those has ended. No part starts while a run that
+was paired with its last one still lives, so one failure costs one restart of each part.
+
+Nothing is concluded from a node that is silent.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+
+from kvtierd.cluster.peers.facts import PartRun
+
+OVERTAKEN_SECONDS = 3.0  # an older heartbeat may arrive this long after a newer one
+Others = Mapping[str, PartRun | None]  # by node; None: it is silent, or its kvtierd is too old to say
+
+
+@dataclasses.dataclass(slots=True)
+class Pairing:
+    """What a node remembers of its part.
+
+    Attributes:
+        instance: The run that the next three fields are about.
+        partners: The run of each other node's part that it is paired with.
+        options: A hash of the options that were planned when it began.
+        broken: Why it must end; "" while it need not.
+        order, order_number: The last "start" or "stop" of an operator on any node; the highest number is the last.
+    """
+
+    instance: str = ""
+    partners: dict[str, str] = dataclasses.field(default_factory=dict)
+    options: str = ""
+    broken: str = ""
+    order: str = ""
+    order_number: int = 0
+    paired_at_seconds: float = dataclasses.field(default=float("-inf"), compare=False)
+
+    def update(self, here: str, own: PartRun, others: Others, now_seconds: float) -> None:
+        """Pairs this node's run with the runs of the others, and notes when one of those has ended."""
+        if not own.running or own.instance != self.instance:
+            self.instance = own.instance if own.running else ""
+            self.partners, self.options, self.broken = {}, own.options, ""
+        for name, other in others.items():
+            if other is None or not own.running:
+                continue
+            partner = self.partners.get(name)
+            if partner is None:
+                if _is_up(other) and other.partners.get(here, own.instance) == own.instance:
+                    self.partners[name], self.paired_at_seconds = other.instance, now_seconds
+            elif partner == other.instance:
+                if not other.running or (not _is_up(other) and other.order != "stop"):
+                    self.broken = self.broken or f"its part on {name} has ended{_because(other)}"
+            elif now_seconds - self.paired_at_seconds >= OVERTAKEN_SECONDS:
+                self.broken = self.broken or f"its part on {name} has been restarted"
+
+    def take_order(self, others: Others) -> str:
+        """Returns an operator's order from another node that is new here, else ""."""
+        orders = [(other.order_number, other.order) for other in others.values() if other is not None]
+        last = max(orders, default=(0, ""))
+        if last <= (self.order_number, self.order):
+            return ""
+        self.order_number, self.order = last
+        return self.order
+
+    def why_not_restart(self, own: PartRun, others: Others, head: str, *, for_settings: bool) -> str:
+        """Returns why a working part may not be restarted now. ``head`` is the head's node, or "" if it is this one."""
+        paired = {name: others.get(name) for name in self.partners}
+        if self.broken or not own.running:
+            return ""
+        for name, other in paired.items():
+            if other is None and own.state == "ready":
+                return f"kvtierd on {name} does not answer, so the engine's part there could not follow"
+            if for_settings and other is not None and own.options != other.options == self.options:
+                return f"its part on {name} still has the old options; run kvtierctl apply there too"
+        return f"its head on {head} drains the engine and restarts all parts" if paired.get(head) else ""
+
+
+def why_not_start(here: str, others: Others) -> str | None:
+    """Returns why this node's part must wait before it starts."""
+    for name, other in others.items():
+        if other is not None and other.running and here in other.partners:
+            return f"waits for the last run of its part on {name} to end"
+        if other is not None and other.state in {"failed", "stopped"}:
+            return f"waits for its part on {name}, which is {other.state}{_because(other)}"
+    return None
+
+
+def _is_up(run: PartRun) -> bool:
+    return run.running and run.state != "stopping"
+
+
+def _because(run: PartRun) -> str:
+    return f" ({run.reason})" if run.reason else ""

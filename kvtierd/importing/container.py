@@ -1,0 +1,93 @@
+"""Converts the options of ``docker run`` to an engine's settings. Pure."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+from kvtierd.command_lines.docker import DockerLine, mount_fields
+from kvtierd.plan.docker import A5_NETWORK_FILES, DRIVER_MOUNTS, NETWORK_FILES
+
+_SETTINGS: Final = {"shm-size": "shm_size", "ipc": "ipc", "runtime": "container_runtime"}
+_OF_THE_DRIVER: Final = (*DRIVER_MOUNTS, *NETWORK_FILES, *A5_NETWORK_FILES, "/usr/local/Ascend/driver")
+_SHARED_DEVICE: Final = re.compile(r"/dev/(davinci_manager|devmm_svm|hisi_hdc)")
+# Options that need no word: kvtierd does the same, or they are about the terminal.
+_SILENT: Final = re.compile(
+    r"[ditPq]+(=\w+)?|detach|interactive|tty|rm|init|name|env|env-file|workdir|entrypoint|publish|log-driver|log-opt|quiet"
+)
+
+
+def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
+    """The keys of ``[[engine]]`` for this container. What is left out is added to ``remarks``."""
+    settings: dict[str, Any] = {"runner": "docker", "image": line.image}
+    lists: dict[str, list[str]] = {"mounts": [], "extra_devices": [], "docker_args": []}
+    for name, value in line.options:
+        if name in _SETTINGS:
+            settings[_SETTINGS[name]] = value
+        elif name == "privileged":
+            settings[name] = value == "true"
+        elif name == "device":
+            if _die(value) is None and not _SHARED_DEVICE.match(value):
+                lists["extra_devices"].append(value)
+        elif name in {"volume", "mount"}:
+            _add_mount(name, value, lists)
+        elif name == "restart":
+            remarks.append(
+                "docker restarts the old container by itself: remove it, or it takes the cards at the next boot"
+            )
+        elif name == "compose-key":
+            remarks.append(f"the compose key {value} is left out")
+        elif name != "network" and not _SILENT.fullmatch(name):
+            lists["docker_args"].append(f"{'--' if len(name) > 1 else '-'}{name}={value}")
+    if line.network != "host":
+        remarks.append(
+            f"its container gets the host's network in place of {line.network}: the pool needs that"
+        )
+    if "shm_size" not in settings and settings.get("ipc") != "host":
+        remarks.append(
+            "its container's /dev/shm gets kvtierd's default size: the workers exchange data there"
+        )
+    if line.values("entrypoint"):
+        lists["docker_args"].append("--entrypoint=")  # the old one was a part of the command
+    return settings | {key: values for key, values in lists.items() if values}
+
+
+def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
+    """The host's numbers of the dies in the container, in the order of their numbers there. ``None``: it has all."""
+    named = [int(number) for number in re.findall(r"\d+", _expanded(env.get("ASCEND_VISIBLE_DEVICES", "")))]
+    dies = {die for value in line.values("device") if (die := _die(value)) is not None} | set(named)
+    return None if line.value("privileged") == "true" or not dies else sorted(dies)
+
+
+def published(line: DockerLine, port: int) -> tuple[str, int] | None:
+    """The host's address and port for a port of a container that has a network of its own."""
+    for value in line.values("publish") if line.network != "host" else ():
+        if found := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{port}(?:/tcp)?", value):
+            return found[1] or "0.0.0.0", int(found[2])
+    return None
+
+
+def _expanded(ranges: str) -> str:
+    return re.sub(
+        r"(\d{1,2})-(\d{1,2})", lambda m: ",".join(map(str, range(int(m[1]), int(m[2]) + 1))), ranges
+    )
+
+
+def _die(device: str) -> int | None:
+    found = re.match(r"/dev/davinci(\d{1,3})(:|$)", device)
+    return int(found[1]) if found else None
+
+
+def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
+    source, target, mode = mount_fields(value) if name == "mount" else (*value.split(":"), "", "")[:3]
+    if source.startswith("."):
+        raise ValueError(
+            f"the mount {value} is relative to a directory that is not known; write its absolute path"
+        )
+    if not (source.startswith("/") and target):
+        lists["docker_args"].append(f"--{name}={value}")
+    elif not any(PurePosixPath(target).is_relative_to(own) for own in _OF_THE_DRIVER):
+        read_only = ":ro" if "ro" in mode.split(",") else ""
+        lists["mounts"].append(f"{posixpath.normpath(source)}:{posixpath.normpath(target)}{read_only}")

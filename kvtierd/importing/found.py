@@ -1,0 +1,57 @@
+"""An engine as import has found it, in a file or among the processes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+
+from kvtierd.base.text_files import TextFileError, read_text
+from kvtierd.command_lines.docker import DockerLine
+from kvtierd.errors import KvtierError
+
+MAX_FILE_BYTES = 1024 * 1024
+MAX_LISTED = 20
+StartsEngine = Callable[[tuple[str, ...]], bool]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FoundEngine:
+    """An engine's command and surroundings.
+
+    Attributes:
+        where: For messages: ``run.sh:12`` or ``vllm (pid 12)``.
+        env: What its script sets; of a process, all that its image does not set.
+        pid: 0 for one in a file.
+        python: The interpreter of an environment that its script has activated, or of its process.
+        user: Of a process that does not run as root.
+        remarks: What import could not take over.
+    """
+
+    where: str
+    argv: tuple[str, ...]
+    env: Mapping[str, str]
+    container: DockerLine | None = None
+    directory: str = ""
+    pid: int = 0
+    python: str = ""
+    user: str = ""
+    remarks: tuple[str, ...] = ()
+
+
+def read_small(path: str | Path) -> str | None:
+    """A file that an engine names; ``None`` if it cannot be read."""
+    try:
+        return read_text(Path(path), max_bytes=MAX_FILE_BYTES) if Path(path).is_file() else None
+    except (TextFileError, OSError, ValueError):
+        return None
+
+
+def unknown_error(reasons: Iterable[str]) -> KvtierError:
+    """The error for what cannot be known. Each reason begins with its place."""
+    return KvtierError(
+        "nothing is imported, since kvtierctl would have to guess",
+        why="\n       ".join(list(dict.fromkeys(reasons))[:MAX_LISTED]),
+        hint="correct these places in a copy, or run kvtierctl import without a file while the engine runs",
+        code="import.unknown",
+    )

@@ -1,0 +1,126 @@
+"""Finds the engines and the MetaService that run on this host, from /proc and docker. Blocking."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import psutil
+
+from kvtierd.command_lines.docker import DockerLine
+from kvtierd.doctor.processes import Process, ancestors, container_id
+from kvtierd.errors import HostError
+from kvtierd.host.containers import docker_client
+from kvtierd.host.docker_client import OWNER_LABEL
+from kvtierd.host.view import HostView
+from kvtierd.importing.found import FoundEngine, StartsEngine, unknown_error
+
+CLIENTS: Final = ("docker", "podman")
+# Variables of a login, a terminal, systemd or a container runtime, which say nothing about the engine.
+_OF_THE_SESSION: Final = re.compile(
+    r"_|HOME|USER|LOGNAME|SHELL|SHLVL|(OLD)?PWD|MAIL|HOSTNAME|TERM\w*|COLORTERM|LS_COLORS|LESS\w*|HIST\w+|LANG\w*|LC_\w+"
+    r"|DISPLAY|EDITOR|PAGER|TMUX\w*|STY|WINDOW|PS\d|PROMPT_COMMAND|MOTD_SHOWN|container|which_declare|INVOCATION_ID"
+    r"|JOURNAL_STREAM|(SSH|SUDO|XDG|DBUS|SYSTEMD|_?CONDA|_CE|VIRTUAL_ENV|VSCODE|BASH_FUNC)(_.*)?"
+)
+# Fields of docker's HostConfig, and the options of docker run that set them.
+_OPTIONS: Final = {
+    "NetworkMode": "network",
+    "ShmSize": "shm-size",
+    "CapAdd": "cap-add",
+    "SecurityOpt": "security-opt",
+    "ExtraHosts": "add-host",
+    "GroupAdd": "group-add",
+    "CpusetCpus": "cpuset-cpus",
+    "Memory": "memory",
+}
+
+
+def running_engines(
+    processes: Mapping[int, Process], starts_engine: StartsEngine, view: HostView, ours: frozenset[int]
+) -> tuple[list[FoundEngine], str]:
+    """The engines that kvtierd does not run, and the client that knows their containers.
+
+    Raises:
+        KvtierError: ``import.unknown``: an engine's environment or container cannot be read.
+    """
+    programs = re.compile(
+        r"(ba|da|z)?sh|docker.*|podman|conmon|sudo|nohup|timeout|tini|dumb-init|catatonit|su|runuser"
+    )
+    servers = [
+        p
+        for p in processes.values()
+        if p.argv and not programs.fullmatch(p.program) and starts_engine(p.argv)
+    ]
+    engines, client = [], CLIENTS[0]
+    for process in servers:
+        if process.pid in ours or any(parent in servers for parent in ancestors(process, processes)):
+            continue
+        container, image_env = None, dict[str, str]()
+        if (name := container_id(view, process.pid)) and name != container_id(view, psutil.Process().pid):
+            client, inspected, image_env = _inspect(name, process.shown)
+            if OWNER_LABEL in (inspected["Config"].get("Labels") or {}):
+                continue
+            container = DockerLine(tuple(_options(inspected)), inspected["Config"]["Image"])
+        with contextlib.suppress(psutil.NoSuchProcess):
+            engines.append(_engine(process, container, image_env))
+    return engines, client
+
+
+def _engine(process: Process, container: DockerLine | None, image_env: Mapping[str, str]) -> FoundEngine:
+    try:
+        live = psutil.Process(process.pid)
+        env, directory, user = live.environ(), live.cwd(), live.username()
+    except psutil.AccessDenied:
+        raise unknown_error([f"{process.shown}: its environment cannot be read; run this as root"]) from None
+    remarks = () if env else ("it has overwritten its environment, so its variables are not known",)
+    env = {k: v for k, v in env.items() if image_env.get(k) != v and not _OF_THE_SESSION.fullmatch(k)}
+    python = f"{prefix}/bin/python3" if (prefix := _prefix(live)) and container is None else ""
+    user = user if container is None and user != "root" else ""
+    return FoundEngine(
+        process.shown, process.argv, env, container, directory, process.pid, python, user, remarks
+    )
+
+
+def _prefix(live: psutil.Process) -> str:
+    """The environment whose ``python`` the shell has found for a command that does not name its directory."""
+    env = live.environ()
+    return env.get("VIRTUAL_ENV") or env.get("CONDA_PREFIX") or live.exe().rpartition("/bin/python")[0]
+
+
+def _inspect(name: str, who: str) -> tuple[str, dict[str, Any], dict[str, str]]:
+    errors = []
+    for program in CLIENTS:
+        try:
+            client = docker_client(program)
+            inspected = client.inspect("container", name)
+            return program, inspected, client.image(inspected["Image"])[1]
+        except HostError as error:
+            errors.append(error.message)
+    raise unknown_error([f"{who}: its container {name} cannot be inspected: {errors[0]}"])
+
+
+def _options(inspected: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """The options of ``docker run`` that would make this container."""
+    host, config = inspected["HostConfig"], inspected["Config"]
+    yield "name", inspected["Name"].lstrip("/")
+    for field, option in _OPTIONS.items():
+        value = host.get(field) or []
+        yield from ((option, str(item)) for item in (value if isinstance(value, list) else [value]))
+    for mount in inspected.get("Mounts") or ():
+        yield "volume", f"{mount['Source']}:{mount['Destination']}{'' if mount.get('RW', True) else ':ro'}"
+    for device in host.get("Devices") or ():
+        yield "device", f"{device['PathOnHost']}:{device['PathInContainer']}"
+    for limit in host.get("Ulimits") or ():
+        yield "ulimit", f"{limit['Name'].lower().removeprefix('rlimit_')}={limit['Soft']}:{limit['Hard']}"
+    for port, bindings in (host.get("PortBindings") or {}).items():
+        yield from (
+            ("publish", f"{b.get('HostIp', '')}:{b['HostPort']}:{port}".lstrip(":")) for b in bindings or ()
+        )
+    yield from [("privileged", "true")] * bool(host.get("Privileged"))
+    yield from [("ipc", "host")] * (host.get("IpcMode") == "host")
+    yield from [("pid", "host")] * (host.get("PidMode") == "host")
+    yield from [("runtime", host.get("Runtime", ""))] * ("ascend" in host.get("Runtime", ""))
+    yield from [("user", config.get("User", ""))] * bool(config.get("User"))
+    yield from [("restart", "")] * ((host.get("RestartPolicy") or {}).get("Name", "") not in {"", "no"})

@@ -1,0 +1,174 @@
+"""Puts the imported engines and their pool together, plans the result, and compares it with what ran before."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from pydantic import ValidationError
+
+from kvtierd.command_lines.imported import EngineCommand
+from kvtierd.importing.differences import Difference, differences, planned_env
+from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
+from kvtierd.importing.found import FoundEngine, unknown_error
+from kvtierd.importing.pool import conf_values, old_pool, proposed_dram, rank_bytes
+from kvtierd.node.assembly import plan_for
+from kvtierd.plan.environment import is_search_path
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.units import engine_id
+from kvtierd.plugins import PluginSet
+from kvtierd.settings import Settings
+
+
+@dataclasses.dataclass(slots=True)
+class ImportResult:
+    """The settings, and how their plan differs from the old commands.
+
+    Attributes:
+        tables: The settings, without secrets.
+        differences: By the engine's name.
+        plan: For this host as it will be once the old engines have stopped.
+        has_npus: Without any, the plan is good for the comparison only.
+    """
+
+    tables: dict[str, Any]
+    engines: list[EngineTable]
+    differences: dict[str, list[Difference]]
+    remarks: list[str]
+    plan: NodePlan
+    has_npus: bool
+
+
+def import_engines(
+    found: Sequence[FoundEngine],
+    plugins: PluginSet,
+    take_inventory: Callable[[Settings], Inventory],
+    *,
+    secret_directory: str,
+    node: Mapping[str, Any] = {},
+    meta_conf: str = "",
+) -> ImportResult:
+    """Converts the engines.
+
+    Args:
+        take_inventory: Asks the host, also about the images and interpreters that the settings name.
+        secret_directory: Where the files with secrets will be.
+        node: Keys of ``[node]``.
+        meta_conf: The text of the running MetaService's file.
+
+    Raises:
+        KvtierError: ``import.unknown``.
+    """
+    engines: list[EngineTable] = []
+    for one in found:
+        engines.append(
+            engine_table(one, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
+        )
+    tables = {
+        "node": dict(node),
+        "pool": {},
+        "meta": _meta_runner(engines),
+        "engine": [e.table for e in engines],
+    }
+    remarks: list[str] = []
+    host = take_inventory(_settings(tables | {"pool": {"dram": 0}}, engines))
+    _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
+    # The old engines hold their ports, cards and hugepages until they are stopped.
+    free: dict[str, Any] = {
+        "npus": tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
+    }
+    free |= {"hugepages": tuple(p.model_copy(update={"free_pages": p.total_pages}) for p in host.hugepages)}
+    host = host.model_copy(update={"ports_in_use": (), "npu_processes": (), **free})
+    if any(engine.found.pid for engine in engines):
+        bare = tables | {"engine": [engine.table | {"env": {}} for engine in engines]}
+        _drop_what_kvtierd_sets(engines, plan_for(_settings(bare, engines), host, plugins))
+    plan = plan_for(_settings(tables, engines), host, plugins)
+    compared = {engine.table["name"]: _compare(engine, plan, plugins) for engine in engines}
+    return ImportResult(tables, engines, compared, remarks, plan, bool(host.npus))
+
+
+def _settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]) -> Settings:
+    with_secrets = [
+        table | {part: table[part] | values for part, values in engine.secrets.items()}
+        for table, engine in zip(tables["engine"], engines, strict=True)
+    ]
+    try:
+        return Settings.model_validate({k: v for k, v in tables.items() if v} | {"engine": with_secrets})
+    except ValidationError as error:
+        reasons = []
+        for problem in error.errors():
+            path = problem["loc"]
+            where = (
+                engines[int(path[1])].found.where
+                if path[:1] == ("engine",) and path[1:]
+                else "MemCache's files"
+            )
+            reasons.append(
+                f"{where}: {'.'.join(map(str, path[2:] or path[:1]))}: {problem['msg'].removeprefix('Value error, ')}"
+            )
+        raise unknown_error(reasons) from None
+
+
+def _meta_runner(engines: Sequence[EngineTable]) -> dict[str, Any]:
+    """The MetaService runs where the first engine does, and so has the same MemCache."""
+    return {key: value for key, value in engines[0].table.items() if key in {"runner", "image", "python"}}
+
+
+def _add_pool(
+    tables: dict[str, Any],
+    engines: Sequence[EngineTable],
+    meta: Mapping[str, str],
+    host: Inventory,
+    remarks: list[str],
+) -> None:
+    confs = [(_local_conf(engine), len(engine.table["devices"])) for engine in engines]
+    local = next((conf for conf, _ in confs if conf), {})
+    pool, own_meta = old_pool(local, meta, sum(rank_bytes(conf) * ranks for conf, ranks in confs), remarks)
+    if "dram" not in pool:
+        l2_bytes = sum(engine.l2 or 0 for engine in _settings(tables, engines).engine)
+        if dram := proposed_dram(host, sum(ranks for _, ranks in confs), l2_bytes):
+            remarks.append(
+                f"a pool of {dram} is proposed: these cards' share of half the memory that this host can spare"
+            )
+        else:
+            dram = f"{sum(ranks for _, ranks in confs)}GiB"
+            remarks.append(f"this host can spare no memory now, so the smallest pool is proposed: {dram}")
+        pool = {"dram": dram, **pool}
+    tables["pool"], tables["meta"] = pool, tables["meta"] | own_meta
+
+
+def _local_conf(engine: EngineTable) -> dict[str, str]:
+    """The keys of mmc-local.conf that the engine has run with."""
+    path = engine.found.env.get(LOCAL_CONF) if engine.imported.uses_pool else None
+    text = read_engine_file(engine.found, engine.table.get("mounts", ()), path) if path else ""
+    if text is None:
+        engine.remarks.append(f"{path} cannot be read here, so the pool's settings in it are not taken over")
+    return conf_values(text or "") | engine.imported.memcache
+
+
+def _drop_what_kvtierd_sets(engines: Sequence[EngineTable], bare: NodePlan) -> None:
+    """A process has all that CANN's scripts have exported; only the rest is the operator's."""
+    for engine in engines:
+        unit = bare.unit(engine_id(engine.table["name"]))
+        given = planned_env(unit) if unit and engine.found.pid else {}
+        own: dict[str, str] = {}
+        for name, value in engine.table["env"].items():
+            if is_search_path(name) and name in given:
+                known = {entry.rstrip("/") for entry in given[name].split(":")}
+                entries = [entry for entry in value.split(":") if entry and entry.rstrip("/") not in known]
+                own |= {name: ":".join((*dict.fromkeys(entries), f"${name}"))} if entries else {}
+            elif given.get(name) != value:
+                own[name] = value
+        engine.table["env"] = own
+
+
+def _compare(engine: EngineTable, plan: NodePlan, plugins: PluginSet) -> list[Difference]:
+    unit = plan.unit(engine_id(engine.table["name"]))
+    driver = plugins.bounded[engine.table["plugin"]]
+    planned = driver.import_command(EngineCommand(argv=unit.argv)) if unit else None
+    if unit is None or planned is None:
+        engine.remarks.append("it cannot be planned, so its command is not compared")
+        return []
+    return list(differences(engine, planned.options, planned_env(unit)))

@@ -1,0 +1,221 @@
+"""Finds the engines that start scripts, ``docker run`` lines and compose files would start."""
+
+from __future__ import annotations
+
+import dataclasses
+import posixpath
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from kvtierd.base.text_files import read_text
+from kvtierd.command_lines.compose import is_compose, read_compose
+from kvtierd.command_lines.docker import DockerLine, read_docker_line
+from kvtierd.command_lines.script import Command, read_script, shell_script
+from kvtierd.command_lines.words import NOT_SET, PASTE_MARK, as_written, unknowns
+from kvtierd.errors import KvtierError
+from kvtierd.importing.found import MAX_FILE_BYTES, FoundEngine, StartsEngine, read_small, unknown_error
+from kvtierd.plan.environment import is_search_path
+
+MAX_NESTING: Final = 4
+_ONLY_MENTIONS: Final = frozenset({"echo", "printf", "pkill", "pgrep", "grep", "kill", "logger", ":"})
+_ELSEWHERE: Final = frozenset({"ssh", "eval", "tmux", "screen", "su", "srun", "kubectl", "xargs"})
+_PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w -]+>$", re.IGNORECASE)
+_VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
+# What a search path may refer to: kvtierd expands these at the engine's start.
+_KNOWN_AT_START: Final = re.compile(r"\$\{?(\w*PATH|LD_PRELOAD|(ASCEND|ATB)_\w+)(:?-)?\}?")
+
+
+def engines_in_files(files: Sequence[Path], starts_engine: StartsEngine) -> list[FoundEngine]:
+    """The engines of these files. A container without an engine takes those of the other files.
+
+    Raises:
+        KvtierError: ``import.unknown``, ``import.no-engine``, or a file cannot be read.
+    """
+    search = _Search(starts_engine)
+    for file in files:
+        search.read_file(file)
+    engines = search.engines
+    if len(search.idle) == 1 and all(engine.container is None for engine in engines):
+        ((where, container, env),) = search.idle
+        search.check(where, _words_of(container), env)
+        remark = f"it is taken to run in the container of {where}"
+        engines = [
+            dataclasses.replace(e, container=container, env=env | dict(e.env), remarks=(*e.remarks, remark))
+            for e in engines
+        ]
+    if search.faults:
+        raise unknown_error(search.faults)
+    if not engines:
+        raise KvtierError(
+            f"{', '.join(map(str, files))} starts no engine that a plugin can import",
+            why="; ".join(
+                f"{where} starts a container, but what runs in it is not there" for where, *_ in search.idle
+            )
+            or "it has no command such as vllm serve or python -m sglang.launch_server",
+            hint="name the script with the engine's command as a further file, or run kvtierctl import without a file"
+            " while the engine runs",
+            code="import.no-engine",
+        )
+    return [dataclasses.replace(engine, env=_with_references(engine.env)) for engine in engines]
+
+
+class _Search:
+    def __init__(self, starts_engine: StartsEngine) -> None:
+        self.engines: list[FoundEngine] = []
+        self.idle: list[tuple[str, DockerLine, dict[str, str]]] = []  # containers in which no engine starts
+        self.faults: list[str] = []
+        self._starts_engine, self._file, self._text = starts_engine, Path(), ""
+        self._conditional: list[str] = []
+
+    def read_file(self, file: Path) -> None:
+        text = read_text(file, max_bytes=MAX_FILE_BYTES)
+        self._file, self._text = file, text
+        if found := re.search(r"[\0-\4]", text):
+            raise unknown_error([f"{file}:{text.count(chr(10), 0, found.start()) + 1}: this is not text"])
+        try:
+            variables = _variables((read_small(file.parent / ".env") or "").splitlines())
+            unquoted = {name: value.strip("'\"") for name, value in variables.items()}
+            script = read_compose(text, unquoted) if is_compose(text) else read_script(text)
+            remarks = tuple(f"{file}:{u.line}: {u.text} {u.why}" for u in script.assumed)
+            self._read(script.commands, FoundEngine("", (), {}, remarks=remarks), 0)
+        except ValueError as error:
+            raise unknown_error([f"{file}: {error}"]) from None
+        if len(self.engines) > 1:
+            self.faults += [
+                f"{where}: whether this engine starts depends on a condition" for where in self._conditional
+            ]
+
+    def check(self, where: str, words: Iterable[str], env: Mapping[str, str]) -> None:
+        """Notes what is not known in these words and variables."""
+        file = where.rpartition(":")[0]
+        for name, word in (*(("", word) for word in words), *env.items()):
+            for unknown in unknowns(word):
+                if not (
+                    is_search_path(name)
+                    and unknown.why == NOT_SET
+                    and _KNOWN_AT_START.fullmatch(unknown.text)
+                ):
+                    self.faults.append(f"{file}:{unknown.line}: {unknown.text} {unknown.why}")
+            if _PLACEHOLDER.search(word) and not unknowns(word) and len(word) < 200:
+                before, found, _ = self._text.partition(word)
+                place = f"{self._file}:{len(before.splitlines()) or 1}" if found else where
+                self.faults.append(f"{place}: {word} is a placeholder")
+            if odd := PASTE_MARK.search(word):
+                self.faults.append(
+                    f"{where}: the command has the character U+{ord(odd[0]):04X}; retype that word"
+                )
+
+    def _read(self, commands: Sequence[Command], around: FoundEngine, depth: int) -> None:
+        for command in commands:
+            where = f"{self._file}:{command.line}"
+            program, *rest = command.words or ("",)
+            if program in {"source", "."} or rest[:1] == ["activate"]:
+                around = _after_source(
+                    around, where, " ".join(rest if rest[:1] != ["activate"] else command.words)
+                )
+            elif program not in _ONLY_MENTIONS and depth < MAX_NESTING:
+                directory = command.directory or around.directory
+                found = dataclasses.replace(
+                    around, where=where, argv=command.words, env=command.env, directory=directory
+                )
+                self._take(self._in_container(found), command, depth)
+
+    def _in_container(self, found: FoundEngine) -> FoundEngine:
+        """The command within ``docker run`` or ``docker exec``; any other as it is."""
+        if (container := read_docker_line(found.argv)) is not None:
+            container = self._with_env_files(container, found.where)
+            env = _variables(
+                e if "=" in e or e not in found.env else f"{e}={found.env[e]}"
+                for e in container.values("env")
+            )
+            self.faults += [
+                f"{found.where}: {e} {NOT_SET}"
+                for e in container.values("env")
+                if e.partition("=")[0] not in env
+            ]
+            argv = (*container.values("entrypoint")[-1:], *container.command)
+            remarks = tuple(remark for remark in found.remarks if NOT_SET in remark)
+            return FoundEngine(found.where, argv, env, container, container.value("workdir"), remarks=remarks)
+        if (entered := read_docker_line(found.argv, verbs={"exec"})) is None:
+            return found
+        env = _variables(entered.values("env"))
+        for started in self.idle:
+            where, container, own = started
+            if container.value("name") == entered.image:
+                self.check(where, _words_of(container), own)
+                return FoundEngine(
+                    found.where, entered.command, own | env, container, entered.value("workdir")
+                )
+        if self._starts_engine(tuple(" ".join(entered.command).split())):
+            self.faults.append(
+                f"{found.where}: how the container {as_written(entered.image)} was made is not in the files"
+            )
+        return dataclasses.replace(found, argv=())
+
+    def _with_env_files(self, container: DockerLine, where: str) -> DockerLine:
+        options = []
+        for name in container.values("env-file"):
+            if (text := read_small(self._file.parent / name)) is None:
+                self.faults.append(f"{where}: the file of variables {as_written(name)} cannot be read")
+            options += [
+                ("env", f"{key}={value}") for key, value in _variables((text or "").splitlines()).items()
+            ]
+        return dataclasses.replace(container, options=(*options, *container.options))
+
+    def _take(self, found: FoundEngine, command: Command, depth: int) -> None:
+        words, before = found.argv, len(self.engines)
+        if (at := shell_script(words)) is not None:
+            self._read(read_script(words[at], command.line, found.env).commands, found, depth + 1)
+        elif words and words[0] in _ELSEWHERE and self._starts_engine(tuple(" ".join(words).split())):
+            self.faults.append(f"{found.where}: the engine is started through {words[0]}, which is not read")
+        elif self._starts_engine(tuple(PASTE_MARK.sub(" ", " ".join(words)).split())):
+            program = next(
+                at
+                for at, word in enumerate(words)
+                if not re.fullmatch(r"\w+=.*|env|sudo|exec|nohup|-\w|\$", word)
+            )
+            found = dataclasses.replace(found, env={**found.env, **_variables(words[:program])})
+            self.check(found.where, (*words, *_words_of(found.container)), found.env)
+            self.engines.append(found)
+        elif found.container is not None or any(
+            word.rpartition("/")[2] in {"vllm", "python", "python3"} for word in words[:2]
+        ):
+            self.check(found.where, (w for w in command.words if any(u.cuts_short for u in unknowns(w))), {})
+        if len(self.engines) == before:
+            if read_docker_line(command.words) and found.container and found.container.has_npus:
+                self.idle.append((found.where, found.container, dict(found.env)))
+        elif command.within == "loop":
+            self.faults.append(f"{found.where}: the engine is started in a loop")
+        elif command.within:
+            self._conditional.append(found.where)
+
+
+def _after_source(around: FoundEngine, where: str, what: str) -> FoundEngine:
+    """The surroundings after ``source FILE`` or ``conda activate``."""
+    if what.startswith("/") and what.endswith("/bin/activate") and not unknowns(what):
+        return dataclasses.replace(around, python=f"{posixpath.dirname(what)}/python3")
+    if re.search(
+        r"(ascend-toolkit|cann[^/]*|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh", what
+    ):
+        return around  # kvtierd gives every engine what these set
+    remark = (
+        f"{where}: what {as_written(what)} sets is not read; write what the engine needs under [engine.env]"
+    )
+    return dataclasses.replace(around, remarks=(*around.remarks, remark))
+
+
+def _words_of(container: DockerLine | None) -> list[str]:
+    if container is None:
+        return []
+    # The container's name does not matter, and its variables are checked by their names.
+    return [*(value for name, value in container.options if name not in {"env", "name"}), container.image]
+
+
+def _variables(entries: Iterable[str]) -> dict[str, str]:
+    return {found[1]: found[2] for entry in entries if (found := _VARIABLE.fullmatch(entry.strip()))}
+
+
+def _with_references(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: as_written(value) for name, value in env.items()}

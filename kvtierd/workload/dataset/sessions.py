@@ -1,0 +1,44 @@
+"""Unpacks traces that have a whole session in each record, such as WEKA's traces of coding agents. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+WHOLE_PROMPT: Final = "has its whole prompt"
+"""The field that marks a turn which never needs its session's history put in front."""
+_MAX_DEPTH: Final = 8
+
+
+def unpacked(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """A record in Mooncake's form for each request of a session; other records as they are."""
+    for number, (where, record) in enumerate(records, 1):
+        requests = list(_requests(record, 0)) if "requests" in record else ()
+        if not any("in" in request for request in requests):
+            yield where, record
+            continue
+        # Block ids count within their session, unless the file says otherwise.
+        offset = 0 if record.get("hash_id_scope") == "global" else number << 32
+        for request in requests:
+            ids, think_seconds = request.get("hash_ids"), request.get("think_time")
+            turn = {
+                "input_length": request.get("in"),
+                "output_length": request.get("out"),
+                "hash_ids": [i + offset if isinstance(i, int) else i for i in ids]
+                if isinstance(ids, list)
+                else ids,
+                "session_id": f"{record.get('id', '')}#{number}",
+                WHOLE_PROMPT: True,
+            }
+            yield (
+                where,
+                turn | ({"delay": 1000 * think_seconds} if isinstance(think_seconds, int | float) else {}),
+            )
+
+
+def _requests(group: dict[str, Any], depth: int) -> Iterator[dict[str, Any]]:
+    """The requests of a session, with those of its sub-agents."""
+    entries = group.get("requests")
+    for entry in entries if isinstance(entries, list) and depth < _MAX_DEPTH else ():
+        if isinstance(entry, dict):
+            yield from _requests(entry, depth + 1) if "requests" in entry else [entry]

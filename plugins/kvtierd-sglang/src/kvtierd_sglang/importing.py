@@ -1,0 +1,117 @@
+"""Converts an SGLang command to settings, for ``kvtierctl import``. No I/O."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from kvtierd.plugin_api import EngineCommand, EngineProfile, ImportedEngine, read_engine_line, split_options
+from kvtierd_sglang.flags import EXTRA_CONFIG, read_options
+from kvtierd_sglang.sizing import ranks_of
+
+_SECRETS: Final = ("api-key", "admin-api-key")
+_L2_SWITCHES: Final = ("enable-hierarchical-cache", "enable-hicache")
+# Keys of the storage backend's JSON, and their names in mmc-local.conf.
+_POOL_KEYS: Final = {
+    "meta_service_url": "ock.mmc.meta_service_url",
+    "config_store_url": "ock.mmc.local_service.config_store_url",
+    "hcom_url": "ock.mmc.local_service.hcom_url",
+    "log_level": "ock.mmc.log_level",
+    "world_size": "ock.mmc.local_service.world_size",
+    "protocol": "ock.mmc.local_service.protocol",
+    "dram_size": "ock.mmc.local_service.dram.size",
+    "max_dram_size": "ock.mmc.local_service.max.dram.size",
+}
+REASONS: Final = {
+    "host": "kvtierd always names it; the engine listens where it did",
+    "port": "kvtierd always names it; clients reach the engine where they did",
+    **dict.fromkeys(("enable-metrics", "enable-cache-report"), "kvtierd reads hit rates and hangs from it"),
+    "uvicorn-access-log-exclude-prefixes": "keeps kvtierd's own polling out of the log",
+    **dict.fromkeys(_L2_SWITCHES, "SGLang moves KV to and from the pool through L2"),
+    "hicache-storage-backend": "kvtierd connects the engine to its pool, with keys that name its weights",
+    "hicache-size": "kvtierd divides the engine's l2 by its ranks",
+    "tp-size": "one rank for each device",
+    "disaggregation-": "kvtierd derives it from the engine's role",
+    "node-rank": "kvtierd derives it for an engine over several hosts",
+    **dict.fromkeys(
+        (*_SECRETS, "config"), "secrets are in a file of mode 0600: every user can read a command line"
+    ),
+    "PYTHONHASHSEED": "engines find each other's blocks only with the same seed",
+}
+
+
+def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
+    """``None`` if the command starts no SGLang. Raises ``ValueError`` for one that cannot be understood."""
+    line = read_engine_line(command.argv, "", "given")
+    if line is None or line.kind != "sglang":
+        return None
+    options = split_options(line.words, profile)
+    given = options.values
+    given["model"] = given.pop("model-path", []) or given.get("model") or options.plain[:1]
+    if stray := [word for word in options.plain if word not in given["model"]]:
+        raise ValueError(f"{stray[0]!r} is neither the model nor the value of an option")
+    if not given["model"]:
+        raise ValueError("the command names no model")
+    args = {
+        k: v
+        for k, v in options.as_args().items()
+        if k not in {"model", "enable-metrics", "enable-cache-report"}
+    }
+    remarks = [f"--{name} is given more than once; the last one is kept" for name in options.repeated]
+    settings = {
+        "model": given["model"][0],
+        "host": args.pop("host", "127.0.0.1"),
+        "port": args.pop("port", 30000),
+    }
+    if (role := args.pop("disaggregation-mode", "null")) != "null":
+        settings["role"] = role
+        args.setdefault("disaggregation-transfer-backend", "mooncake")  # SGLang's default, and not kvtierd's
+    storage = _storage(args.pop(EXTRA_CONFIG, {}), command, remarks)
+    if (backend := args.pop("hicache-storage-backend", None)) and not line.uses_memcache:
+        storage = {}
+        remarks.append(f"its L3 is {backend}; it gets MemCache instead")
+    memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
+    checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
+    workers = max(1, ranks_of(checked) // checked.number("nnodes"))
+    args = {k: v for k, v in args.items() if k not in _L2_SWITCHES} | (
+        {EXTRA_CONFIG: storage} if storage else {}
+    )
+    if (size_gb := args.pop("hicache-size", 0)) and role != "decode":
+        settings["l2"] = f"{int(size_gb) * workers}GB"
+        args.pop("hicache-ratio", None)  # SGLang ignores it beside a size
+    if not checked.sets_ranks():
+        args["tp-size"] = 1
+    if "disable-radix-cache" in args and role != "decode":
+        args |= {"l2": "off", "l3": "off"}
+        remarks.append(
+            "it cannot use the pool with disable-radix-cache; remove that, l2 and l3 from its args"
+        )
+    files = {}
+    if secrets := {name: "".join(given[name]) for name in _SECRETS if args.pop(name, None) is not None}:
+        if "config" in args:
+            raise ValueError(f"--{next(iter(secrets))} is a secret; move it into {args['config']}")
+        args["config"] = f"{command.secret_stem}.yaml"
+        files[args["config"]] = json.dumps(secrets)
+    return ImportedEngine(
+        settings=settings | {"python": line.python, "args": args},
+        options=given,
+        workers=workers,
+        uses_pool=line.uses_memcache,
+        memcache=memcache,
+        api_key=secrets.get("api-key", ""),
+        secret_files=files,
+        reasons=REASONS,
+        remarks=tuple(remarks),
+    )
+
+
+def _storage(value: Any, command: EngineCommand, remarks: list[str]) -> dict[str, Any]:
+    """The storage backend's options, given as JSON or as ``@FILE``."""
+    if isinstance(value, str) and value.startswith("@") and value not in command.files:
+        remarks.append(f"{value[1:]} cannot be read here, so the pool's settings in it are not taken over")
+        return {}
+    try:
+        table = json.loads(command.files.get(value, value)) if isinstance(value, str) else value
+        return {key: item for key, item in table.items() if item is not None}
+    except (ValueError, AttributeError) as error:
+        raise ValueError(f"--{EXTRA_CONFIG} is not a JSON object: {error}") from None

@@ -1,0 +1,144 @@
+"""Converts a vLLM command to settings, for ``kvtierctl import``. No I/O."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from kvtierd.plugin_api import (
+    EngineCommand,
+    EngineProfile,
+    ImportedEngine,
+    Remarks,
+    read_engine_line,
+    split_options,
+)
+from kvtierd_vllm.arguments import count_of
+from kvtierd_vllm.hosts import RPC_PORT_OPTION, count_workers, local_ranks
+from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, OPTIONS_KEY, ROLES, SIDES
+
+_TRANSFER: Final = "kv-transfer-config"
+_SECRETS: Final = {
+    "api-key": "VLLM_API_KEY",
+    "hf-token": "HF_TOKEN",
+}  # options, and the variables that do the same
+_OTHER_HOSTS: Final = "kvtierd names it for an engine over several hosts"
+REASONS: Final = {
+    "model": "a link to the same weights whose name identifies them, so that other weights never get their blocks",
+    "served-model-name": "keeps the name that clients use, although the model's path is a link",
+    "host": "kvtierd always names it; the engine listens where it did",
+    "port": "kvtierd always names it; clients reach the engine where they did",
+    "shutdown-timeout": "lets running requests finish when the engine is stopped",
+    "disable-access-log-for-endpoints": "keeps kvtierd's own polling out of the log",
+    "no-disable-hybrid-kv-cache-manager": "this model needs it with the pool",
+    "additional-config": "this version has no such option, and it was off",
+    "api-server-count": "a headless part has no API servers",
+    _TRANSFER: "kvtierd connects the engine to its pool, with a lookup port of its own and safe loads",
+    **dict.fromkeys(
+        (*_SECRETS, *_SECRETS.values(), "config"),
+        "secrets are in a file of mode 0600: every user can read a command line",
+    ),
+    **dict.fromkeys(("data-parallel-", "node-rank", "master-", "headless"), _OTHER_HOSTS),
+    **dict.fromkeys(("OMP_", "HCCL_IF_IP", "HCCL_SOCKET", "GLOO_", "TP_SOCKET"), _OTHER_HOSTS),
+    "PYTHONHASHSEED": "engines find each other's blocks only with the same seed",
+    "VLLM_ENGINE_READY_TIMEOUT_S": "vLLM would give up a slow start before kvtierd does",
+    **dict.fromkeys(
+        ("ACL_OP_INIT_MODE", "HCCL_BUFFSIZE", "PYTORCH_NPU", "VLLM_USE_V1"), "as in vllm-ascend's guide"
+    ),
+}
+
+
+def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
+    """``None`` if the command starts no vLLM. Raises ``ValueError`` for one that cannot be understood."""
+    line = read_engine_line(command.argv, "", "given")
+    if line is None or line.kind != "vllm":
+        return None
+    options = split_options(line.words, profile)
+    if len(options.plain) > 1:
+        raise ValueError(f"{options.plain[1]!r} is neither the model nor the value of an option")
+    given = options.values
+    given["model"] = options.plain or given.pop("model-tag", []) or given.get("model") or []
+    if not given["model"]:
+        raise ValueError("the command names no model")
+    args = {k: v for k, v in options.as_args().items() if k != "model" and not k.startswith(_TRANSFER)}
+    remarks = [f"--{name} is given more than once; the last one is kept" for name in options.repeated]
+    host = args.pop("host", "0.0.0.0")
+    settings = {
+        "model": given["model"][0],
+        "host": host,
+        "port": args.pop("port", 8000),
+        "python": line.python,
+    }
+    try:
+        role, table = _transfer_options(line.transfer, line.connectors, line.stores)
+    except (ValueError, TypeError, AttributeError) as error:
+        raise ValueError(f"--{_TRANSFER} cannot be read: {error}") from None
+    if line.has_other_store:
+        remarks.append("its store has another back end than MemCache; it gets MemCache")
+    workers, files = count_workers(args, Remarks()), {}
+    secrets = {
+        name: [command.env[variable]] for name, variable in _SECRETS.items() if command.env.get(variable)
+    }
+    secrets |= {name: given[name] for name in _SECRETS if args.pop(name, None) is not None}
+    if secrets:
+        if "config" in args:
+            raise ValueError(f"move the secret {next(iter(secrets))} into {args['config']}")
+        args["config"] = f"{command.secret_stem}.yaml"
+        files[args["config"]] = json.dumps(
+            {name: (v[0] if len(v) == 1 else v) or True for name, v in secrets.items()}
+        )
+    remarks += _keep_placement(args)
+    return ImportedEngine(
+        settings=settings | ({"role": role} if role != "both" else {}) | {"args": args | table},
+        options=given,
+        workers=workers,
+        uses_pool=line.uses_memcache,
+        api_key=next(iter(secrets.get("api-key", ())), ""),
+        moved_variables=tuple(_SECRETS.values()),
+        secret_files=files,
+        reasons=REASONS,
+        remarks=tuple(remarks),
+    )
+
+
+def _keep_placement(args: dict[str, Any]) -> list[str]:
+    """Writes out vLLM's defaults for an engine over several hosts, where kvtierd would derive other values."""
+    size = count_of(args, "data-parallel-size", Remarks())
+    if count_of(args, "nnodes", Remarks()) > 1:
+        defaults = {"node-rank": 0, "master-addr": "127.0.0.1"}
+    elif local_ranks(args, size, Remarks()) < size and args.get("data-parallel-backend") != "ray":
+        defaults = {"data-parallel-address": "127.0.0.1", RPC_PORT_OPTION: 29550}
+    else:
+        return []
+    args |= {name: value for name, value in defaults.items() if name not in args}
+    if args.get("node-rank"):
+        args.setdefault("headless", False)
+    return [
+        "it is one part of an engine. Import the others under the same name; with their hosts in [cluster] and in its"
+        " nodes, kvtierd restarts them together"
+    ]
+
+
+def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
+    """The role, and ``kv-transfer`` with all that kvtierd does not set itself."""
+    if outer is None:
+        return "both", {}
+    others = [c for c in connectors if c not in stores and c.get("kv_connector") != "MultiConnector"]
+    if len(others) > 1:
+        raise ValueError("kvtierd runs one connector beside the pool's, and this has more")
+    table: dict[str, Any] = {}
+    for store in stores:
+        own = ("backend", "lookup_rpc_port", "mooncake_rpc_port")
+        table |= {k: v for k, v in (store.get("kv_connector_extra_config") or {}).items() if k not in own}
+    role = next((name for name, kv_role in ROLES.items() if kv_role == outer.get("kv_role")), "both")
+    for other in others:
+        extra = dict(other.get("kv_connector_extra_config") or {})
+        table |= {side: extra.pop(side) for side in SIDES if side in extra}
+        table |= {"kv_port": int(other["kv_port"])} if other.get("kv_port") else {}
+        table |= {"kv_connector_extra_config": extra} if extra else {}
+        if role == "both" or other["kv_connector"] != DEFAULT_CONNECTOR:
+            table["kv_connector"] = other["kv_connector"]
+    for connector in (*others, outer):
+        table |= {k: connector[k] for k in (*DIRECT_FIELDS, "kv_load_failure_policy") if k in connector}
+    table = {key: value for key, value in table.items() if value is not None}
+    return role if others else "both", {OPTIONS_KEY: table} if table else {}
