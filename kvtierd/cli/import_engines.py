@@ -32,7 +32,7 @@ def import_engines(
     ] = None,
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", metavar="FILE", help="Write the settings to this new file."),
+        typer.Option("--output", metavar="FILE", help="Write the settings to this new file."),
     ] = None,
     inventory: InventoryOption = None,
     as_json: JsonOption = False,

@@ -47,6 +47,7 @@ class Command:
         directory: Where it runs, if the script has changed to an absolute path.
         within: "condition" or "loop" if it stands in one.
         assigned: ``NAME=VALUE`` in front of it, or of ``export``.
+        piped: It reads the output of the command before it.
     """
 
     line: int
@@ -55,6 +56,7 @@ class Command:
     directory: str = ""
     within: str = ""
     assigned: tuple[str, ...] = ()
+    piped: bool = False
 
 
 class Script(NamedTuple):
@@ -99,6 +101,7 @@ class _Reader:
         self._functions: dict[str, tuple[str, int]] = {}
         self._defined = ""  # the function whose body comes next
         self._depth = self._count = 0
+        self._piped = False
 
     def run(self, text: str, first_line: int) -> None:
         source, uncertain = WordReader(text, first_line, self._variables), False
@@ -107,6 +110,7 @@ class _Reader:
             if uncertain:
                 self._open("condition", source.line)
             separator, words = self._command(source)
+            self._piped = separator in {"|", "|&"}
             if uncertain:
                 self._close(source)
             if len(self.commands) > before:
@@ -243,7 +247,9 @@ class _Reader:
             } | assigned
             within = next((kind for kind in ("loop", "condition") if kind in kinds), "")
             texts = tuple(f"{name}={value}" for name, value in assigned.items())
-            self.commands.append(Command(line, tuple(words), env, self._directory, within, texts))
+            self.commands.append(
+                Command(line, tuple(words), env, self._directory, within, texts, self._piped)
+            )
 
     def _call(self, name: str, arguments: list[str]) -> None:
         if self._depth > MAX_DEPTH:

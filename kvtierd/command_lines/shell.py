@@ -49,5 +49,10 @@ def _commands(text: str) -> list[Command]:
 
 def _split(text: str) -> list[str]:
     """The words of all commands of a script or compose file, with unknown parts as written; empty if it is unreadable."""
-    words = (word for command in _commands(text) for word in (*command.assigned, *command.words))
+    words = (
+        word
+        for command in _commands(text)
+        if not command.piped
+        for word in (*command.assigned, *command.words)
+    )
     return [as_written(word) for word in words if not any(unknown.cuts_short for unknown in unknowns(word))]

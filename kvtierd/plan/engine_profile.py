@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
 from pydantic import Field
@@ -116,8 +116,10 @@ class ArgumentProblem(NamedTuple):
     fatal: bool = True
 
 
-def argument_problems(words: Sequence[str], profile: EngineProfile) -> Iterator[ArgumentProblem]:
-    """Validates ``words``, the command line from its first option on, against the profile."""
+def argument_problems(
+    words: Sequence[str], profile: EngineProfile, *, is_known: Callable[[str], bool] = lambda _: True
+) -> Iterator[ArgumentProblem]:
+    """Validates ``words``, the command line from its first option on. Values that are not known are not judged."""
     if not profile.options:
         return
     known = {name: option for option in profile.options for name in option.names}
@@ -135,7 +137,8 @@ def argument_problems(words: Sequence[str], profile: EngineProfile) -> Iterator[
             if option.deprecated is not None:
                 instead = f"write {option.deprecated} instead" if option.deprecated else ""
                 yield ArgumentProblem(f"{name} is deprecated in {engine}", instead, fatal=False)
-            yield from _wrong_values(name, option, values, profile)
+            if all(map(is_known, values)):
+                yield from _wrong_values(name, option, values, profile)
 
 
 def _parse_options(words: Sequence[str], known: dict[str, EngineOption]) -> Iterator[tuple[str, list[str]]]:

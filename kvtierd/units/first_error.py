@@ -22,7 +22,7 @@ LOG_PREFIX: Final = re.compile(
     r"^(?P<process>\(\w+ pid=\d+\) +|\[rank\d+\]: )?([A-Z]+ [\d-]+ [\d:]+ \[[^\]]*\] )?"
 )
 REFERS_BACK: Final = re.compile(
-    r"\b[Ss]ee .{0,30}(above|root cause)|in the lines above|most recent call last|trace above|^RuntimeError: cancelled$"
+    r"\b[Ss]ee .{0,30}(above|root cause)|in the lines above|most recent call last|^RuntimeError: cancelled$"
 )
 _EXCEPTION: Final = re.compile(r"[\w.]*(Error|Exception): \S")
 _CHAINED: Final = ("During handling of the above exception", "The above exception was the direct cause")

@@ -67,3 +67,71 @@ def test_all_parts_leave_the_pool_and_return_together(tmp_path, monkeypatch, mis
             lab["b"].start_daemon()
         lab.wait_well(90)
         wait_until(lambda: hits(lab, "a", "b"), 30, lab.told)
+
+
+def test_parts_end_restart_stop_and_start_together(tmp_path, monkeypatch):
+    install_plugin(tmp_path, "parts", MODULE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=89)
+    for node in lab.nodes.values():
+        parts = 'plugin = "parts"\nmodel = "refengine"'
+        node.settings.write_text(node.settings.read_text().replace('plugin = "refengine"', parts))
+
+    def units():
+        return [lab[name].unit("engine-ref") for name in "ab"]
+
+    def until_whole():
+        def whole():
+            return all(
+                u and u.state == "ready" and [p.state for p in u.other_parts] == ["ready"] for u in units()
+            )
+
+        wait_until(whole, 60, lab.told)
+
+    def restarts_once(action):
+        before = units()
+        action()
+        wait_until(
+            lambda: all(u.pid not in {0, b.pid} for u, b in zip(units(), before, strict=True)), 60, lab.told
+        )
+        until_whole()
+        time.sleep(4)
+        assert [u.restarts for u in units()] == [u.restarts + 1 for u in before], lab.told()
+
+    def apply(name):
+        lab[name].settings.write_text(
+            lab[name].settings.read_text().replace('l1 = "640KiB"', 'l1 = "768KiB"')
+        )
+        lab[name].client.reload(restart_changed=True)
+
+    with lab:
+        lab.wait_well(120)
+        until_whole()
+        assert "  on b" in lab["a"].kvtierctl("status").stdout
+        for name in "ab":
+            restarts_once(lambda name=name: psutil.Process(lab[name].pid("engine-ref")).kill())
+            restarts_once(lambda name=name: lab[name].client.control_unit("ref", "ACTION_RESTART", 60))
+
+        apply("a")
+        wait_until(lambda: "apply there too" in " ".join(lab["a"].status().problems), 20, lab.told)
+        restarts_once(lambda: apply("b"))
+        assert not any(unit.stale for unit in units())
+
+        lab["b"].client.control_unit("ref", "ACTION_STOP", 60)
+        wait_until(lambda: [u.state for u in units()] == ["stopped"] * 2, 20, lab.told)
+        assert units()[0].since <= units()[1].since, "the head ends first"
+        lab["a"].client.control_unit("ref", "ACTION_START", 60)
+        until_whole()
+
+        # A node without its daemon stops nothing, and that daemon later learns what it has missed.
+        head, follower = (unit.pid for unit in units())
+        lab["b"].stop_daemon()
+        wait_until(lambda: lab["a"].unit("engine-ref").other_parts[0].state == "unknown", 30, lab.told)
+        assert lab["a"].pid("engine-ref") == head
+        psutil.Process(head).kill()
+        wait_until(lambda: lab["a"].pid("engine-ref") not in {0, head}, 30, lab.told)
+        head = lab["a"].pid("engine-ref")
+        lab["b"].start_daemon()
+        wait_until(lambda: lab["b"].pid("engine-ref") not in {0, follower}, 60, lab.told)
+        until_whole()
+        assert lab["a"].pid("engine-ref") == head

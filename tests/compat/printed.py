@@ -106,6 +106,8 @@ def printed(directory: Path) -> dict[str, Any]:
     with _apart_from_this_host():
         _ask_the_daemon(directory, note)
         _look_at_hosts(directory, note)
+        (directory / "serve.sh").write_text("vllm serve /m --enforce-eager")
+        note("import", directory / "serve.sh", "--inventory", FIXTURES / "inventory/a2-8cards.json")
         _use_disks(directory, note)
         _make_files(directory, note)
         _send_load(directory, note)

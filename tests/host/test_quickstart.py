@@ -9,10 +9,13 @@ import shutil
 import pytest
 
 from tests.host.engine_image import IMAGE
+from tests.host.npu_host import MODEL
 from tests.support.guest import ROOT
 from tests.support.installed import debs
 
-PAGE = (ROOT / "docs/quickstart.md").read_text().partition("\n## Without an NPU")[0]
+MOVING_IN, PAGE, _ = re.split(
+    "\n## (?:From a clean host|Without an NPU)", (ROOT / "docs/quickstart.md").read_text()
+)
 # All that differs from the page. Memlock needs no change here: see stand_ins/runc.
 SUBSTITUTIONS = {
     # Downloads: the guest has no network. Its packages were built outside, and its image has MemCache.
@@ -85,3 +88,37 @@ def test_from_a_fresh_host_to_a_hit_and_again_after_a_reboot(boot, dist, client)
     host.guest.reboot()
     until_all_is_well(host)
     assert_hit(host, follow(host, page.partition("\n## 4. ")[2]))
+
+
+def test_an_engine_that_was_started_by_hand_moves_in(boot):
+    host = boot()
+    driver = " ".join(
+        f"-v {path}:{path}" for path in ("/usr/local/Ascend/driver/lib64", "/etc/ascend_install.info")
+    )
+    cards = " ".join(
+        f"--device /dev/{name}" for name in ("davinci1", "davinci_manager", "devmm_svm", "hisi_hdc")
+    )
+    serve = f"export OWN=1; vllm serve {MODEL} --served-model-name qwen3 --port 8113 --max-model-len 8192"
+    host.shell(
+        f"docker run -d --name old --net=host --shm-size=1g {cards} {driver} -v /data:/data {IMAGE} bash -c '{serve}'"
+    )
+    host.until(lambda: host.call("curl", "-fsS", "http://127.0.0.1:8113/health").returncode == 0)
+    # The guest has no RDMA, no hugepages and little memory.
+    guest = 'dram = "256MiB"\nprotocol = "host_shm"\nhost_reserve = "1GiB"\nhost_free = "256MiB"'
+    host.write("/etc/kvtierd/conf.d/the-guest.toml", f"[pool]\n{guest}\n")
+    importing, _, starting = MOVING_IN.partition("Stop the old engine")
+
+    imported = host.call("bash", "-c", re.search(r"# (kvtierctl import.*)", importing)[1])
+    print(imported.stdout, imported.stderr, host.path("/etc/kvtierd/conf.d/imported.toml").read_text())
+    host.run("docker", "rm", "--force", "old")
+    printed = follow(host, starting)
+
+    assert "REFUSED: engine" not in imported.stdout
+    row = re.search(
+        r"emptied: from L3 +([\d,]+) +0 +- +([\d,]+)", printed["kvtierctl verify qwen3 --yes --wait 1800"]
+    )
+    prompt, from_pool = (int(number.replace(",", "")) for number in row.groups())
+    assert from_pool > 0.9 * prompt
+    (engine,) = (unit for unit in host.json("plan")["units"] if unit["kind"] == "engine")
+    assert (engine["devices"], engine["env"]["OWN"]) == ([1], "1")
+    assert host.json("status")["problems"] == []

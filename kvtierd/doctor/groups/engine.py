@@ -127,7 +127,7 @@ async def options(context: CheckContext) -> Outcome:
         (fail if problem.fatal and profile.applies_to(version) else warn)(
             f"{problem.text}{f'; {problem.hint}' if problem.hint else ''}"
         )
-        for problem in argument_problems(line.words, profile)
+        for problem in argument_problems(line.words, profile, is_known=lambda value: "$" not in value)
     ]
     return worst(found, f"{package} {profile.version} accepts all options")
 

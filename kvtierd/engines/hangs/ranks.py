@@ -23,7 +23,7 @@ class _Rank:
     probe: asyncio.Task[None] | None = None
 
 
-class RankWatch:
+class RankHangs:
     """One hang detector for each rank of an engine instance.
 
     Args:

@@ -19,7 +19,7 @@ from kvtierd.base.tasks import sleep_to_tick
 from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
-from kvtierd.engines.hangs.ranks import RankWatch
+from kvtierd.engines.hangs.ranks import RankHangs
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError, UnitError
@@ -88,7 +88,7 @@ class _InstanceWatch:
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
         self._detector = HangDetector(boottime_seconds())
-        self._ranks = RankWatch(self._ask_rank, boottime_seconds)
+        self._ranks = RankHangs(self._ask_rank, boottime_seconds)
         self._rank_header = getattr(node.plugins.drivers.get(spec.plugin or ""), "rank_header", "")
         self._dumped = False  # in this stall
         self._probing: asyncio.Task[None] | None = None

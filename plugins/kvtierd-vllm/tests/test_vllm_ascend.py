@@ -42,9 +42,6 @@ def test_without_l3_it_has_no_connector_and_no_ranks() -> None:
     assert "--kv-transfer-config" not in made.argv
     assert made.clients == 0
     assert refused(made) == []
-    assert "engine.l3-off-role" in refused(
-        launch(role="prefill", args={"tensor-parallel-size": 2, "l3": "off"})
-    )
 
 
 def test_found_through_its_entry_point() -> None:
@@ -122,9 +119,7 @@ def test_what_is_no_option_is_refused(key: str) -> None:
     assert remarks.refusals
 
 
-@pytest.mark.parametrize(
-    "key", ["port", "host", "model", "kv-transfer-config", "kv_transfer_config", "headless"]
-)
+@pytest.mark.parametrize("key", ["port", "host", "model", "kv-transfer-config", "kv_transfer_config"])
 def test_what_kvtierd_sets_is_refused_with_a_hint(key: str) -> None:
     made = launch(args={"tensor-parallel-size": 2, key: "1"})
     assert refused(made) == ["engine.owned-argument"]

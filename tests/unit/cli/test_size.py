@@ -307,3 +307,20 @@ def test_dram_and_ssd_do_not_add_up_but_hosts_do(ctl, tmp_path):
 @pytest.mark.parametrize("more", [("--ssd", "4TiB"), ("--dram", "much"), ("--dram", "1GiB", "--ssd", "4MiB")])
 def test_wrong_ssd_options_are_usage_errors(ctl, tmp_path, more):
     ctl.error(*block_trace(tmp_path, [1])[:-2], *more, code=2)
+
+
+def test_with_uneven_pipeline_stages_the_config_counts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    log, config = tmp_path / "stages.log", tmp_path / "config.json"
+    log.write_text(
+        "(Worker_PP0 pid=2) INFO Available KV cache memory: 3.18 GiB\n"
+        "(Worker_PP1 pid=3) INFO Available KV cache memory: 12.74 GiB\n"
+        "(EngineCore pid=1) INFO GPU KV cache size: 104,192 tokens\n"
+    )
+    layers = {"num_hidden_layers": 48, "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128}
+    config.write_text(json.dumps({"model_type": "qwen3_moe", "torch_dtype": "bfloat16", **layers}))
+    with pytest.raises(SystemExit):
+        main(["size", "--log", str(log), "--cards", "2", "--config", str(config), "--json"])
+    found = json.loads(capsys.readouterr().out)
+    assert (found["bytes_per_token"], found["conditions"]) == (98_304, [])

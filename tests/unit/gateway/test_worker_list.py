@@ -90,7 +90,7 @@ def test_any_history(seed):
             entries.get(name),
             now_unix_seconds=1,
             draining=event == "drain",
-            hung=event == "hung",
+            unfit="it is hung" if event == "hung" else "",
         )
         found = ids(*rng.sample(list(entries.values()), len(entries)), disaggregated=disaggregated)
         names = {worker_id[0] for worker_id in found}

@@ -37,6 +37,7 @@ class Host:
             lambda view: self.connected.get(view.id),
             lambda: None,
             lambda: self.constraints,
+            lambda _: "",
         )
         self.now = 0.0
 

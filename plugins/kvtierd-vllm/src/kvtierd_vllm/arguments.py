@@ -22,7 +22,7 @@ OWNED: Final[Mapping[str, str]] = {
     "host": "write host = ... in [[engine]]",
     "port": "write port = ... in [[engine]]",
     "uds": "kvtierd talks to engines over TCP: write host and port in [[engine]]",
-    "kv-transfer-config": "kvtierd writes it; its options go under [engine.args.kv-transfer]",
+    "kv-transfer-config": "kvtierd writes it; its options go under [engine.args.kv-transfer], as kvtierctl import shows",
 }
 
 

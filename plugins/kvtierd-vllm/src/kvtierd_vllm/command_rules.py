@@ -36,6 +36,9 @@ async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator
         try:
             transfer = line.transfer
         except json.JSONDecodeError as error:
+            if error.doc.startswith("$", error.pos):
+                yield unknown(f"{line.who}: --kv-transfer-config has a variable whose value is not known")
+                continue
             yield fail(f"{line.who}: --kv-transfer-config is not JSON (column {error.colno}: {error.msg})")
             continue
         except ValueError as error:

@@ -113,10 +113,8 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
     args |= {name: value for name, value in defaults.items() if name not in args}
     if args.get("node-rank"):
         args.setdefault("headless", False)
-    return [
-        "it is one part of an engine. Import the others under the same name; with their hosts in [cluster] and in its"
-        " nodes, kvtierd restarts them together"
-    ]
+    together = "with their hosts in [cluster] and in its nodes, kvtierd restarts them together"
+    return [f"it is one part of an engine. Import the others under the same name; {together}"]
 
 
 def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:

@@ -12,6 +12,7 @@ from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
 from tests.support.mentions import Mentions
 from tests.unit.doctor.fake_host import GIB, engine, examined, npus, planned
+from tests.unit.doctor.groups.small_host import SmallHost
 
 STORE = '{"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": "memcache"}}'
 OF_COMMANDS = [check for check in GROUP.checks if check.id != "docker.usable"]  # tests/host has that one
@@ -127,3 +128,24 @@ def test_an_engine_inside_a_shell_script(tail):
     script = f"export PYTHONHASHSEED=0; vllm serve /m --kv-transfer-config '{STORE}'{tail}"
     line = read_line(command_words(run("", ("bash", "-lc", script))), "", "given")
     assert (line.env, line.words) == ({"PYTHONHASHSEED": "0"}, SERVE[2:])
+
+
+@pytest.mark.parametrize(
+    ("check", "script", "severity", "text"),
+    [
+        ("command", "vllm serve /m --port 8010\n  --enforce-eager", "fail", "line 2: --enforce-eager"),
+        (
+            "command",
+            "services:\n  a:\n    image: i\n    command: vllm serve /m",
+            "note",
+            "no --kv-transfer-config",
+        ),
+        ("port", 'PORT=$1\nvllm serve /m --port "$PORT"', "unknown", "the port is $1"),
+        ("options", "vllm serve /m --port $1", "ok", "accepts all"),
+        ("command", "vllm serve /m --kv-transfer-config $KV", "unknown", "has a variable"),
+        ("reuse", "vllm serve /MiniMax-M2.5", "ok", "blocks of"),
+    ],
+)
+def test_a_whole_script_or_compose_file(tmp_path, check, script, severity, text):
+    outcome = SmallHost(tmp_path).find(f"engine.{check}", engine=(script,))
+    assert (outcome.severity, text in outcome.found) == (severity, True), outcome

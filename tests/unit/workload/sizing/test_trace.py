@@ -184,3 +184,10 @@ def test_what_is_no_trace_is_said(tmp_path: Path, content: bytes, code: str) -> 
         read(path)
     assert error.value.stable_code == code
     assert error.value.hint
+
+
+def test_a_session_a_line_has_ids_of_its_own(tmp_path: Path) -> None:
+    agent = {"type": "subagent", "requests": [{"in": 5, "out": 1, "hash_ids": [9]}]}
+    requests = [{"in": 9, "out": 1, "hash_ids": [1, 2]}, agent, {"in": 13, "out": 1, "hash_ids": [1, 2, 3]}]
+    curve, facts = read(lines(tmp_path / "sessions.jsonl", *[{"id": "s", "requests": requests}] * 2))
+    assert (facts.requests, curve.prompt_tokens, curve.distinct, curve.max_hits) == (6, 54, 8, 4)

@@ -45,6 +45,8 @@ class Engine:
         self.counts["asked"] += len(prompt)
         self.counts["l1"] += l1 * BLOCK
         self.counts["l3"] += l3 * BLOCK
+        if "small l1" in self.faults and len(self.l1) >= 40 and not l1:
+            self.l1 = set()
         self.l1 |= set() if "no l1" in self.faults else set(blocks)
         late = "late" in self.faults and self.flushes < 2
         if "not persisted" not in self.faults and not late:
@@ -66,6 +68,7 @@ class Engine:
 
     def metrics(self):
         counts = dict(self.counts, asked_l1=0 if "no l1" in self.faults else self.counts["asked"])
+        counts["capacity"] = 40 * BLOCK if "small l1" in self.faults else None
         if not self.written:
             del counts["written"]
         return counts
@@ -110,7 +113,7 @@ class Driver:
         c = json.loads(text)
         return EngineObservation(
             l1_query_tokens=c["asked_l1"], l1_hit_tokens=c["l1"], l3_query_tokens=c["asked"], l3_hit_tokens=c["l3"],
-            l3_written_tokens=c.get("written"),
+            l3_written_tokens=c.get("written"), l1_capacity_tokens=c["capacity"],
         )  # fmt: skip
 
 
@@ -271,3 +274,9 @@ async def test_an_engine_that_holds_the_pool_is_restarted_once_and_its_hash_seed
 async def test_an_l3_that_is_not_the_pool_is_proved_too():
     proof = await run(Engine(), traits={"l3_optional": True})
     assert (proof.fault, proof.l1_only, len(proof.steps)) == (None, False, 4)
+
+
+async def test_without_a_flush_other_prompts_push_it_out_of_l1():
+    engine = Engine("small l1")
+    proof = await run(engine, flush=None)
+    assert (proof.fault, engine.flushes, proof.steps[2].tokens.l3) == (None, 0, 1000)

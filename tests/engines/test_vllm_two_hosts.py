@@ -1,0 +1,97 @@
+"""The real vLLM with a data-parallel rank on each of two nodes: whichever part is lost, the engine comes back whole."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+import urllib.request
+from collections.abc import Iterator
+
+import psutil
+import pytest
+
+from kvtierd.workload.demo import free_ports
+from tests.support.cluster_lab import ENGINE, Cluster
+from tests.support.environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(2400)]
+VLLM = """plugin = "vllm-cpu"
+python = "{python}"
+model = "{model}"
+idle_probe = "3s"
+args.dtype = "float32"
+args.max-model-len = 512
+args.enforce-eager = true
+args.served-model-name = "tiny"
+args.data-parallel-size = 2
+args.data-parallel-size-local = 1
+args.data-parallel-rpc-port = {port}
+args.api-server-count = 1
+env.VLLM_CPU_OMP_THREADS_BIND = "nobind"
+env.OMP_NUM_THREADS = "1"
+env.VLLM_HOST_IP = "127.0.0.1"
+env.TORCH_COMPILE_DISABLE = "1"
+env.VLLM_CACHE_ROOT = "{cache}"
+"""
+POLICY = '[policy]\nengine_hung = "10s"\nengine_hung_busy = "20s"\n'
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    model = make_model(tmp_path_factory.mktemp("model"))
+    engine = VLLM.format(python=python_of(VLLM_CPU), model=model, port=free_ports(1)[0], cache=VLLM_CACHE)
+    cluster = Cluster(2, 'mode = "static"\nmaster = "a"', net=88, pool="256MiB")
+    for node in cluster.nodes.values():
+        node.settings.write_text(node.settings.read_text().replace(ENGINE, engine) + POLICY)
+    with cluster:
+        wait_until(lambda: serves(cluster), 600, cluster.told)
+        yield cluster
+
+
+def serves(lab: Cluster) -> bool:
+    """Whether both parts are ready and each rank answers."""
+    if not all((unit := node.unit("engine-ref")) and unit.state == "ready" for node in lab.nodes.values()):
+        return False
+    body = json.dumps({"model": "tiny", "prompt": "two hosts", "max_tokens": 1}).encode()
+    for rank in "01":
+        headers = {"Content-Type": "application/json", "X-data-parallel-rank": rank}
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{lab['a'].engine_port}/v1/completions", body, headers
+        )
+        with urllib.request.urlopen(request, timeout=30) as answer:
+            assert json.load(answer)["usage"]["completion_tokens"] == 1
+    return True
+
+
+def restarts(lab: Cluster) -> list[int]:
+    return [node.unit("engine-ref").restarts for node in lab.nodes.values()]
+
+
+@pytest.mark.parametrize(
+    ("name", "how"), [("a", signal.SIGKILL), ("b", signal.SIGKILL), ("b", signal.SIGSTOP)]
+)
+def test_it_serves_again_after_one_restart_of_each_part(lab: Cluster, name: str, how: signal.Signals) -> None:
+    wanted, main = [count + 1 for count in restarts(lab)], psutil.Process(lab[name].pid("engine-ref"))
+    for process in main.children(recursive=True) if how == signal.SIGSTOP else [main]:
+        os.kill(process.pid, how)
+    lost_at = time.time()
+
+    wait_until(lambda: restarts(lab) == wanted and serves(lab), 600, lab.told)
+
+    events = [e for node in lab.nodes.values() for e in node.client.events() if e.unit == "kvtier-engine-ref"]
+    started_at = max(e.at for e in events if e.kind == "started")
+    print(
+        f"{how.name} on {name}: both run after {started_at - lost_at:.1f} s and serve {time.time() - started_at:.0f} s later"
+    )
+    print(
+        *(
+            f"{e.at - lost_at:6.1f} {e.kind} {e.message}"
+            for e in sorted(events, key=lambda e: e.at)
+            if e.at > lost_at
+        ),
+        sep="\n",
+    )
+    assert restarts(lab) == wanted

@@ -1,0 +1,77 @@
+"""Parts of a multi-host engine, with heartbeats that come late or not at all."""
+
+import dataclasses
+import random
+
+import pytest
+
+from kvtierd.cluster.peers.facts import PartRun
+from kvtierd.engines.part_runs import Pairing, why_not_start
+
+
+class Part:
+    def __init__(self, name):
+        self.name, self.pairing, self.heard = name, Pairing(), {}
+        self.starts, self.running = 1, True
+
+    def run(self, **changes):
+        own = PartRun("e", f"{self.name}{self.starts}", self.running, "ready" if self.running else "backoff")
+        return dataclasses.replace(own, partners=dict(self.pairing.partners), **changes)
+
+    def round(self, now):
+        self.pairing.update(self.name, self.run(), self.heard, now)
+        if self.pairing.broken:
+            self.running = False
+        elif not self.running and why_not_start(self.name, self.heard) is None:
+            self.starts, self.running = self.starts + 1, True
+
+
+def live(parts, rng, start, seconds=60):
+    for tick in range(seconds * 10):
+        one, other = rng.sample(parts, 2)
+        one.round(start + tick / 10)
+        if rng.random() < 0.5:
+            one.heard[other.name], other.heard[one.name] = other.run(), one.run()
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_one_failure_restarts_every_part_once(seed):
+    rng = random.Random(seed)
+    parts = [Part(name) for name in "abcd"[: rng.randint(2, 4)]]
+    live(parts, rng, 0)
+    rng.choice(parts).running = False
+    live(parts, rng, 60)
+    assert [(part.starts, part.running, len(part.pairing.partners)) for part in parts] == [
+        (2, True, len(parts) - 1)
+    ] * len(parts)
+
+
+@pytest.fixture
+def pair():
+    parts = [Part("a"), Part("b")]
+    live(parts, random.Random(0), 0, 5)
+    return parts
+
+
+def test_a_silent_node_stops_nothing_and_holds_an_orderly_restart_back(pair):
+    head, _ = pair
+    head.pairing.update("a", head.run(), {"b": None}, 100)
+    assert not head.pairing.broken
+    assert "does not answer" in head.pairing.why_not_restart(head.run(), {"b": None}, "", for_settings=False)
+    assert why_not_start("a", {"b": None}) is None
+
+
+def test_a_follower_that_waits_to_be_stopped_does_not_cut_the_heads_drain_short(pair):
+    head, follower = pair
+    head.pairing.update("a", head.run(), {"b": follower.run(state="stopping", order="stop")}, 100)
+    assert not head.pairing.broken
+    head.pairing.update("a", head.run(), {"b": follower.run(state="stopping", reason="unhealthy")}, 100)
+    assert head.pairing.broken == "its part on b has ended (unhealthy)"
+
+
+def test_the_last_order_counts_once():
+    pairing, others = (
+        Pairing(),
+        {"b": PartRun("e", order="stop", order_number=5), "c": PartRun("e", order="start", order_number=4)},
+    )
+    assert [pairing.take_order(others), pairing.take_order(others)] == ["stop", ""]

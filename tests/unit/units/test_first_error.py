@@ -1,0 +1,90 @@
+"""The reason for a crash is its first error, whatever follows."""
+
+from pathlib import Path
+
+import pytest
+from kvtierd_sglang.driver import SglangDriver
+from kvtierd_vllm.ascend import VllmAscendDriver
+
+from kvtierd.units.first_error import MAX_CAUSE_CHARS, FirstError, shortened
+
+WORKER, CORE, API = (
+    f"({name} pid={pid}) ERROR 01-02 03:04:05 [a.py:1] "
+    for pid, name in enumerate(("Worker", "EngineCore", "APIServer"))
+)
+SERVED = '(APIServer pid=2) INFO:     127.0.0.1:1 - "POST /v1/completions HTTP/1.1" 400 Bad Request'
+FATAL = f"{CORE}EngineCore encountered a fatal error."
+REQUEST = [
+    f"{API}Traceback (most recent call last):",
+    f"{API}    ^^^^",
+    f"{API}EngineDeadError: See stack trace (above)",
+]
+
+
+def crash(*lines, driver=None):
+    first = FirstError()
+    for line in lines:
+        seen = (driver or VllmAscendDriver()).read_line(line)
+        first.read(line, seen and seen.fatal)
+    return first.crash
+
+
+def test_survived_errors_and_the_tracebacks_of_open_requests_are_not_it():
+    error = "RuntimeError: ACL stream synchronize failed, error code:507035"
+    lines = [f"{API}ValueError: the prompt is too long", SERVED, WORKER + error, SERVED, FATAL]
+    assert crash(*lines[:-1]) is None
+    assert crash(*lines, f"{CORE}RuntimeError: Worker failed", *REQUEST * 3000) == (error, True)
+
+
+def test_canns_own_words_stand_for_an_exception_that_says_nothing():
+    found = crash(
+        "[W1 00:00:00 a.ts:5] Warning: NPU warning, error code is 507011[Error]: ",
+        "[Error]: Model execution failed. ",
+        "EZ9999: Inner Error!",
+        "EI0006: Getting socket times out.",
+        f"{CORE}Worker proc VllmWorker-1 died unexpectedly, shutting down executor.",
+        f"{CORE}RuntimeError: cancelled",
+    )
+    assert found.cause.startswith("CANN: NPU warning, error code is 507011: Model execution failed")
+    assert "EI0006" in found.cause
+    assert "cancelled" not in found.cause
+
+
+def test_a_warning_of_long_ago_is_forgotten():
+    old = "Warning: NPU warning, error code is 507011"
+    assert crash(old, *[SERVED] * 300, FATAL, f"{CORE}KeyError: 'a'") == ("KeyError: 'a'", False)
+
+
+def test_of_chained_exceptions_the_one_that_was_raised_last_counts():
+    chain = (
+        "KeyError: 'x'",
+        "During handling of the above exception, another exception occurred:",
+        "ValueError: do this",
+    )
+    assert (
+        crash(FATAL, *(CORE + text for text in chain), f"{CORE}OSError: later").cause == "ValueError: do this"
+    )
+
+
+def test_sglang():
+    lines = [
+        "[2026-01-02 03:04:05 TP1] Scheduler hit an exception: Traceback (most recent call last):",
+        "  File x",
+    ]
+    lines += [
+        "RuntimeError: NPU out of memory",
+        "[2026-01-02 03:04:05] Received sigquit from a child process.",
+    ]
+    assert crash(*lines, driver=SglangDriver()).cause == "RuntimeError: NPU out of memory"
+
+
+def test_a_real_crash():
+    log = Path(__file__).parents[2] / "fixtures/engines/vllm/engine-crashed.log"
+    assert "multi-dimensional sub-views" in crash(*log.read_text().splitlines()).cause
+
+
+@pytest.mark.parametrize("words", [100, 1000])
+def test_no_word_is_cut(words):
+    text = shortened("advice " * words)
+    assert set(text.split()) <= {"advice", "..."}
+    assert len(text) == 700 if words == 100 else len(text) <= MAX_CAUSE_CHARS
