@@ -199,6 +199,10 @@ def _lines(found: Sequence[Difference]) -> Iterator[str]:
     if len(added) > 3:
         yield f"+ {', '.join(added)}"
     for one in (d for d in found if len(added) <= 3 or d.name not in added):
+        if one.name.endswith("PATH") and one.old and one.new and ":" in one.new:  # too long to compare by eye
+            gained = [entry for entry in one.new.split(":") if entry not in one.old.split(":")]
+            yield f"~ {one.name} gains {len(gained)} directories; --json has them"
+            continue
         name = f"--{one.name} " if one.kind == "option" else f"{one.name}="
         old, new = (
             t and (t if len(t) <= MAX_SHOWN_CHARS else f"{t[:MAX_SHOWN_CHARS]}...")

@@ -56,7 +56,7 @@ def read_compose(text: str, variables: Mapping[str, str] = {}) -> Script:
     """One command for each service. ``variables`` are those of the ``.env`` file. Raises ``ValueError``."""
     reader = _Reader(variables)
     try:
-        root = yaml.compose(text, yaml.SafeLoader)
+        root = yaml.compose(re.sub(r"(?m)^```\w*\s*?$", "", text), yaml.SafeLoader)
         services = _entries(root).get("services")
         return Script([reader.service(node) for node in _entries(services).values()], reader.assumed)
     except yaml.MarkedYAMLError as error:

@@ -38,8 +38,11 @@ class Pairing:
     order_number: int = 0
     paired_at_seconds: float = dataclasses.field(default=float("-inf"), compare=False)
 
-    def update(self, here: str, own: PartRun, others: Others, now_seconds: float) -> None:
-        """Pairs this node's run with the runs of the others, and notes when one of those has ended."""
+    def update(self, here: str, own: PartRun, others: Others, head: str, now_seconds: float) -> None:
+        """Pairs this node's run with the runs of the others, and notes when one of those has ended.
+
+        A follower that is stopping counts as ended. A ``head`` does not: it needs its followers for its last requests.
+        """
         if not own.running or own.instance != self.instance:
             self.instance = own.instance if own.running else ""
             self.partners, self.options, self.broken = {}, own.options, ""
@@ -51,7 +54,7 @@ class Pairing:
                 if _is_up(other) and other.partners.get(here, own.instance) == own.instance:
                     self.partners[name], self.paired_at_seconds = other.instance, now_seconds
             elif partner == other.instance:
-                if not other.running or (not _is_up(other) and other.order != "stop"):
+                if not other.running or (not _is_up(other) and name != head and other.order != "stop"):
                     self.broken = self.broken or f"its part on {name} has ended{_because(other)}"
             elif now_seconds - self.paired_at_seconds >= OVERTAKEN_SECONDS:
                 self.broken = self.broken or f"its part on {name} has been restarted"

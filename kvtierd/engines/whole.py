@@ -138,7 +138,7 @@ class WholeEngines:
             options=short_hash([e.args for e in node.settings.engine if e.name == spec.name]),
             asks=waiting[0].requester if waiting and self._head(spec.id) else "",
         )
-        pairing.update(node.name, own, others, boottime_seconds())
+        pairing.update(node.name, own, others, self._head(spec.id), boottime_seconds())
         if pairing.broken:
             self._end(view, pairing.broken)
         elif not self._head(spec.id):

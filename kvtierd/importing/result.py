@@ -14,7 +14,7 @@ from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read
 from kvtierd.importing.found import FoundEngine, unknown_error
 from kvtierd.importing.pool import conf_values, old_pool, proposed_dram, rank_bytes
 from kvtierd.node.assembly import plan_for
-from kvtierd.plan.environment import is_search_path
+from kvtierd.plan.environment import is_search_path, start_environment
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import engine_id
@@ -83,7 +83,7 @@ def import_engines(
     host = host.model_copy(update={"ports_in_use": (), "npu_processes": (), **free})
     if any(engine.found.pid for engine in engines):
         bare = tables | {"engine": [engine.table | {"env": {}} for engine in engines]}
-        _drop_what_kvtierd_sets(engines, plan_for(_settings(bare, engines), host, plugins))
+        _keep_own_variables(engines, _settings(bare, engines), host, plugins)
     plan = plan_for(_settings(tables, engines), host, plugins)
     compared = {engine.table["name"]: _compare(engine, plan, plugins) for engine in engines}
     return ImportResult(tables, engines, compared, remarks, plan, bool(host.npus))
@@ -148,20 +148,32 @@ def _local_conf(engine: EngineTable) -> dict[str, str]:
     return conf_values(text or "") | engine.imported.memcache
 
 
-def _drop_what_kvtierd_sets(engines: Sequence[EngineTable], bare: NodePlan) -> None:
-    """A process has all that CANN's scripts have exported; only the rest is the operator's."""
-    for engine in engines:
-        unit = bare.unit(engine_id(engine.table["name"]))
-        given = planned_env(unit) if unit and engine.found.pid else {}
-        own: dict[str, str] = {}
-        for name, value in engine.table["env"].items():
-            if is_search_path(name) and name in given:
-                known = {entry.rstrip("/") for entry in given[name].split(":")}
-                entries = [entry for entry in value.split(":") if entry and entry.rstrip("/") not in known]
-                own |= {name: ":".join((*dict.fromkeys(entries), f"${name}"))} if entries else {}
-            elif given.get(name) != value:
-                own[name] = value
-        engine.table["env"] = own
+def _keep_own_variables(
+    engines: Sequence[EngineTable], bare: Settings, host: Inventory, plugins: PluginSet
+) -> None:
+    """A process has all that CANN's scripts have exported; only the rest is the operator's. ``bare`` has no ``env``."""
+    plan = plan_for(bare, host, plugins)
+    for engine, settings in zip(engines, bare.engine, strict=True):
+        unit = plan.unit(engine_id(settings.name))
+        of_image = start_environment(bare, settings, host).env if settings.image else {}
+        # What the image's entrypoint sets is there again, and so is no difference either.
+        engine.found = dataclasses.replace(engine.found, env=_without(engine.found.env, of_image))
+        engine.table["env"] = _without(
+            _without(engine.table["env"], of_image), planned_env(unit) if unit else {}
+        )
+
+
+def _without(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """The variables, and the entries of search paths, that are not given anyway."""
+    own = {}
+    for name, value in env.items():
+        if is_search_path(name) and name in given:
+            known = {"", f"${name}", *(entry.rstrip("/") for entry in given[name].split(":"))}
+            if entries := [entry for entry in value.split(":") if entry.rstrip("/") not in known]:
+                own[name] = ":".join((*dict.fromkeys(entries), f"${name}"))
+        elif given.get(name) != value:
+            own[name] = value
+    return own
 
 
 def _compare(engine: EngineTable, plan: NodePlan, plugins: PluginSet) -> list[Difference]:

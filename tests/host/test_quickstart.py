@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import tomllib
 
 import pytest
 
@@ -98,18 +99,24 @@ def test_an_engine_that_was_started_by_hand_moves_in(boot):
     cards = " ".join(
         f"--device /dev/{name}" for name in ("davinci1", "davinci_manager", "devmm_svm", "hisi_hdc")
     )
-    serve = f"export OWN=1; vllm serve {MODEL} --served-model-name qwen3 --port 8113 --max-model-len 8192"
+    serve = f"export OWN=1; vllm serve {MODEL} --served-model-name qwen3 --host 0.0.0.0 --port 8113 --max-model-len 8192"
     host.shell(
         f"docker run -d --name old --net=host --shm-size=1g {cards} {driver} -v /data:/data {IMAGE} bash -c '{serve}'"
     )
-    host.until(lambda: host.call("curl", "-fsS", "http://127.0.0.1:8113/health").returncode == 0)
+
+    def serves():
+        assert host.run("docker", "ps", "--quiet"), host.call("docker", "logs", "old")
+        return host.call("curl", "-fsS", "http://127.0.0.1:8113/health").returncode == 0
+
+    host.until(serves)
     # The guest has no RDMA, no hugepages and little memory.
     guest = 'dram = "256MiB"\nprotocol = "host_shm"\nhost_reserve = "1GiB"\nhost_free = "256MiB"'
     host.write("/etc/kvtierd/conf.d/the-guest.toml", f"[pool]\n{guest}\n")
     importing, _, starting = MOVING_IN.partition("Stop the old engine")
 
     imported = host.call("bash", "-c", re.search(r"# (kvtierctl import.*)", importing)[1])
-    print(imported.stdout, imported.stderr, host.path("/etc/kvtierd/conf.d/imported.toml").read_text())
+    (written,) = tomllib.loads(host.path("/etc/kvtierd/conf.d/imported.toml").read_text())["engine"]
+    assert written["env"] == {"OWN": "1"}, imported.stdout
     host.run("docker", "rm", "--force", "old")
     printed = follow(host, starting)
 

@@ -19,7 +19,7 @@ class Part:
         return dataclasses.replace(own, partners=dict(self.pairing.partners), **changes)
 
     def round(self, now):
-        self.pairing.update(self.name, self.run(), self.heard, now)
+        self.pairing.update(self.name, self.run(), self.heard, "a", now)
         if self.pairing.broken:
             self.running = False
         elif not self.running and why_not_start(self.name, self.heard) is None:
@@ -55,7 +55,7 @@ def pair():
 
 def test_a_silent_node_stops_nothing_and_holds_an_orderly_restart_back(pair):
     head, _ = pair
-    head.pairing.update("a", head.run(), {"b": None}, 100)
+    head.pairing.update("a", head.run(), {"b": None}, "", 100)
     assert not head.pairing.broken
     assert "does not answer" in head.pairing.why_not_restart(head.run(), {"b": None}, "", for_settings=False)
     assert why_not_start("a", {"b": None}) is None
@@ -63,9 +63,9 @@ def test_a_silent_node_stops_nothing_and_holds_an_orderly_restart_back(pair):
 
 def test_a_follower_that_waits_to_be_stopped_does_not_cut_the_heads_drain_short(pair):
     head, follower = pair
-    head.pairing.update("a", head.run(), {"b": follower.run(state="stopping", order="stop")}, 100)
+    head.pairing.update("a", head.run(), {"b": follower.run(state="stopping", order="stop")}, "", 100)
     assert not head.pairing.broken
-    head.pairing.update("a", head.run(), {"b": follower.run(state="stopping", reason="unhealthy")}, 100)
+    head.pairing.update("a", head.run(), {"b": follower.run(state="stopping", reason="unhealthy")}, "", 100)
     assert head.pairing.broken == "its part on b has ended (unhealthy)"
 
 
@@ -75,3 +75,9 @@ def test_the_last_order_counts_once():
         {"b": PartRun("e", order="stop", order_number=5), "c": PartRun("e", order="start", order_number=4)},
     )
     assert [pairing.take_order(others), pairing.take_order(others)] == ["stop", ""]
+
+
+def test_a_follower_outlives_a_head_that_finishes_its_requests(pair):
+    head, follower = pair
+    follower.pairing.update("b", follower.run(), {"a": head.run(state="stopping")}, "a", 100)
+    assert not follower.pairing.broken
