@@ -282,6 +282,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not heard from the master for {{ $value | humanizeDuration }}"
           runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdviewold
+      - alert: KvtierdCertificateExpires
+        expr: kvtierd_cluster_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: the certificate of {{ $labels.instance }} or its CA expires within 30 days, or has expired
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdcertificateexpires
       - alert: KvtierdPeerSilent
         expr: kvtierd_peer_age_seconds > 60
         for: 2m

@@ -417,6 +417,20 @@ tests:
             exp_annotations:
               summary: 'a:9476 has not heard from the master for 1m 40s'
               runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdviewold
+  - name: 'KvtierdCertificateExpires'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_cluster_certificate_expiry_timestamp_seconds{instance="a:9476"}', values: '2592120x28 9000000x20' }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: KvtierdCertificateExpires, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: KvtierdCertificateExpires
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', severity: 'warning' }
+            exp_annotations:
+              summary: 'the certificate of a:9476 or its CA expires within 30 days, or has expired'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdcertificateexpires
+      - { eval_time: 9m, alertname: KvtierdCertificateExpires, exp_alerts: [] }
   - name: 'KvtierdPeerSilent'
     interval: 15s
     input_series:

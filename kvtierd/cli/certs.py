@@ -122,6 +122,117 @@ def issue(
 
 
 @certs_app.command()
+def bundle(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NAME]...", help="Nodes; default: all peers.", autocompletion=node_names),
+    ] = None,
+    ca: Annotated[Path, typer.Option("--ca", metavar="DIR", help="Where ca.pem and ca.key are.")] = Path(),
+    trust: Annotated[
+        list[Path] | None,
+        typer.Option(
+            metavar="FILE", help="A further CA's ca.pem to trust, while the CA is replaced; repeatable."
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option("--output", metavar="DIR", help="Where to write; default: where ca.pem is.")
+    ] = None,
+    days: Annotated[int, typer.Option(help="How long the certificates are valid.")] = 825,
+    settings: SettingsOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Write NAME.bundle for each node: the settings, and a new certificate and key. Its mode is 0600.
+
+    On a new host kvtierctl join installs it. On a node of the cluster kvtierctl certs install renews from it.
+
+    JSON: bundles [{node, file, not_after, has_settings}].
+    """
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    from kvtierd.cluster.certificates import authority as certs
+    from kvtierd.cluster.certificates.bundle import NodeBundle
+    from kvtierd.settings.sources import drop_ins
+
+    file, loaded = settings_path(settings)[0], load(settings)
+    addresses = {peer.name: peer.address for peer in loaded.cluster.peers}
+    if not addresses or loaded.cluster.insecure:
+        raise UsageError(
+            f"{file} describes no cluster with TLS", hint="write [cluster] mode and peers, without insecure"
+        )
+    if unknown := [name for name in names or () if name not in addresses]:
+        raise UsageError(
+            f"{', '.join(unknown)} is not among the peers: {', '.join(addresses)}",
+            hint=f"add it to [cluster] peers in {file} first",
+        )
+    authority = certs.Authority.load(ca)
+    files = [ca / certs.CA_CERTIFICATE, *(trust or ())]
+    trusted = dict.fromkeys(
+        c.public_bytes(Encoding.PEM).decode() for f in files for c in certs.read_certificates(f)
+    )
+    written = []
+    for node in names or addresses:
+        made = authority.issue(node, loaded.cluster.name, [addresses[node]], days=days)
+        one = NodeBundle(
+            cluster=loaded.cluster.name,
+            node=node,
+            ca="".join(trusted),
+            certificate=made.certificate_pem.decode(),
+            key=made.key_pem.decode(),
+        )
+        if loaded.node.name in {None, "", node} and loaded.node.address in {None, "", addresses[node]}:
+            one.settings = file.read_text(encoding="utf-8-sig")
+            one.drop_ins = {each.name: each.read_text(encoding="utf-8-sig") for each in drop_ins(file)}
+        path = (out or ca) / f"{node}.bundle"
+        one.write(path)
+        until = f"{made.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
+        written.append(
+            {"node": node, "file": str(path), "not_after": until, "has_settings": bool(one.settings)}
+        )
+        if not as_json:
+            without = "" if one.settings else "; without the settings, whose [node] is another one"
+            print_text(f"{node}: {path}, valid until {until[:10]}{without}")
+    if as_json:
+        print_json({"bundles": written})
+    else:
+        print_text(
+            "",
+            "Each holds a private key: copy it to its node only, and delete it afterwards.",
+            "On a new host: kvtierctl join NAME.bundle. To renew: kvtierctl certs install NAME.bundle.",
+        )
+
+
+@certs_app.command()
+def install(
+    file: Annotated[Path, typer.Argument(metavar="BUNDLE", help="This node's bundle.")],
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not ask the peers whether they trust it.")
+    ] = False,
+    settings: SettingsOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Renew this node's certificate, key and CA from its bundle. The settings stay, and nothing restarts.
+
+    JSON: node, not_after, trusted_by (the peers that answered).
+    """
+    from kvtierd.cluster.certificates import authority as certs
+    from kvtierd.cluster.certificates.bundle import NodeBundle
+
+    new, loaded = NodeBundle.read(file), load(settings)
+    trusted_by = new.check(loaded, ask_peers=not force)
+    new.install_certificates(loaded.cluster.tls)
+    until = certs.describe(Path(loaded.cluster.tls.cert))[0].not_after
+    if as_json:
+        print_json({"node": new.node, "not_after": until, "trusted_by": trusted_by})
+    else:
+        peers = (
+            f"; {', '.join(trusted_by)} would accept it"
+            if trusted_by
+            else "; no peer was asked or has answered"
+        )
+        print_text(f"the certificate of {new.node} is installed, valid until {until[:10]}{peers}")
+
+
+@certs_app.command()
 def show(
     files: Annotated[
         list[Path] | None, typer.Argument(metavar="[FILE]...", help="PEM files; default: this node's own.")

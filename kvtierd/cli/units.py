@@ -38,10 +38,10 @@ def start(
     wait: WaitOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Start units that were stopped or have failed.
+    """Start units that were stopped or have failed. A follower's MetaService stays on standby, which counts as success.
 
-    JSON: id, kind, name, state, reason, pid, since, restarts, next_try_in_seconds, last_lines, stale, last_exit, remark;
-    with several units or --all a list of them.
+    JSON: id, kind, name, state, reason, pid, since, restarts, next_try_in_seconds, last_lines, stale, last_exit, remark,
+    standby; with several units or --all a list of them.
     """
     if all_units == bool(unit):
         raise UsageError("name one unit or several, or write --all")
@@ -167,7 +167,7 @@ def _show_all(units: list[Any], as_json: bool, *, wanted: set[str]) -> None:
     else:
         for each in units:
             _print(each)
-    if wanted and any(u.state not in wanted for u in units):
+    if wanted and any(u.state not in wanted and not u.standby for u in units):
         raise typer.Exit(1)
 
 
@@ -181,7 +181,7 @@ def _control(
     else:
         _print(answer)
     wanted = {"stopped"} if action == "stop" else {"ready"}
-    if wait > 0 and answer.state not in wanted:
+    if wait > 0 and answer.state not in wanted and not answer.standby:
         raise typer.Exit(1)
 
 

@@ -13,12 +13,14 @@ import hashlib
 import json
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import structlog
 
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import EventLog
+from kvtierd.base.tasks import sleep_to_tick
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
@@ -26,12 +28,12 @@ from kvtierd.cluster.coordinators.master_store import MasterStore
 from kvtierd.cluster.coordinators.observer import ObserverCoordinator
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.coordinators.static import StaticCoordinator
-from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
+from kvtierd.cluster.election.epoch_store import SEEN_FILE, VOTER_FILE, EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import HeldLease
 from kvtierd.cluster.etcd.announcer import Announcer
 from kvtierd.cluster.etcd.coordinator import etcd_coordinator
 from kvtierd.cluster.leadership import Coordinator
-from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.facts import DIGEST_MARK, NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import RpcHandlers
 from kvtierd.errors import KvtierError
@@ -43,6 +45,7 @@ from kvtierd.units.guard_file import read_deadline
 log = structlog.get_logger(__name__)
 
 RETRY_SECONDS = 2.0
+VALIDITY_CHECK_SECONDS = 10.0
 HASH_SEED = "PYTHONHASHSEED"
 LEASE_EPOCH_FILE = "lease-epoch"
 
@@ -65,6 +68,8 @@ class Coordination:
 
         self.network.leader_cache.listeners.append(wake)
         spawn("network", self.network.run)
+        if not self.security.cluster.insecure:
+            spawn("certificate", lambda: _report_validity(self.security, events))
         if (fence := self.fence) is not None:
             spawn("fence", lambda: fence.run(wake))
         spawn("coordinator", lambda: self.coordinator.run(lambda _: wake()))
@@ -78,13 +83,31 @@ class Coordination:
         await self.network.close()
 
 
+async def _report_validity(security: PeerTls, events: EventLog) -> None:
+    """Adds an event when the certificate comes near its end, when it has ended, and when that is over."""
+    reported: set[str] = set()
+    while True:
+        problems = {problem.code: problem for problem in security.validity_problems()}
+        for code, problem in problems.items():
+            if code not in reported:
+                events.add(
+                    "error" if problem.fatal else "warning", code, f"{problem.message}; {problem.hint}"
+                )
+        if reported and not problems:
+            events.add(
+                "info", "certs.renewed", "this node's certificate is valid for more than 30 days again"
+            )
+        reported = set(problems)
+        await sleep_to_tick(VALIDITY_CHECK_SECONDS)
+
+
 async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
     """Runs it again after a failure, which becomes an event and must not end the daemon."""
     while True:
         try:
             await run()
         except KvtierError as error:
-            events.add("error", f"cluster.{what}", str(error))
+            events.add("error", f"cluster.{what}", error.one_line())
         except Exception as error:
             log.exception("cluster.failed", what=what)
             events.add("error", f"cluster.{what}", f"internal error: {type(error).__name__}: {error}")
@@ -128,7 +151,7 @@ def make_coordination(
     if cluster.mode == "static":
         static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
         return Coordination(network, static, security, None)
-    seen = SeenEpochStore(directory / "seen-epoch.json", cluster.name)
+    seen = SeenEpochStore(directory / SEEN_FILE, cluster.name)
     following = Following(network.leader_cache, seen, network.refusals)
     held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
@@ -152,7 +175,7 @@ def make_coordination(
         coordinator = LeaseCoordinator(
             config,
             network,
-            EpochStore(directory / "epoch.json", config),
+            EpochStore(directory / VOTER_FILE, config),
             following,
             witness=witness,
             held=held,
@@ -174,22 +197,44 @@ def held_lease(runtime: Path) -> HeldLease | None:
 
 def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
     """The values of settings and plan that peers compare with their own."""
+    shared = _shared_settings(settings)
+    facts = NodeFacts(
+        "", version=__version__, settings_digest=_digest(shared), shared_settings=_by_key(shared)
+    )
     if plan is None:
-        return NodeFacts("", version=__version__, settings_digest=settings_digest(settings))
+        return facts
     seeds = {u.env[HASH_SEED] for u in plan.units if u.kind == "engine" and HASH_SEED in u.env}
-    return NodeFacts(
-        plan.node,
-        version=__version__,
+    return dataclasses.replace(
+        facts,
+        node=plan.node,
         memcache_version=plan.memcache_version,
         hash_seed=",".join(sorted(seeds)),
         world_size=plan.pool.world_size,
         protocol=plan.pool.protocol,
-        settings_digest=settings_digest(settings),
     )
 
 
 def settings_digest(settings: Settings) -> str:
     """A digest of the settings that must match on all nodes; per-node sizes, ports and engines are left out."""
+    return _digest(_shared_settings(settings))
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
+    """The values as text, by ``[section] key``. A list or a table is too long for a heartbeat, and goes as a digest."""
+    return {
+        f"[{section}] {key}": DIGEST_MARK + _digest(value)
+        if isinstance(value, list | dict)
+        else json.dumps(value)
+        for section, values in shared.items()
+        for key, value in values.items()
+    }
+
+
+def _shared_settings(settings: Settings) -> dict[str, dict[str, Any]]:
     cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd", "relay_processes"})
     if settings.cluster.mode == "etcd":
         # Two nodes that ask two etcds, or use different prefixes, elect two masters.
@@ -197,7 +242,7 @@ def settings_digest(settings: Settings) -> str:
         cluster["etcd"] = {"endpoints": sorted(etcd.endpoints), "prefix": etcd.prefix}
     # Without endpoints every node dials every other one's MetaService.
     direct = ("port", "config_store_port", "tls") if settings.meta.endpoint == "direct" else ()
-    agreed = {
+    return {
         "cluster": cluster,
         "pool": settings.pool.model_dump(
             mode="json",
@@ -207,4 +252,3 @@ def settings_digest(settings: Settings) -> str:
             mode="json", include={"endpoint", "lease_ttl", "hcom_port", *direct}
         ),
     }
-    return hashlib.sha256(json.dumps(agreed, sort_keys=True).encode()).hexdigest()[:16]

@@ -60,7 +60,7 @@ class ClusterEvents:
 
     async def _fetch(self, name: str, last: int) -> list[NodeEvent]:
         try:
-            events = await self._network.links[name].events(last, self._after.get(name, 0), TIMEOUT_SECONDS)
+            events = await self._network.link(name).events(last, self._after.get(name, 0), TIMEOUT_SECONDS)
         except ClusterError as error:
             if name in self._missing:
                 return []

@@ -17,11 +17,13 @@ from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
 from kvtierd.settings import ClusterSettings
 
 # The minimum interval between extra heartbeats: a base, plus a share per peer.
 HEARTBEAT_SECONDS = 0.1
 HEARTBEAT_PER_PEER_SECONDS = 0.005
+CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,6 +38,7 @@ class ClusterState:
     paused: bool = False
     relay_processes: int = 0
     relay_failures: int = 0
+    certificate_ends_unix_seconds: float | None = None
 
 
 class Membership:
@@ -50,12 +53,41 @@ class Membership:
         self._settings, self._planned_name = settings, planned_name
         self._coordination = cluster_of_one(settings)
         self._joined_with = settings()
+        self._max_peers = 0
         self._heartbeats = Job("extra heartbeats")
         self._next_heartbeat_seconds = 0.0
 
     def join(self, coordination: Coordination) -> None:
         """Makes this node a member of a cluster. Nothing connects before ``start``."""
         self._coordination, self._joined_with = coordination, self._settings()
+        self._max_peers = len(self._joined_with.peers) + MAX_ADDED_PEERS
+
+    async def follow_peers(self) -> str:
+        """Takes on a changed list of peers, if nothing that needs a restart has changed. Returns what changed, or ""."""
+        old, new = self._joined_with, self._settings()
+        if not self.clustered or new == old or self._why_restart():
+            return ""
+        self._joined_with = self._coordination.security.cluster = new
+        await self.network.change_peers(new)
+        self.send_heartbeats()
+        return f"the peers are now {', '.join(peer.name for peer in new.peers)}"
+
+    def _why_restart(self) -> str:
+        """Says what has changed in ``[cluster]`` that a running daemon cannot follow, or returns ""."""
+        old, new = self._joined_with, self._settings()
+        if keys := [key for key, value in new if key != "peers" and value != getattr(old, key)]:
+            return ", ".join(keys)
+        own = [[peer for peer in each.peers if peer.name == self.name] for each in (old, new)]
+        if own[0] != own[1]:
+            return "this node's entry in peers"
+        if len(new.peers) > self._max_peers:
+            return f"more than {MAX_ADDED_PEERS} new peers"
+        return "the voters" if self._voters_changed else ""
+
+    @property
+    def _voters_changed(self) -> bool:
+        old, new = self._joined_with, self._settings()
+        return old.mode == new.mode == "lease" and set(old.voters) != set(new.voters)
 
     def start(self, wake: Callable[[], None], events: EventLog) -> None:
         """Opens the peer port and takes part in elections. ``wake`` is called when the master or its view changes."""
@@ -132,19 +164,28 @@ class Membership:
         """A note if ``[cluster]`` has changed since the node joined, else ""."""
         if not self.clustered or self._settings() == self._joined_with:
             return ""
-        return "[cluster] has changed; the old values apply until kvtierd is restarted, which does not affect running units"
+        if self._voters_changed:
+            return (
+                "[cluster] has changed its voters; the old values apply until you stop kvtierd on every old and new"
+                " voter, run kvtierctl voters accept on each and start them, which does not affect running units"
+            )
+        return (
+            f"[cluster] has changed ({self._why_restart() or 'peers'}); the old values apply until kvtierd is restarted,"
+            " which does not affect running units"
+        )
 
     def state(self) -> ClusterState:
         """Role, master and epoch, for the status."""
         if not self.clustered:
             return ClusterState()
-        leadership, view = self.leadership, self.view
+        leadership, view, own = self.leadership, self.view, self._coordination.security.own
         return ClusterState(
             role=leadership.role,
             epoch=max(leadership.epoch, view.epoch if view is not None else 0),
             master=self.master,
             why=leadership.why,
             view_age_seconds=None if view is None else self.network.leader_cache.age_seconds(),
+            certificate_ends_unix_seconds=None if own is None else own.ends_unix_seconds,
         )
 
     def problems(self) -> list[str]:
@@ -152,8 +193,29 @@ class Membership:
         if not self.clustered:
             return []
         found = [self.network.problem, self._coordination.security.problem]
+        found += self._certificate_lines(fatal=True)
         if self.leadership.role == "unknown":
             found.append(f"who is the master is not known: {self.leadership.why}")
+        if self.is_master:
+            found += self._lost_voters()
         found.append(self.outdated)
         found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
         return [text for text in found if text]
+
+    def notes(self) -> list[str]:
+        """What will go wrong unless the operator acts: a certificate that expires soon."""
+        return self._certificate_lines(fatal=False)
+
+    def _certificate_lines(self, *, fatal: bool) -> list[str]:
+        problems = self._coordination.security.validity_problems()
+        return [f"{problem.message}; {problem.hint}" for problem in problems if problem.fatal == fatal]
+
+    def _lost_voters(self) -> list[str]:
+        """Names the voters whose calls have failed for longer than a restart of their daemon takes."""
+        return [
+            f"the voter {contact.name} cannot be reached: {contact.problem}"
+            for contact in map(self.network.contact, self.network.links)
+            if contact.voter
+            and contact.problem
+            and (contact.last_contact_seconds is None or contact.last_contact_seconds > CONTACT_SECONDS)
+        ]

@@ -265,6 +265,9 @@ class NodeDaemon:
         self._replanner.stop_waiting()
         if self.node.planned:
             self._join_cluster()  # the first plan may have failed, or been standalone
+        if changed := await self.node.membership.follow_peers():
+            self.node.events.add("info", "cluster.peers-changed", changed)
+            reply.notes.append(changed)
         if note := self.node.membership.outdated:
             reply.notes.append(note)
         return reply

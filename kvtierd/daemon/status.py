@@ -96,7 +96,8 @@ class NodeStatus:
 
     def _notes(self) -> list[str]:
         """What an operator should know although nothing is wrong."""
+        notes = self.node.membership.notes()
         if (plan := self.node.plan) is None:
-            return []
-        notes = [*pending_notes(plan.pool), *upgrade_notes(plan, self.node.supervisor.running_digests())]
+            return notes
+        notes += [*pending_notes(plan.pool), *upgrade_notes(plan, self.node.supervisor.running_digests())]
         return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]

@@ -16,18 +16,21 @@ def with_files_digest(
     unit: UnitSpec, files: list[FileSpec], version: str, direct: DirectPlan | None
 ) -> UnitSpec:
     """Ties a unit to the content of its files, so that a changed file shows up as a changed unit."""
-    contents = sorted(
-        (
-            f.path,
-            _without_hot_keys(f.content, version)
-            if unit.kind == "meta"
-            else _without_master(f.content, direct),
-        )
-        for f in files
-        if f.path in unit.files
-    )
+
+    def relevant(text: str) -> str:
+        if unit.kind == "meta":
+            return _without_hot_keys(text, version)
+        return _without_peers(text) if unit.kind == "endpoint" else _without_master(text, direct)
+
+    contents = sorted((f.path, relevant(f.content)) for f in files if f.path in unit.files)
     digest = hashlib.sha256(json.dumps(contents).encode()).hexdigest()[:16]
     return unit.model_copy(update={"files_digest": digest})
+
+
+def _without_peers(text: str) -> str:
+    """A running endpoint reads its peers again when the daemon tells it to."""
+    config = json.loads(text)
+    return text if config.pop("peers", None) is None else json.dumps(config)
 
 
 def _without_hot_keys(text: str, version: str) -> str:

@@ -19,6 +19,7 @@ from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
 from kvtierd.settings import Settings
+from kvtierd.settings.cluster import PeerSettings
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -37,6 +38,7 @@ class PoolLink:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._keeper_config: object = None
+        self._endpoint_peers: tuple[PeerSettings, ...] = ()
         self.keeper: TierKeeper | None = None
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
@@ -93,6 +95,22 @@ class PoolLink:
             self.status = await self.ask_status()
         except KvtierError:
             self.status = None
+        else:
+            await self._reload_peers()
+
+    async def _reload_peers(self) -> None:
+        """Has the endpoint read its file again, once for each plan with other peers."""
+        peers = self._node.settings.cluster.nodes
+        if self.endpoint is None or peers == self._endpoint_peers or not self._node.planned:
+            return
+        try:
+            await self.endpoint.reload()
+        except KvtierError as error:
+            if (
+                error.stable_code != "endpoint.restart-needed"
+            ):  # then the unit is stale, and apply restarts it
+                return
+        self._endpoint_peers = peers
 
     async def quiesce(self, unit_id: str) -> None:
         """Lets the pool's clients finish before a MetaService or a pool holder stops, so that no load or save fails."""

@@ -275,6 +275,10 @@ class Supervisor:
             managed.suspended = why
             self._wake.set()
 
+    def is_suspended(self, unit_id: str) -> bool:
+        """Whether ``set_suspended`` keeps the unit stopped."""
+        return unit_id in self._units and bool(self._units[unit_id].suspended)
+
     async def kill_now(self, unit_id: str) -> None:
         """Sends SIGKILL to all processes of the unit, regardless of actions in progress. Raises ``UnitError``."""
         await self._backend.kill(unit_id)

@@ -41,6 +41,7 @@ from tests.compat.settings_keys import LEAST
 from tests.support import scenes
 from tests.support.fake_kernel import FakeKernel
 from tests.support.fake_openai import FakeOpenAi, serving
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 FIXTURES = ROOT / "tests" / "fixtures"
@@ -223,6 +224,20 @@ def _make_files(directory: Path, note: Note) -> None:
     note("certs init", directory / "ca")
     note("certs issue", "a", "--address", "10.0.0.1", "--cluster", "c", "--ca", directory / "ca")
     note("certs show", directory / "ca" / "a.pem")
+    node, peers = (
+        directory / "node.toml",
+        [f'{{name="{n}", address="127.0.78.{i}"}}' for i, n in enumerate("abc", 1)],
+    )
+    node.write_text(
+        f'pool.dram = "1GiB"\nnode.name = "a"\npaths.state = "{directory}/voter"\n[cluster]\nmode = "lease"\n'
+        f"port = {free_port()}\npeers = [{', '.join(peers)}]\n"
+        f'tls = {{ca="{directory}/tls/ca.pem", cert="{directory}/tls/node.pem", key="{directory}/tls/node.key"}}\n'
+    )
+    note("certs bundle", "a", "--ca", directory / "ca", "--settings", node)
+    for verb in ("join", "certs install"):
+        note(verb, directory / "ca" / "a.bundle", "--settings", node)
+    note("voters accept", "--settings", node)
+    note("voters recover", "--epoch", 1, "--settings", node)
     note("plugin new", "my-engine", "--dest", directory / "my-engine")
     note("dataset convert", "--input", first, "--output", directory / "converted.jsonl")
     note("dataset sample", "--output", directory / "sample.jsonl")

@@ -104,7 +104,7 @@ def full(**more):
         "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "snapshot": snapshot(),
         "units": (unit("meta", "meta"), unit("p0", "pool"), unit("e0"), unit("e1", state=UnitState.DEGRADED, reason="slow")),
         "tier": TierView("joinable", ()),
-        "cluster": ClusterState("master", 7, "host-0", view_age_seconds=0.5, paused=False),
+        "cluster": ClusterState("master", 7, "host-0", view_age_seconds=0.5, certificate_ends_unix_seconds=NOW + 86400),
         "problems": ("npu 1 is not well",),
         "events": tuple(
             Event(n, UNIX - 60 + n, ("info", "warning", "error")[n % 3], "unit.ready", "kvtier-engine-e0", f"event {n}")

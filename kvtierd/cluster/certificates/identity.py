@@ -1,13 +1,14 @@
 """Validates this node's certificate before a peer rejects it.
 
 An in-memory TLS handshake, as both client and server, gives the result that a peer's OpenSSL would give. It needs
-only the standard library, so the daemon can run it every hour.
+only the standard library, so the daemon can run it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import socket
 import ssl
 import stat
@@ -20,13 +21,14 @@ import psutil
 from kvtierd.endpoint.peers.names import certificate_names, dns_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.settings import Settings
-from kvtierd.settings.cluster import TlsSettings
+from kvtierd.settings.cluster import ClusterSettings, PeerSettings, TlsSettings
 
 EXPIRES_SOON_SECONDS = 30 * 86400.0
+PEER_SECONDS = 3.0
 _DAY_SECONDS = 86400.0
 _IGNORE_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which ssl has no name for
 _MAX_FLIGHTS = 20
-_RENEW = "issue a new one with kvtierctl certs issue, and put it in place; no restart is needed"
+_RENEW = "run kvtierctl certs bundle where the CA is, then kvtierctl certs install here; nothing restarts"
 # OpenSSL verify codes for "no chain to a trusted CA".
 _WRONG_CA = frozenset({2, 18, 19, 20, 21})
 _WRONG_PURPOSE = 26
@@ -71,6 +73,17 @@ class OwnCertificate:
         """The DNS names it carries."""
         return dns_names(self.certificate)
 
+    @property
+    def authority_ends_unix_seconds(self) -> float:
+        """When the CA that issued it expires. Other trusted CAs do not count: they may be on their way out."""
+        issuers = [a for a in self.authorities if a.get("subject") == self.certificate.get("issuer")]
+        return max((validity(issuer)[1] for issuer in issuers), default=math.inf)
+
+    @property
+    def ends_unix_seconds(self) -> float:
+        """When peers begin to refuse it, because it or its CA has expired."""
+        return min(validity(self.certificate)[1], self.authority_ends_unix_seconds)
+
 
 def check_identity(
     settings: Settings, *, node: str = "", now_unix_seconds: float | None = None
@@ -95,10 +108,18 @@ def check_identity(
         own = read_identity(tls)
     except ClusterError as error:
         return [IdentityProblem(error.stable_code, error.message, error.hint), *found]
-    found += _times(tls.cert, own.certificate, now)
-    found += _authority_times(tls.ca, own, now)
+    found += validity_problems(tls, own, now)
     found += _names(tls.cert, own, node or own_name(settings), cluster.name)
     return sorted(found, key=lambda problem: not problem.fatal)
+
+
+def validity_problems(
+    tls: TlsSettings, own: OwnCertificate, now_unix_seconds: float
+) -> list[IdentityProblem]:
+    """Says whether the certificate or its CA is not valid now, or expires within 30 days."""
+    return _times(tls.cert, own.certificate, now_unix_seconds) + _authority_times(
+        tls.ca, own, now_unix_seconds
+    )
 
 
 def read_identity(tls: TlsSettings) -> OwnCertificate:
@@ -117,6 +138,33 @@ def read_identity(tls: TlsSettings) -> OwnCertificate:
     except ssl.SSLError as error:
         raise _refused(error, tls) from None
     return OwnCertificate(certificate, client.get_ca_certs())
+
+
+def why_peer_distrusts(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
+    """Shakes hands with a peer's daemon, with the certificate of ``cluster.tls``. Expiry of the peer's is ignored.
+
+    Returns:
+        Why one of the two does not trust the other; "" if both do; ``None`` if the peer does not answer.
+    """
+    context = _contexts(cluster.tls)[1]
+    context.set_alpn_protocols(["h2"])
+    refused = "it does not accept this certificate"
+    try:
+        with (
+            socket.create_connection((peer.address, cluster.port), PEER_SECONDS) as plain,
+            context.wrap_socket(plain) as secure,
+        ):
+            names = dns_names(secure.getpeercert() or {})
+            if not matches_node(names, peer.name, cluster.name):
+                return f"{peer.address} answers as {', '.join(names)}"
+            # With TLS 1.3 the server judges a client after the handshake: it then speaks HTTP/2 or hangs up.
+            return "" if secure.recv(1) else refused
+    except ssl.SSLCertVerificationError:
+        return "its certificate is of a CA that the bundle does not trust"
+    except (ssl.SSLError, ConnectionResetError):
+        return refused
+    except OSError:
+        return None
 
 
 def _unreadable(path: str) -> IdentityProblem | None:
@@ -213,18 +261,18 @@ def _times(path: str, certificate: dict[str, Any], now: float) -> list[IdentityP
     if now >= ends:
         return [IdentityProblem("certs.expired", f"{path} expired on {_day(ends)}", _RENEW)]
     if ends - now < EXPIRES_SOON_SECONDS:
-        message = f"{path} expires on {_day(ends)}, in {int((ends - now) / _DAY_SECONDS)} days"
+        days = int((ends - now) / _DAY_SECONDS)
+        left = f"in {days} days" if days > 1 else "in less than 2 days"
+        message = f"{path} expires on {_day(ends)}, {left}"
         return [IdentityProblem("certs.expires-soon", message, _RENEW, fatal=False)]
     return []
 
 
 def _authority_times(path: str, own: OwnCertificate, now: float) -> list[IdentityProblem]:
-    """Checks the expiry of the issuing CA only; others in the bundle may be part of a rotation."""
-    issuers = [a for a in own.authorities if a.get("subject") == own.certificate.get("issuer")]
-    if not issuers:
-        return []
-    ends = max(validity(issuer)[1] for issuer in issuers)
-    hint = "make a new authority, add its ca.pem to every node's, then issue new certificates"
+    ends = own.authority_ends_unix_seconds
+    hint = (
+        "make a new CA with kvtierctl certs init, and move to it as cluster.md describes under Replace the CA"
+    )
     if now >= ends:
         return [IdentityProblem("certs.authority-expired", f"{path} expired on {_day(ends)}", hint)]
     if ends - now < EXPIRES_SOON_SECONDS:

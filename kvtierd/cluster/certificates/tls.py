@@ -16,7 +16,12 @@ from typing import Any
 import grpc
 import structlog
 
-from kvtierd.cluster.certificates.identity import read_identity
+from kvtierd.cluster.certificates.identity import (
+    IdentityProblem,
+    OwnCertificate,
+    read_identity,
+    validity_problems,
+)
 from kvtierd.endpoint.peers.names import certificate_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError, KvtierError
 from kvtierd.settings.cluster import ClusterSettings, TlsSettings
@@ -53,6 +58,16 @@ class PeerTls:
         if not self.cluster.insecure:
             self._poll()
         return self._generation
+
+    @property
+    def own(self) -> OwnCertificate | None:
+        """The certificate in use; ``None`` without TLS, or while there is no usable one."""
+        return self._files.own if self.generation and self._files is not None else None
+
+    def validity_problems(self) -> list[IdentityProblem]:
+        """Says whether the certificate in use or its CA is not valid now, or expires soon."""
+        own = self.own
+        return [] if own is None else validity_problems(self.cluster.tls, own, time.time())
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
         """Lets the server listen at ``host:port``; the port, when that was 0.
@@ -198,14 +213,13 @@ class PeerTls:
 class _Files:
     """A consistent snapshot of the CA, certificate and key files."""
 
-    def __init__(
-        self, stamp: object, ca: bytes, certificate: bytes, key: bytes, dns: tuple[str, ...]
-    ) -> None:
+    def __init__(self, stamp: object, ca: bytes, certificate: bytes, key: bytes, own: OwnCertificate) -> None:
         self.stamp = stamp
         self.ca = ca
         self.certificate = certificate
         self.key = key
-        self._ours = any(name.endswith(NAME_SUFFIX) for name in dns)
+        self.own = own
+        self._ours = any(name.endswith(NAME_SUFFIX) for name in own.dns_names)
 
     @classmethod
     def read(cls, tls: TlsSettings) -> _Files:
@@ -218,7 +232,7 @@ class _Files:
             raise ClusterError(f"{error.filename}: {error.strerror}", code="certs.unreadable") from None
         if stamp is None or _stamp(tls) != stamp:
             raise ClusterError("the certificate files are just being replaced", code="certs.unreadable")
-        return cls(stamp, ca, certificate, key, own.dns_names)
+        return cls(stamp, ca, certificate, key, own)
 
     def configuration(self) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration(

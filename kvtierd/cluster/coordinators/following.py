@@ -48,7 +48,7 @@ class Following:
                 await self._admit()
                 self.problem = ""
             except KvtierError as error:
-                self.problem = str(error)
+                self.problem = error.one_line()
             if (self.view, self.problem) != before:
                 changed()
             with contextlib.suppress(TimeoutError):

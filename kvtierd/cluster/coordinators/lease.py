@@ -264,7 +264,7 @@ class LeaseCoordinator:
         try:
             state = await self._on_disk(self._read_back if self._failed else self._store.load)
         except KvtierError as error:
-            self._report_problem(f"this voter does not vote: {error}")
+            self._report_problem(f"this voter does not vote: {error.one_line()}")
             await asyncio.sleep(RETRY_SECONDS)
             return
         now = self._now()
@@ -390,9 +390,9 @@ class LeaseCoordinator:
     def _discard_elector(self, error: KvtierError) -> None:
         """Discards an elector whose state was not persisted. A held lease runs out without renewal."""
         _log.error("this voter stops voting", why=str(error))
-        self._drop(str(error))
+        self._drop(error.one_line())
         self._failed = True
-        self._report_problem(f"this voter does not vote: {error}")
+        self._report_problem(f"this voter does not vote: {error.one_line()}")
 
     def _drop(self, why: str) -> None:
         self._elector = None

@@ -214,9 +214,9 @@ class StaticCoordinator:
                     record = MasterRecord(1, self._named, self._named)
                     await write_in_thread(self._store.save, record)
             except KvtierError as error:
-                if self._problem != str(error):
+                if self._problem != error.one_line():
                     _log.error(error.message, why=error.why, hint=error.hint)
-                self._problem = str(error)
+                self._problem = error.one_line()
                 self._notify()
                 await asyncio.sleep(RETRY_SECONDS)
             else:
@@ -279,7 +279,7 @@ class StaticCoordinator:
         try:
             await self._become(epoch, "newly named in the settings", REPLACED_STOPS_SECONDS)
         except KvtierError as error:
-            self._problem = str(error)
+            self._problem = error.one_line()
 
     async def _become(self, epoch: int, why: str, wait_seconds: float) -> None:
         """Persists the new epoch, then serves and announces it."""
@@ -315,6 +315,7 @@ class StaticCoordinator:
         pause = MIN_ANNOUNCE_SECONDS
         while pending and self._serving and self._record is not None and self._record.epoch == epoch:
             pending -= await self._network.send_heartbeats(pending)
+            pending &= self._network.links.keys()
             await asyncio.sleep(pause)
             pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 
@@ -342,7 +343,7 @@ class StaticCoordinator:
         try:
             await write_in_thread(self._store.save, record)
         except KvtierError as error:
-            self._problem = str(error)
+            self._problem = error.one_line()
         else:
             self._unsaved, self._problem = False, ""
 
@@ -376,7 +377,7 @@ class StaticCoordinator:
             try:
                 await self._become(record.epoch + 1, why, 0.0)
             except KvtierError as error:
-                self._problem = str(error)
+                self._problem = error.one_line()
 
     def _notify(self) -> None:
         leadership = self.leadership

@@ -23,7 +23,7 @@ class ElectorConfig:
     Attributes:
         cluster: Name of the cluster; requests of another one are refused.
         node: This node, one of ``voters``.
-        voters: All voters, 3 or 5. The list is fixed: it changes only while every voter is stopped.
+        voters: All voters, 3 or 5. The list is fixed: it changes only while every voter is stopped (``voter_change``).
         lease_seconds: How long a master may serve after the request that a majority granted.
         drift: How far a clock's rate may be off, as a fraction. The kernel lets a time service run the clock up to
             10 % fast or slow, and chrony uses 8.3 % of that by default while it takes out an offset.

@@ -12,7 +12,7 @@ Recovery ends in one of two ways:
 - *All* others have replied and none has ever granted an epoch: the cluster is new. Its first master is elected only
   when every voter has a file, so that no waiting voter can miss an epoch.
 
-If a majority lost their files, an operator must set the epoch (``EpochStore.create``).
+If a majority lost their files, an operator must set the epoch (``kvtierctl voters recover``).
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@
 Writes are atomic (temporary file, fsync, rename, directory fsync), so they survive kill -9 and power loss. A file
 with a wrong checksum is rejected, never reset or guessed. A *missing* voter file may mean a first start or a lost
 disk; ``epoch_recovery`` makes both safe without an operator, unless a majority lost their files
-(``EpochStore.create``).
+(``EpochStore.recover``).
 
 A checksum cannot detect a *stale* file: restoring the state directory from a backup or snapshot loses the votes
 cast since. Exclude these files from backups; without them the voter recovers from its peers.
@@ -17,14 +17,19 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import secrets
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import SEEN_EPOCH, VOTER_EPOCH
-from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.messages import EpochState
+from kvtierd.cluster.election.voter_change import former_config, why_epochs_are_lost
 from kvtierd.errors import ClusterError, StateError
+
+VOTER_FILE = "epoch.json"
+SEEN_FILE = "seen-epoch.json"
 
 
 class EpochStore:
@@ -53,10 +58,10 @@ class EpochStore:
             return None
         if content["digest"] != self._config.digest:
             raise ClusterError(
-                f"{self.path} was written with other voters, clock drift or kill margin than the settings have now",
+                f"{self.path} was written with other voters than the settings have now",
                 why="voters that go by the old list and voters that go by the new one could both elect a master",
-                hint="stop kvtierd on every voter, of the old list and of the new one; only then accept the new list on each"
-                " of them and start them. To take this change back, write the old list again",
+                hint="stop kvtierd on every old and new voter, run kvtierctl voters accept on each, then start them;"
+                " or write the old list again",
                 code="cluster.voters-changed",
             )
         return self._state(content)
@@ -78,29 +83,43 @@ class EpochStore:
         self._file.write({"kind": "voter", **self._whose(), **dataclasses.asdict(state)})
         self._epoch = state.epoch
 
-    def create(self, epoch: int) -> EpochState:
-        """Creates the file after a majority lost theirs. The operator asserts that no higher epoch was ever used.
+    def granted_epoch(self) -> int:
+        """The highest epoch granted, under whichever voters; 0 without a file. Raises as ``load`` does."""
+        content = self._content()
+        return 0 if content is None else int(content["epoch"])
 
-        Too high an epoch is harmless, too low a one is unsafe. An existing file is not overwritten.
+    def recover(self, epoch: int) -> EpochState:
+        """Begins anew at an epoch; the operator asserts that no higher one was ever used.
+
+        Too high an epoch is harmless, too low a one is unsafe. Promises may have been lost too, so the voter
+        is silent for the longest possible one after its start.
 
         Raises:
-            ClusterError: ``cluster.epoch-exists``.
+            ClusterError: ``cluster.epoch-exists``; the file is damaged or another node's.
         """
-        if self.path.exists():
+        if epoch < (granted := self.granted_epoch()):
             raise ClusterError(
-                f"{self.path} is there already",
-                hint="it needs no other; if it is damaged, move it away first",
+                f"{self.path} is there already, with epoch {granted}",
+                hint="give a higher epoch",
                 code="cluster.epoch-exists",
             )
-        state = EpochState(epoch=epoch, incarnation=secrets.randbits(53))
+        state = EpochState(
+            epoch, promise_seconds=MAX_LEASE_SECONDS * self._config.stretch, incarnation=secrets.randbits(53)
+        )
         self.save(state)
         return state
 
-    def accept_voters(self) -> None:
-        """Adopts a changed voter list, keeping the epoch. The operator asserts that all old and new voters are stopped.
+    def accept_voters(self, names: Collection[str] = ()) -> tuple[str, ...]:
+        """Adopts a changed list of voters and keeps the epoch. All old and new voters must be stopped.
+
+        Args:
+            names: Nodes that may have been voters, beside those that are now.
+
+        Returns:
+            The former voters; none if the list has not changed.
 
         Raises:
-            ClusterError: The file is missing, damaged or another node's.
+            ClusterError: ``cluster.voters-unknown``, ``cluster.voters-unsafe``; the file is missing, damaged or another node's.
         """
         content = self._content()
         if content is None:
@@ -109,7 +128,25 @@ class EpochStore:
                 hint="start kvtierd: a voter without a file asks the others",
                 code="cluster.epoch-missing",
             )
+        if content["digest"] == self._config.digest:
+            return ()
+        former = former_config(self._config, content["digest"], names)
+        if former is None:
+            raise ClusterError(
+                "one of the former voters is not in the settings any more",
+                why="whether the change is safe depends on who voted before",
+                hint="name each one that you removed: kvtierctl voters accept --removed NAME",
+                code="cluster.voters-unknown",
+            )
+        if why := why_epochs_are_lost(former, self._config):
+            raise ClusterError(
+                f"the voters cannot change from {', '.join(sorted(former.voters))} and keep their epochs",
+                why=why,
+                hint="run kvtierctl voters recover on each new voter instead; that costs the cached blocks",
+                code="cluster.voters-unsafe",
+            )
         self.save(self._state(content))
+        return tuple(sorted(former.voters))
 
     def _content(self) -> dict[str, Any] | None:
         content = read_verified(

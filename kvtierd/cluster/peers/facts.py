@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 OLD_KEYS = "old"
+DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
 MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
@@ -92,6 +93,7 @@ class NodeFacts:
         hash_seed: PYTHONHASHSEED that its engines get. With another one the same prompt has other keys.
         world_size: How many ranks it expects in the pool.
         settings_digest: Of the settings that must agree.
+        shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
         role, epoch, master: Its leadership state.
         uptime_seconds: Of its kvtierd.
         endpoint_life: Instance id of the MetaService that its endpoint reaches; "" for none.
@@ -124,6 +126,7 @@ class NodeFacts:
     engine_parts: tuple[EnginePart, ...] = ()
     engine_keys: tuple[EngineKeys, ...] = ()
     part_runs: tuple[PartRun, ...] = ()
+    shared_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
@@ -141,8 +144,21 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
         ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
     ):  # fmt: skip
         if mine_is and theirs_is and mine_is != theirs_is:
-            found.append(f"{name} is {theirs_is} there and {mine_is} here: {matters}")
+            by_key = _differing_keys(mine, theirs) if name == "settings_digest" else []
+            found += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
     return tuple(found)
+
+
+def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
+    found = []
+    for key, here in mine.shared_settings.items():
+        there = theirs.shared_settings.get(key, here)
+        if there != here:
+            values = f"is {there} there and {here} here".replace("null", "not set")
+            found.append(
+                f"{key} {'differs' if here.startswith(DIGEST_MARK) else values}: all nodes need the same"
+            )
+    return found
 
 
 def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:

@@ -51,13 +51,13 @@ class Heartbeat:
         self._links = links
         self._leader_cache = leader_cache
         self._facts = facts
-        self._round_seconds = round_seconds
+        self.round_seconds = round_seconds
         self._turn: list[str] = []
 
     async def run(self) -> None:
         while True:
             await self.send_heartbeats(self._next())
-            await asyncio.sleep(self._round_seconds * random.uniform(0.75, 1.25))
+            await asyncio.sleep(self.round_seconds * random.uniform(0.75, 1.25))
 
     async def send_heartbeats(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
@@ -65,9 +65,9 @@ class Heartbeat:
 
         async def one(name: str) -> str:
             async with gate:
-                return name if await self._hello(name, timeout_seconds) else ""
+                return name if name in self._links and await self._hello(name, timeout_seconds) else ""
 
-        return set(await asyncio.gather(*(one(name) for name in names if name in self._links))) - {""}
+        return set(await asyncio.gather(*(one(name) for name in names))) - {""}
 
     async def _hello(self, name: str, timeout_seconds: float) -> bool:
         leader_cache = self._leader_cache

@@ -72,27 +72,11 @@ class PeerNetwork:
         self._now = now
         voters = settings.voters if settings.mode == "lease" else ()
         self._voters = frozenset(voters)
-        self.links = {
-            peer.name: PeerLink(
-                node,
-                settings.name,
-                peer.name,
-                security,
-                self.refusals,
-                max_backoff_seconds=(VOTER_BACKOFF_SECONDS if peer.name in voters else MAX_BACKOFF_SECONDS),
-                keepalive_seconds=(
-                    LARGE_CLUSTER_KEEPALIVE_SECONDS
-                    if len(settings.peers) > LARGE_CLUSTER
-                    else KEEPALIVE_SECONDS
-                ),
-                now=now,
-            )
-            for peer in settings.peers
-            if peer.name != node
-        }
-        self.leader_cache = LeaderCache(
-            node, {peer.name for peer in settings.peers if not peer.witness}, self.refusals, now=now
-        )
+        self._security = security
+        self._retired: list[PeerLink] = []
+        self.links = {peer.name: self._make_link(peer.name) for peer in settings.peers if peer.name != node}
+        self._may_be_master = {peer.name for peer in settings.nodes}
+        self.leader_cache = LeaderCache(node, self._may_be_master, self.refusals, now=now)
         self.handlers = dataclasses.replace(handlers or RpcHandlers(), facts=self.facts)
         self.stream = ViewStream(
             node, self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now
@@ -115,6 +99,43 @@ class PeerNetwork:
             now=now,
         )
 
+    def _make_link(self, name: str) -> PeerLink:
+        large = len(self.settings.peers) > LARGE_CLUSTER
+        return PeerLink(
+            self.node,
+            self.settings.name,
+            name,
+            self._security,
+            self.refusals,
+            max_backoff_seconds=VOTER_BACKOFF_SECONDS if name in self._voters else MAX_BACKOFF_SECONDS,
+            keepalive_seconds=LARGE_CLUSTER_KEEPALIVE_SECONDS if large else KEEPALIVE_SECONDS,
+            now=self._now,
+        )
+
+    async def change_peers(self, settings: ClusterSettings) -> None:
+        """Follows another list of peers, with the same voters. Links to peers that have not changed stay as they are.
+
+        The link to a removed peer is closed at the next change, since a call may still be under way on it.
+        """
+        earlier, self._retired = self._retired, []
+        before = {peer.name: peer.address for peer in self.settings.peers}
+        wanted = {peer.name: peer.address for peer in settings.peers if peer.name != self.node}
+        self.settings = settings
+        for name in [name for name in self.links if wanted.get(name) != before[name]]:
+            self._retired.append(self.links.pop(name))
+        self.links.update({name: self._make_link(name) for name in wanted if name not in self.links})
+        self._may_be_master.clear()
+        self._may_be_master.update(peer.name for peer in settings.nodes)
+        self.heartbeat.round_seconds = round_seconds(len(settings.peers))
+        self.stream.wake()
+        await close_all(earlier)
+
+    def link(self, name: str) -> PeerLink:
+        """The link to a peer. Raises ``ClusterError`` if the peer has been removed."""
+        if name not in self.links:
+            raise ClusterError(f"{name} is not among the peers", code="cluster.no-such-node")
+        return self.links[name]
+
     @functools.cached_property
     def server(self) -> PeerServer:
         """Made on first use: a standalone node never listens."""
@@ -130,7 +151,7 @@ class PeerNetwork:
     async def close(self) -> None:
         """Stops listening and disconnects. ``run`` has been cancelled before."""
         await self.server.close()
-        await close_all(list(self.links.values()))
+        await close_all([*self.links.values(), *self._retired])
 
     # -- what coordinators use
 
@@ -140,7 +161,7 @@ class PeerNetwork:
         Raises:
             ClusterError: they do not come; the link says why.
         """
-        return await self.links[to].elect(message, timeout_seconds)
+        return await self.link(to).elect(message, timeout_seconds)
 
     async def send_heartbeats(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Exchanges facts and views with these peers. Returns those that replied."""
@@ -157,12 +178,12 @@ class PeerNetwork:
 
     def just_heard(self, name: str) -> bool:
         """Whether this peer's last heartbeat is as good as a new one."""
-        heard_seconds = self.links[name].facts_at_seconds
+        heard_seconds = self.link(name).facts_at_seconds
         return heard_seconds is not None and self._now() - heard_seconds < JUST_HEARD_SECONDS
 
     def uptime_seconds(self, name: str) -> float:
         """For how long this peer's kvtierd has run, as it last said; 0 when it never did."""
-        facts = self.links[name].facts
+        facts = self.link(name).facts
         return facts.uptime_seconds if facts is not None else 0.0
 
     async def take_over(self, to: str, epoch: int, timeout_seconds: float) -> int:
@@ -171,7 +192,7 @@ class PeerNetwork:
         Raises:
             ClusterError: it refuses, or cannot be reached.
         """
-        return await self.links[to].take_over(epoch, timeout_seconds)
+        return await self.link(to).take_over(epoch, timeout_seconds)
 
     async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Has a peer start the MetaService that it will need as the next master; returns when it answers.
@@ -179,7 +200,7 @@ class PeerNetwork:
         Raises:
             ClusterError: it refuses, cannot be reached, or its MetaService does not come up.
         """
-        await self.links[to].prepare(epoch, seconds, timeout_seconds)
+        await self.link(to).prepare(epoch, seconds, timeout_seconds)
 
     async def change_holders(
         self,
@@ -197,7 +218,7 @@ class PeerNetwork:
         Raises:
             ClusterError: it refuses, cannot be reached, or it did not work out there; then nothing has changed.
         """
-        return await self.links[to].change_holders(
+        return await self.link(to).change_holders(
             epoch, token, reason, timeout_seconds, add_bytes=add_bytes, remove_unit=remove_unit
         )
 
@@ -209,7 +230,7 @@ class PeerNetwork:
 
     def contact(self, name: str) -> PeerContact:
         """The last contact with a peer, and its problem if any."""
-        link = self.links[name]
+        link = self.link(name)
         last = link.last_contact_seconds
         return PeerContact(
             name,

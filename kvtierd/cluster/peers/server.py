@@ -50,6 +50,7 @@ from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError, KvtierError
 
 SLOW_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped
+MAX_ADDED_PEERS = 64  # while the server runs; its limit on calls leaves room for them
 STREAMS_PER_PEER = (
     2  # the newest ones count: of a peer that connects again the old one may not have ended yet
 )
@@ -422,7 +423,7 @@ class PeerServer:
         self._server = grpc.aio.server(
             options=SERVER_OPTIONS,
             interceptors=(_UnreadCallDetector(refusals),),
-            maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * len(links),
+            maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * (len(links) + MAX_ADDED_PEERS),
         )
         self._health = _Health(self.handshakes)
         self.port = port

@@ -116,8 +116,8 @@ class ViewStream:
         return min(self._silence_seconds, max(0.0, self._retry_seconds[master] - self._now()))
 
     def _should_move(self, target: str) -> bool:
-        """Whether to close this stream: this node is the master, or the master may be reachable."""
-        if self._leader_cache.mine:
+        """Whether to close this stream: this node is the master, the peer is removed, or the master may be reachable."""
+        if self._leader_cache.mine or target not in self._links:
             return True
         master = self._master()
         return master not in {"", target} and self._is_due(master)

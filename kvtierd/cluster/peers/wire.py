@@ -40,6 +40,7 @@ _T = TypeVar("_T")
 SENDER_KEY = "kvtierd-node"  # metadata: who calls, for the record when the message itself cannot be read
 MAX_MESSAGE_BYTES = 256 * 1024
 MAX_TEXT_CHARS = 2048
+MAX_SETTINGS = 128
 MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
@@ -278,6 +279,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         engine_parts=[pb.EnginePart(**part._asdict()) for part in facts.engine_parts[:MAX_ENGINES]],
         engine_keys=[pb.EngineKeys(**keys._asdict()) for keys in facts.engine_keys[:MAX_ENGINES]],
         part_runs=[pb.PartRun(**dataclasses.asdict(run)) for run in facts.part_runs[:MAX_ENGINES]],
+        shared_settings=facts.shared_settings,
     )  # fmt: skip
 
 
@@ -334,6 +336,10 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             for keys in bounded("engine keys", wire.engine_keys, MAX_ENGINES)
         ),
         part_runs=tuple(map(_run_from_wire, bounded("runs of parts", wire.part_runs, MAX_ENGINES))),
+        shared_settings={
+            text("key", key): text("value", value)
+            for key, value in bounded("shared settings", list(wire.shared_settings.items()), MAX_SETTINGS)
+        },
     )
 
 

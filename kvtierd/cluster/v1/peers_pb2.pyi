@@ -141,7 +141,14 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings")
+    class SharedSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     NODE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMCACHE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +170,7 @@ class NodeFacts(_message.Message):
     ENGINE_PARTS_FIELD_NUMBER: _ClassVar[int]
     ENGINE_KEYS_FIELD_NUMBER: _ClassVar[int]
     PART_RUNS_FIELD_NUMBER: _ClassVar[int]
+    SHARED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     node: str
     version: str
     memcache_version: str
@@ -184,7 +192,8 @@ class NodeFacts(_message.Message):
     engine_parts: _containers.RepeatedCompositeFieldContainer[EnginePart]
     engine_keys: _containers.RepeatedCompositeFieldContainer[EngineKeys]
     part_runs: _containers.RepeatedCompositeFieldContainer[PartRun]
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ...) -> None: ...
+    shared_settings: _containers.ScalarMap[str, str]
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class PartRun(_message.Message):
     __slots__ = ("unit", "instance", "running", "state", "reason", "partners", "options", "asks", "order", "order_number")

@@ -292,7 +292,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -307,6 +307,7 @@ class Unit(_message.Message):
     LAST_EXIT_FIELD_NUMBER: _ClassVar[int]
     REMARK_FIELD_NUMBER: _ClassVar[int]
     OTHER_PARTS_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -321,7 +322,8 @@ class Unit(_message.Message):
     last_exit: str
     remark: str
     other_parts: _containers.RepeatedCompositeFieldContainer[OtherPart]
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ...) -> None: ...
+    standby: bool
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ...) -> None: ...
 
 class OtherPart(_message.Message):
     __slots__ = ("node", "state", "reason")

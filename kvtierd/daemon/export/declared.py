@@ -362,6 +362,8 @@ _CLUSTER: Final[MetricGroup[ClusterState]] = MetricGroup((), _cluster, (
            lambda c: c.relay_processes),
     Metric("kvtierd_cluster_relay_failures_total", "Relay processes that died, hung or did not start.",
            lambda c: c.relay_failures),
+    Metric("kvtierd_cluster_certificate_expiry_timestamp_seconds", "When this node's certificate or its CA expires.",
+           lambda c: c.certificate_ends_unix_seconds),
 ))  # fmt: skip
 
 _PEERS: Final[MetricGroup[HostSnapshot]] = MetricGroup(("node",), _peers, (

@@ -7,7 +7,7 @@ import time
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import wait_until
 from kvtierd.cluster.events import ClusterEvents
-from kvtierd.cluster.membership import Membership
+from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import differences
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
@@ -17,7 +17,6 @@ from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.link import PoolLink
 
-CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
 POLL_SECONDS = 0.01
 PERMIT_SECONDS = 40.0  # how long the target of a switchover may run its MetaService before it is the master
 
@@ -53,8 +52,10 @@ class ClusterVerbs:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
             reply.problems.append(f"no master is known: {leadership.why}")
+        if note := self._node.membership.outdated:
+            reply.problems.append(note)
         mine = network.facts()
-        for peer in cluster.peers:
+        for peer in network.settings.peers:
             reply.peers.append(self._peer(peer.name, peer.address, voter=peer.voter, witness=peer.witness))
             shown = reply.peers[-1]
             if shown.this_node:
@@ -131,7 +132,7 @@ class ClusterVerbs:
 
     async def _check_target(self, to: str) -> None:
         membership = self._taking_part()
-        peers = {p.name: p for p in self._node.settings.cluster.peers}
+        peers = {p.name: p for p in membership.network.settings.peers}
         if not membership.is_master:
             raise ClusterError(
                 f"this node is not the master; {membership.master or 'nobody that is known'} is",
@@ -148,7 +149,7 @@ class ClusterVerbs:
         if membership.coordinator.mode == "lease" and not peers[to].voter:
             raise ClusterError(
                 f"{to} is no voter, so it cannot become the master", code="cluster.not-fit",
-                hint="the voters are: " + ", ".join(self._node.settings.cluster.voters),
+                hint="the voters are: " + ", ".join(membership.network.settings.voters),
             )  # fmt: skip
         if to not in await membership.network.send_heartbeats([to]):
             raise ClusterError(

@@ -152,7 +152,8 @@ class NodeVerbs:
             settled = (view.state in wanted or no_pool) and _is_outcome(action, before, view)
             settled &= not self._gateway.is_joining(unit_id)
             held = view.port_held and action != "stop" and (restart is None or restart.state != "waiting")
-            if settled or held or time.monotonic() >= deadline:
+            standby = action == "start" and view.state is UnitState.STOPPED and self._is_standby(unit_id)
+            if settled or held or standby or time.monotonic() >= deadline:
                 if restart is not None and restart.state == "waiting" and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",
@@ -160,8 +161,15 @@ class NodeVerbs:
                         hint=f"the restart stays queued; kvtierctl restart --force {unit_id} does it now",
                         code="unit.restart-waits",
                     )
-                return unit_message(view, node.remark(view))
+                answer = unit_message(view, node.remark(view))
+                answer.standby = standby
+                return answer
             await asyncio.sleep(POLL_SECONDS)
+
+    def _is_standby(self, unit_id: str) -> bool:
+        """Whether the unit is not to run because another node is the master."""
+        membership = self._node.membership
+        return self._node.supervisor.is_suspended(unit_id) and membership.master not in {"", membership.name}
 
     async def _drain(self, unit: str, deadline_seconds: float) -> pb.ControlUnitReply:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""

@@ -92,7 +92,7 @@ def place_for_holder(
         elif len(host.holders) >= policy.grow_holders:
             reasons.append(f"{host.node} has {len(host.holders)} added holders already")
         elif min(aligned(int(room)), size_bytes) < max(min_bytes, 2 * MIB):
-            reasons.append(f"{host.node} has no room")
+            reasons.append(f"{host.node} has no room for another holder")
         elif room > best_room:
             best, best_room = host.node, int(room)
     if not best:

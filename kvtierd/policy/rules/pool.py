@@ -7,7 +7,7 @@ do not raise the hit rate suspend growth.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
@@ -119,13 +119,24 @@ def _grow(
         if isinstance(place, AddHolder):
             action = place
         elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
-            action = Advise(f"the pool is too small and no host has room for more: {place}")
+            action = Advise(_why_not_grown(hosts_of(snapshot, policy), step, place))
         else:
             return Finding("pool-small", POOL, "unknown", f"{text}; but {place}")
     return _finding(
         "pool-small", action, text, numbers=numbers, expected="a higher hit rate, fewer turnovers",
         verified_by="capacity grows by the holder's size; the hit rate is compared after the window has passed",
     )  # fmt: skip
+
+
+def _why_not_grown(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
+    """Tells a lack of memory from a pool that cannot take another holder, as when the engines own it."""
+    spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
+    if spare_bytes < step_bytes:
+        return f"the pool is too small and no host has room for more: {obstacle}"
+    return (
+        f"the pool is too small, and cannot grow by itself ({obstacle}), although a host has"
+        f" {format_size(spare_bytes)} to spare: raise [pool] dram; kvtierctl apply --dry-run says what that restarts"
+    )
 
 
 def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:

@@ -111,7 +111,7 @@ class Switchover:
         if endpoint is None or not self._network.facts().memcache_version.startswith(MEMCACHE_VERSION):
             return await keeper.quiesce()
         reached = await self._network.send_heartbeats(self._network.links)
-        self._peers = [n for n in sorted(reached) if (f := self._network.links[n].facts) and f.world_size]
+        self._peers = [n for n in sorted(reached) if (f := self._network.link(n).facts) and f.world_size]
         self._held = self._to in self._peers
         if not await self._step("check", self._everyone):
             return await keeper.quiesce()
@@ -166,7 +166,7 @@ class Switchover:
                 if name == self._network.node:
                     await self._steps.take(name, self._epoch, step, self._to)
                 else:
-                    await self._network.links[name].switchover_step(self._epoch, step, self._to, HOLD_SECONDS)
+                    await self._network.link(name).switchover_step(self._epoch, step, self._to, HOLD_SECONDS)
             except KvtierError as error:
                 return f"{name}: {error.why or error.message}"
             return ""

@@ -34,7 +34,7 @@ def world(directory: Path) -> tuple[ClusterEvents, EventLog, Link]:
     clock = iter([10.0, 30.0, 50.0, 70.0])
     own = EventLog(directory, now=lambda: next(clock))
     link = Link()
-    network: Any = SimpleNamespace(node="a", links={"b": link})
+    network: Any = SimpleNamespace(node="a", links={"b": link}, link=lambda _: link)
     return ClusterEvents(network, own), own, link
 
 

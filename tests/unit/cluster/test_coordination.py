@@ -1,18 +1,23 @@
-"""From settings to a coordinator, for mode etcd: what a node remembers goes into it."""
+"""From settings to a coordinator, and what a member makes of changed settings and an expiring certificate."""
 
+import datetime
 from pathlib import Path
 
 import pytest
+import trustme
 
-from kvtierd.cluster.coordination import make_coordination
+from kvtierd.cluster.coordination import facts_of, make_coordination
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.epoch_store import SeenEpochStore
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
-from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.membership import Membership
+from kvtierd.cluster.peers.facts import NodeFacts, differences
 from kvtierd.cluster.peers.server import RpcHandlers
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
+from tests.unit.cluster.certificates_lab import cluster_settings, put
 
 PEERS = [{"name": n, "address": f"127.0.0.{i}"} for i, n in enumerate(("a", "b", "c"), start=2)]
 
@@ -69,3 +74,62 @@ async def test_a_memory_that_is_damaged_is_refused_and_not_read_as_none(tmp_path
     with pytest.raises(ClusterError) as refused:
         make_coordination(settings(tmp_path), "a", lambda: NodeFacts("a"), RpcHandlers())
     assert refused.value.stable_code == "cluster.epoch-damaged"
+
+
+def test_settings_that_differ_are_named_by_key():
+    ours = cluster_settings()
+    theirs = cluster_settings(names=("host-a", "host-b", "host-d"), lease="9s")
+    mine, told = facts_of(None, ours), facts_from_wire(facts_to_wire(facts_of(None, theirs)))
+    assert sorted(differences(mine, told)) == [
+        "[cluster] lease is 9.0 there and 6.0 here: all nodes need the same",
+        "[cluster] peers differs: all nodes need the same",
+    ]
+    (of_an_older_node,) = differences(mine, NodeFacts("b", settings_digest=told.settings_digest))
+    assert of_an_older_node.startswith("settings_digest is")
+
+
+def member(chosen):
+    """A member that follows the last settings of the list."""
+    membership = Membership(lambda: chosen[-1].cluster, lambda: "host-a")
+    membership.join(make_coordination(chosen[0], "host-a", lambda: NodeFacts("host-a"), RpcHandlers()))
+    return membership
+
+
+async def test_other_peers_are_followed_and_links_to_the_rest_are_kept():
+    chosen = [cluster_settings(mode="static", master="host-a", insecure=True)]
+    membership = member(chosen)
+    kept = membership.network.links["host-b"]
+    chosen.append(
+        cluster_settings(mode="static", master="host-a", insecure=True, names=("host-a", "host-b", "d"))
+    )
+    membership.send_heartbeats = lambda: None
+    assert await membership.follow_peers() == "the peers are now host-a, host-b, d"
+    assert (list(membership.network.links), membership.outdated) == (["host-b", "d"], "")
+    assert membership.network.links["host-b"] is kept
+    with pytest.raises(ClusterError, match="host-c is not among the peers"):
+        await membership.network.prepare("host-c", 1, 1.0, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"names": ("host-a", "host-b", "d")}, "kvtierctl voters accept"),
+        ({"port": 5600}, "has changed (port)"),
+    ],
+)
+async def test_what_needs_a_restart_is_named_and_not_followed(change, said):
+    chosen = [cluster_settings(insecure=True)]
+    membership = member(chosen)
+    chosen.append(cluster_settings(insecure=True, **change))
+    assert await membership.follow_peers() == ""
+    assert list(membership.network.links) == ["host-b", "host-c"]
+    assert said in membership.outdated
+
+
+@pytest.mark.parametrize(("days", "notes", "problems"), [(31, 0, 0), (29, 1, 0), (-1, 0, 1)])
+async def test_a_certificate_near_its_end_is_a_note_and_past_it_a_problem(tmp_path, days, notes, problems):
+    ends = datetime.datetime.now(datetime.UTC).replace(microsecond=0) + datetime.timedelta(days=days)
+    membership = member([cluster_settings(put(tmp_path, trustme.CA(), "host-a", expires_at=ends))])
+    assert len(membership.notes()) == notes
+    assert sum("node.pem expired on" in text for text in membership.problems()) == problems
+    assert membership.state().certificate_ends_unix_seconds == ends.timestamp()

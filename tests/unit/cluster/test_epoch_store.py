@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import os
 import subprocess
@@ -10,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState
+from kvtierd.cluster.election.voter_change import why_epochs_are_lost
 from kvtierd.errors import ClusterError, StateError
 
 CONFIG = ElectorConfig("prod", "a", ("a", "b", "c"))
@@ -106,6 +108,34 @@ def test_other_voters_must_be_accepted_by_an_operator(path):
     assert code_of(EpochStore(path, CONFIG).load) == "cluster.voters-changed"
 
 
+@pytest.mark.parametrize(
+    ("old", "new"), [("abc", "ade"), ("abcde", "abc"), ("abc", "abdef"), ("abcde", "abfgh")]
+)
+def test_a_change_that_could_lose_an_epoch_is_refused(path, old, new):
+    EpochStore(path, dataclasses.replace(CONFIG, voters=tuple(old))).save(STATE)
+    before, store = path.read_bytes(), EpochStore(path, dataclasses.replace(CONFIG, voters=tuple(new)))
+    assert code_of(lambda: store.accept_voters(old)) == "cluster.voters-unsafe"
+    assert path.read_bytes() == before
+
+
+def test_a_change_is_accepted_exactly_if_every_new_majority_of_kept_voters_meets_every_old_one():
+    for old in ("abc", "abcde"):
+        for new in (("a", *rest) for count in (2, 4) for rest in itertools.combinations("bcdefgh", count)):
+            before, after = (dataclasses.replace(CONFIG, voters=tuple(each)) for each in (old, new))
+            informed = list(itertools.combinations(set(old) & set(new), after.quorum))
+            safe = all(set(a) & set(b) for a in informed for b in itertools.combinations(old, before.quorum))
+            assert (why_epochs_are_lost(before, after) == "") == (bool(informed) and safe), (old, new)
+
+
+def test_a_removed_voter_must_be_named(path):
+    EpochStore(path, CONFIG).save(STATE)
+    store = EpochStore(path, dataclasses.replace(CONFIG, voters=("a", "b", "d")))
+    assert code_of(store.accept_voters) == "cluster.voters-unknown"
+    assert store.accept_voters(["x", "c"]) == ("a", "b", "c")
+    assert store.accept_voters() == ()
+    assert store.load() == STATE
+
+
 def test_accepting_does_not_make_good_what_is_damaged_or_missing(path):
     store = EpochStore(path, CONFIG)
     assert code_of(store.accept_voters) == "cluster.epoch-missing"
@@ -126,13 +156,16 @@ def test_the_epoch_never_falls(path):
     assert EpochStore(path, CONFIG).load() == dataclasses.replace(STATE, promise_seconds=9.0)
 
 
-def test_an_operator_can_set_an_epoch_but_not_over_a_file(path):
-    made = EpochStore(path, CONFIG).create(40)
+def test_a_recovered_voter_outwaits_every_lease_and_its_epoch_never_falls(path):
+    made = EpochStore(path, CONFIG).recover(40)
     loaded = EpochStore(path, CONFIG).load()
     assert loaded == made
     assert (loaded.epoch, loaded.granted_to) == (40, "")
+    assert loaded.promise_seconds > MAX_LEASE_SECONDS
     assert loaded.incarnation != 0
-    assert code_of(lambda: EpochStore(path, CONFIG).create(50)) == "cluster.epoch-exists"
+    others = EpochStore(path, dataclasses.replace(CONFIG, voters=("a", "d", "e")))
+    assert code_of(lambda: others.recover(39)) == "cluster.epoch-exists"
+    assert others.recover(50) == others.load()
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")

@@ -85,6 +85,16 @@ def test_where_the_pool_grows(why, scene, action):
     assert found.state == ("unknown" if action is None else "holds")
 
 
+@pytest.mark.parametrize(
+    ("available", "advice"),
+    [(100 * GIB, "68 GiB to spare: raise [pool] dram"), (40 * GIB, "no host has room")],
+)
+def test_a_pool_that_takes_no_holder_is_told_from_a_host_without_memory(available, advice):
+    scene = snapshot(pool=pool(PRESSED), host=host(room_bytes=0, available_bytes=available), peers=())
+    (found,) = findings("pool-small", scene)
+    assert advice in str(found.proposal.action)
+
+
 def test_a_pool_that_grew_in_vain_is_told_of_and_does_not_grow():
     (found,) = findings(
         "pool-small", snapshot(pool=pool(PRESSED)), history=ActionHistory(futile_until_seconds=NOW + 1)

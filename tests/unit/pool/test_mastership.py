@@ -56,6 +56,9 @@ class Told:
     async def status(self) -> dict[str, Any]:
         return {"backend": {"reachable": False}}
 
+    async def reload(self) -> list[str]:
+        return []
+
     async def serve(self) -> None:
         self.calls.append(("serve",))
 
@@ -333,7 +336,7 @@ def test_other_cluster_settings_wait_for_a_restart_and_say_so(tmp_path: Path) ->
     assert cluster.node.membership.problems() == []
     peers = (*PEERS[:2], {"name": "d", "address": "10.0.0.9"})
     set_settings(cluster.node, cluster={"mode": "lease", "peers": peers})
-    assert "until kvtierd is restarted" in cluster.node.membership.problems()[0]
+    assert "kvtierctl voters accept" in cluster.node.membership.problems()[0]
 
 
 class LedClients:

@@ -1,0 +1,158 @@
+"""kvtierctl voters: changes who votes in mode lease, in the epoch files of stopped daemons."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from kvtierd.base.files import DirectoryLock
+from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
+from kvtierd.cluster.certificates.identity import own_name
+from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.election.epoch_store import (
+    SEEN_FILE,
+    VOTER_FILE,
+    EpochStore,
+    SeenEpochStore,
+)
+from kvtierd.errors import ClusterError, StateError, UsageError
+from kvtierd.settings import Settings
+
+CONNECT_SECONDS = 2.0
+MAX_EPOCH = 2**40
+_STOP_FIRST = "systemctl stop kvtierd on every voter, the master first; engines go on"
+_START = "when that is done on every voter, start kvtierd on them"
+
+voters_app = typer.Typer(
+    help="Change the voters of mode lease, or recover a lost majority.", no_args_is_help=True
+)
+
+
+@voters_app.command()
+def accept(
+    removed: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="A former voter that the settings no longer list; repeatable."),
+    ] = None,
+    settings: SettingsOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Accept the voters that the settings list now. Run it on every old and new voter, while kvtierd is stopped on all.
+
+    JSON: node, voters, former (empty if this node had nothing to accept).
+    """
+    loaded = load(settings)
+    node, cluster = own_name(loaded), loaded.cluster
+    former: tuple[str, ...] = ()
+    with _all_stopped(loaded, node) as directory:
+        if node in cluster.voters and not (directory / VOTER_FILE).exists():
+            done = f"{node} is a new one, and will learn the epoch from the others"
+        elif node in cluster.voters:
+            names = [*(peer.name for peer in cluster.peers), *(removed or ())]
+            former = _store(loaded, node, directory).accept_voters(names)
+            done = f"accepted, in place of {', '.join(former)}" if former else "they were accepted before"
+        else:
+            # Its votes would be out of date if it became a voter again; without a file it asks the others then.
+            (directory / VOTER_FILE).unlink(missing_ok=True)
+            done = f"{node} is none of them, and has forgotten its votes"
+    if as_json:
+        print_json({"node": node, "voters": cluster.voters, "former": former})
+    else:
+        print_text(f"the voters are {', '.join(cluster.voters)}: {done}", _START)
+
+
+@voters_app.command()
+def recover(
+    epoch: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=MAX_EPOCH, help="At least the highest epoch ever used; too high is harmless."
+        ),
+    ] = None,
+    settings: SettingsOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Begin anew with the voters that the settings list, after a majority was lost. Run it on each, while all are stopped.
+
+    Former voters that are not listed must be off for good, or have kvtierd's state directory removed.
+
+    JSON: node, voters, epoch, silent_seconds.
+    """
+    loaded = load(settings)
+    node, cluster = own_name(loaded), loaded.cluster
+    with _all_stopped(loaded, node) as directory:
+        store = _store(loaded, node, directory)
+        known = max(store.granted_epoch(), SeenEpochStore(directory / SEEN_FILE, cluster.name).load())
+        if epoch is None or epoch < known:
+            raise UsageError(
+                f"recover needs an epoch that is not below any that was used; this node knows of epoch {known}",
+                hint="see what kvtierctl voters recover says on the other nodes, and give the highest plus 1000"
+                " as --epoch on each voter",
+            )
+        silent_seconds = store.recover(epoch).promise_seconds
+    if as_json:
+        print_json({"node": node, "voters": cluster.voters, "epoch": epoch, "silent_seconds": silent_seconds})
+    else:
+        print_text(
+            f"the voters are {', '.join(cluster.voters)}; {node} goes on from epoch {epoch}",
+            f"{_START}; they elect a master after {silent_seconds:.0f} s, when every old lease has ended",
+        )
+
+
+def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
+    cluster = settings.cluster
+    return EpochStore(
+        directory / VOTER_FILE, ElectorConfig(cluster.name, node, cluster.voters, cluster.lease)
+    )
+
+
+@contextlib.contextmanager
+def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
+    """Yields the directory of the epoch files, with this node's daemon locked out.
+
+    Raises:
+        ClusterError: ``cluster.no-voters``, ``cluster.no-such-node``, ``cluster.voter-runs``.
+    """
+    cluster = settings.cluster
+    if cluster.mode != "lease":
+        raise ClusterError(f"mode {cluster.mode} has no voters", code="cluster.no-voters")
+    if node not in {peer.name for peer in cluster.peers}:
+        raise ClusterError(
+            f"this node ({node}) is not among the peers",
+            hint="write [node] name",
+            code="cluster.no-such-node",
+        )
+    state = Path(settings.paths.state)
+    with contextlib.ExitStack() as stack:
+        lock = DirectoryLock(state)
+        stack.callback(lock.release)
+        running = [
+            p.name for p in cluster.peers if p.voter and p.name != node and _listens(p.address, cluster.port)
+        ]
+        try:
+            lock.acquire()
+        except StateError as error:
+            if error.stable_code != "state.locked":
+                raise
+            running.insert(0, node)
+        if running:
+            raise ClusterError(
+                f"kvtierd still runs on {', '.join(running)}; nothing was changed",
+                why="voters that go by different lists could elect two masters",
+                hint=_STOP_FIRST,
+                code="cluster.voter-runs",
+            )
+        yield state / "cluster"
+
+
+def _listens(address: str, port: int) -> bool:
+    try:
+        socket.create_connection((address, port), CONNECT_SECONDS).close()
+    except OSError:
+        return False
+    return True

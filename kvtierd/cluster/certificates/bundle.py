@@ -1,0 +1,129 @@
+"""A node's bundle: one file with its settings, certificate and key, and the checks before it is installed."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import BaseModel, Field
+
+from kvtierd.base.files import write_atomic
+from kvtierd.base.state_file import StateFile, StateFormat
+from kvtierd.cluster.certificates.identity import check_identity, own_name, why_peer_distrusts
+from kvtierd.errors import ClusterError, StateError
+from kvtierd.settings import Settings
+from kvtierd.settings.cluster import TlsSettings
+
+_MAKE_ONE = "make one with kvtierctl certs bundle, where the CA is"
+NODE_BUNDLE = StateFormat("*.bundle", holds="a node's settings, certificate and key", when_lost=_MAKE_ONE)
+
+
+class NodeBundle(BaseModel):
+    """What one node needs. ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` if it has none."""
+
+    cluster: str
+    node: str
+    ca: str
+    certificate: str
+    key: str = Field(repr=False)
+    settings: str | None = None
+    drop_ins: dict[Annotated[str, Field(pattern=r"^[^./\x00][^/\x00]*\.toml$")], str] = {}
+
+    @classmethod
+    def read(cls, file: Path) -> NodeBundle:
+        """Raises ``ClusterError`` (``bundle.unreadable``), or ``StateError`` if the file may not be read."""
+        try:
+            bundle = StateFile(file, NODE_BUNDLE).read(cls.model_validate)
+        except StateError as error:
+            if error.stable_code != "state.damaged":
+                raise
+            raise ClusterError(
+                f"{file} is not a node's bundle, or not all of one", hint=_MAKE_ONE, code="bundle.unreadable"
+            ) from None
+        if bundle is None:
+            raise ClusterError(f"there is no file {file}", hint=_MAKE_ONE, code="bundle.unreadable")
+        return bundle
+
+    def write(self, file: Path) -> None:
+        """Writes it with mode 0600. Raises ``StateError``."""
+        StateFile(file, NODE_BUNDLE).write(self.model_dump())
+
+    def check(self, settings: Settings, *, ask_peers: bool) -> list[str]:
+        """Checks that it is for this node and valid, and that the peers that run would trust it. Changes nothing.
+
+        Returns:
+            The peers that answered and trust it.
+
+        Raises:
+            ClusterError: ``bundle.other-cluster``, ``bundle.other-node``, ``bundle.invalid``, ``bundle.not-trusted``.
+        """
+        cluster, node = settings.cluster, own_name(settings)
+        self.check_cluster(settings)
+        if node != self.node:
+            raise ClusterError(
+                f"this is the bundle of {self.node}, and this host is {node}; nothing was changed",
+                why="a host is the peer whose address it has, unless [node] name says otherwise",
+                hint="copy this host's own bundle here, or correct its address in [cluster] peers",
+                code="bundle.other-node",
+            )
+        with self._staged() as tls:
+            staged = settings.model_copy(update={"cluster": cluster.model_copy(update={"tls": tls})})
+            if wrong := [problem for problem in check_identity(staged, node=node) if problem.fatal]:
+                why = wrong[0].message.replace(tls.cert, "its certificate").replace(tls.ca, "its CA")
+                raise ClusterError(
+                    "the bundle cannot be used; nothing was changed",
+                    why=why.replace(tls.key, "its key"),
+                    hint=_MAKE_ONE,
+                    code="bundle.invalid",
+                )
+            peers = [peer for peer in cluster.peers if peer.name != node and ask_peers]
+            with concurrent.futures.ThreadPoolExecutor(32) as threads:
+                answers = list(threads.map(lambda peer: why_peer_distrusts(staged.cluster, peer), peers))
+        if refusals := [f"{peer.name}: {why}" for peer, why in zip(peers, answers, strict=True) if why]:
+            raise ClusterError(
+                "with this bundle the node would be cut off; nothing was changed",
+                why="; ".join(refusals),
+                hint="make it with the cluster's CA. To move to a new CA, all nodes first need a bundle made with"
+                " --trust; if the old CA is lost or has expired, use --force on every node",
+                code="bundle.not-trusted",
+            )
+        return [peer.name for peer, why in zip(peers, answers, strict=True) if why is not None]
+
+    def check_cluster(self, settings: Settings) -> None:
+        """Raises ``ClusterError`` (``bundle.other-cluster``) if the settings are those of another cluster, or of none."""
+        cluster = settings.cluster
+        if cluster.mode == "standalone" or cluster.name != self.cluster:
+            member = "no cluster" if cluster.mode == "standalone" else f"cluster {cluster.name}"
+            raise ClusterError(
+                f"the bundle is of cluster {self.cluster}, and this host is in {member}; nothing was changed",
+                hint="kvtierctl join --force replaces this host's settings by the bundle's",
+                code="bundle.other-cluster",
+            )
+
+    def install_certificates(self, tls: TlsSettings) -> None:
+        """Replaces the three files, which keep their owners. A reader in between keeps what it has.
+
+        Raises:
+            StateError: they cannot be written.
+        """
+        for name, text, mode in (
+            (tls.ca, self.ca, 0o644),
+            (tls.key, self.key, 0o600),
+            (tls.cert, self.certificate, 0o644),
+        ):
+            old = Path(name).stat() if Path(name).exists() else None
+            write_atomic(name, text.encode(), mode=mode, owner=old and (old.st_uid, old.st_gid))
+
+    @contextlib.contextmanager
+    def _staged(self) -> Iterator[TlsSettings]:
+        """The three files in a private directory, since OpenSSL reads only files."""
+        with tempfile.TemporaryDirectory(prefix="kvtierd-bundle-") as directory:
+            tls = TlsSettings(
+                ca=f"{directory}/ca.pem", cert=f"{directory}/node.pem", key=f"{directory}/node.key"
+            )
+            self.install_certificates(tls)
+            yield tls

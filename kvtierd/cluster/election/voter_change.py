@@ -1,0 +1,38 @@
+"""Decides whether the voters can change from one list to another and keep their epochs. Pure.
+
+The voters are stopped for a change. Those on both lists keep their files, and a new one learns the epoch and the
+longest promise from a majority of the new list that have files (``epoch_recovery``). Every master is therefore
+elected with the knowledge of a new majority's worth of *kept* voters. That is safe if so many kept voters always
+include a member of every old majority, which holds for every change except from five voters to three.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Collection
+
+from kvtierd.cluster.election.config import ElectorConfig
+
+
+def former_config(config: ElectorConfig, digest: str, names: Collection[str]) -> ElectorConfig | None:
+    """Finds the list of voters, this node and some of ``names``, that has this digest. An epoch file holds no list."""
+    others = sorted({*config.others, *names} - {config.node})
+    for count in (2, 4):
+        for chosen in itertools.combinations(others, count):
+            former = dataclasses.replace(config, voters=(config.node, *chosen))
+            if former.digest == digest:
+                return former
+    return None
+
+
+def why_epochs_are_lost(old: ElectorConfig, new: ElectorConfig) -> str:
+    """Says why the new voters might not know the highest epoch of the old ones, or returns ""."""
+    kept = set(old.voters) & set(new.voters)
+    if len(kept) < new.quorum:
+        return f"{len(kept)} of the {len(new.voters)} new voters voted before, which is no majority"
+    if len(old.voters) - new.quorum >= old.quorum:
+        return (
+            f"{new.quorum} of the new voters are a majority, and may have missed an election of the old ones"
+        )
+    return ""

@@ -1,0 +1,192 @@
+"""Hosts come and go, voters change and certificates are renewed, by the recipes of docs/cluster.md, under load."""
+
+import concurrent.futures
+import contextlib
+import json
+import re
+import threading
+import time
+
+import pytest
+
+from tests.support.cluster_lab import Cluster, hits
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+def run(node, *arguments, code=0):
+    done = node.kvtierctl(*map(str, arguments))
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def write_peers(lab, names, voters):
+    rows = [
+        f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n in voters)} }}'
+        for n in names
+    ]
+    for node in lab.nodes.values():
+        text = re.sub(r"(?s)peers = \[.*?\]", f"peers = [{', '.join(rows)}]", node.settings.read_text())
+        node.settings.write_text(text)
+
+
+def pids(lab, names):
+    return {name: (lab[name].daemon_pid, [unit.pid for unit in lab[name].status().units]) for name in names}
+
+
+def from_the_pool(node, prompt):
+    return node.ask(prompt).usage["kvtier"]["l3_tokens"] > 0
+
+
+@contextlib.contextmanager
+def load(*nodes):
+    """Asks the engines for the same few texts in turn; a request that fails or differs fails the test."""
+    stop, texts = threading.Event(), {}
+
+    def ask():
+        count = 0
+        while not stop.wait(0.2):
+            prompt = f"{count % 7} the same question for every engine " * 12
+            text = nodes[count % len(nodes)].ask(prompt).text
+            assert text == texts.setdefault(prompt, text)
+            count += 1
+        return count
+
+    with concurrent.futures.ThreadPoolExecutor(1) as thread:
+        asking = thread.submit(ask)
+        try:
+            yield
+        finally:
+            stop.set()
+        assert asking.result() > 14
+
+
+@pytest.fixture
+def lab():
+    """The voters a, b and c run, with a as the master. The hosts d and e have nothing yet."""
+    made = Cluster(3, net=31, observers=2, tls=True)
+    try:
+        write_peers(made, "abc", "abc")
+        for node in made.nodes.values():
+            text = node.settings.read_text().replace("[pool]\n", "[pool]\nworld_size = 64\n")
+            node.settings.write_text(text.replace(f"{made.memory}/ca/ca.pem", f"{node.directory}/ca.pem"))
+            (node.directory / "node.key").unlink()
+        for name in "abc":
+            join(made, name)
+        if (master := made.wait_well(120)) != "a":
+            run(made[master], "switchover", "a")
+            made.wait_well()
+        yield made
+    finally:
+        made.close()
+
+
+def bundle(lab, name, *options, ca="ca"):
+    run(lab[name], "certs", "bundle", name, "--ca", lab.memory / ca, *options)
+    return lab.memory / ca / f"{name}.bundle"
+
+
+def join(lab, name):
+    file = bundle(lab, name)
+    lab[name].settings.unlink()
+    said = run(lab[name], "join", file)
+    lab[name].start_daemon()
+    return said
+
+
+def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
+    kept = "a block from before any change " * 14
+    with load(lab["a"], lab["b"]):
+        before = pids(lab, "abc")
+        lab["a"].ask(kept)
+        write_peers(lab, "abcde", "abc")
+        for name in "abc":
+            assert "the peers are now a, b, c, d, e" in run(lab[name], "reload")
+        for name in "de":
+            assert "a, b, c" in join(lab, name)
+        lab.wait_well(120)
+        assert from_the_pool(lab["d"], kept)
+        assert hits(lab, "e", "b")
+
+        run(lab["e"], "stop", "--all")
+        assert "standby: a is the master" in run(lab["e"], "start", "--all")
+        run(lab["e"], "stop", "--all")
+        lab["e"].kill_host()
+        write_peers(lab, "abcd", "abc")
+        for name in "abcd":
+            run(lab[name], "reload")
+        lab.wait_well()
+        assert [peer["name"] for peer in json.loads(run(lab["a"], "peers", "--json"))["peers"]] == list(
+            "abcd"
+        )
+        assert not [unit.id for name in "abcd" for unit in lab[name].status().units if unit.stale]
+        assert pids(lab, "abc") == before
+
+        lab["c"].kill_host()
+        wait_until(lambda: "the voter c cannot be reached" in str(lab["a"].status().problems), 30, lab.told)
+        meta = lab["a"].pid("meta-main")
+        write_peers(lab, "abd", "abd")
+        assert "kvtierd still runs on a, b, d" in run(lab["a"], "voters", "accept", code=1)
+        for name in "abd":
+            lab[name].stop_daemon()
+        for name in "abd":
+            run(lab[name], "voters", "accept", "--removed", "c")
+        for name in "abd":
+            lab[name].start_daemon()
+        wait_until(lambda: len(lab.masters()) == 1, 60, lab.told)
+        assert (lab.master(), lab["a"].pid("meta-main")) == ("a", meta)
+        assert hits(lab, "b", "d")
+        wait_until((lab["d"].directory / "state" / "cluster" / "epoch.json").exists, 100, lab.told)
+        run(lab["a"], "switchover", "d")
+        wait_until(lambda: hits(lab, "a", "b"), 60, lab.told)
+
+
+def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
+    def kinds():
+        return [event.kind for event in lab["b"].client.events() if event.kind.startswith("certs.")]
+
+    with load(lab["a"], lab["b"], lab["c"]):
+        before = pids(lab, "abc")
+        run(lab["b"], "certs", "install", bundle(lab, "b", "--days", 5))
+        wait_until(lambda: kinds() == ["certs.expires-soon"], 20, lab.told)
+        assert "in 4 days" in run(lab["b"], "status")
+
+        old, new = lab.memory / "ca" / "ca.pem", lab.memory / "new" / "ca.pem"
+        run(lab["a"], "certs", "init", new.parent)
+        early = bundle(lab, "b", "--trust", old, ca="new")
+        assert "a: it does not accept this certificate" in run(lab["b"], "certs", "install", early, code=1)
+        for ca, options in (("ca", ("--trust", new)), ("new", ("--trust", old)), ("new", ())):
+            for name in "abc":
+                assert "would accept it" in run(
+                    lab[name], "certs", "install", bundle(lab, name, *options, ca=ca)
+                )
+            time.sleep(2)  # the daemons look at their files once a second
+        wait_until(lambda: kinds() == ["certs.expires-soon", "certs.renewed"], 20, lab.told)
+        assert lab["b"].directory.joinpath("ca.pem").read_text() == new.read_text()
+        assert pids(lab, "abc") == before
+        run(lab["a"], "switchover", "c")  # every client connects anew
+        lab.wait_well()
+        assert hits(lab, "a", "b")
+
+
+def test_a_lost_majority_is_recovered(lab):
+    with load(lab["a"]):
+        epoch = lab.epoch()
+        for name in "bc":
+            lab[name].kill_host()
+        write_peers(lab, "ade", "ade")
+        lab["a"].stop_daemon()
+        refusal = run(lab["a"], "voters", "accept", "--removed", "b", "--removed", "c", code=1)
+        assert "kvtierctl voters recover" in refusal
+        assert f"knows of epoch {epoch}" in run(lab["a"], "voters", "recover", code=2)
+        for name in "de":
+            run(lab[name], "certs", "install", bundle(lab, name))
+        for name in "ade":
+            run(lab[name], "voters", "recover", "--epoch", epoch + 1000)
+        for name in "ade":
+            lab[name].start_daemon()
+        lab.master(120)
+        assert lab.epoch() > epoch + 1000
+        lab.wait_well(120)
+        assert hits(lab, "a", "d")

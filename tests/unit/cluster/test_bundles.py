@@ -1,0 +1,137 @@
+"""Bundles and the verbs that install them. tests/cluster/test_growing_real.py has them with running peers."""
+
+import datetime
+import json
+import os
+import stat
+
+import pytest
+
+from kvtierd.cli import main
+from kvtierd.cluster.certificates import authority
+from kvtierd.cluster.certificates.identity import check_identity
+from kvtierd.settings import load_settings
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.usefixtures("quick_keys")
+
+
+class Hosts:
+    """A machine with the CA and the settings, and the host a, whose own drop-in has its name."""
+
+    def __init__(self, root, capsys):
+        self.capsys, self.ca, self.etc = capsys, root / "ca", root / "etc"
+        self.source, self.target = root / "cluster.toml", self.etc / "kvtierd.toml"
+        peers = ", ".join(f'{{ name = "{n}", address = "127.0.77.{i}" }}' for i, n in enumerate("abc", 1))
+        self.source.write_text(
+            f'# ours\n[pool]\ndram = "1GiB"\n[paths]\nstate = "{root}/state"\n'
+            f'[cluster]\nmode = "lease"\nname = "prod"\nport = {free_port()}\npeers = [{peers}]\n'
+            f'tls = {{ ca = "{self.etc}/tls/ca.pem", cert = "{self.etc}/tls/node.pem", key = "{self.etc}/tls/node.key" }}\n'
+        )
+        (self.etc / "conf.d").mkdir(parents=True)
+        (self.etc / "conf.d" / "own.toml").write_text('[node]\nname = "a"\n')
+        authority.make_authority(self.ca)
+
+    def run(self, *arguments):
+        with pytest.raises(SystemExit):
+            main([*map(str, arguments), "--json"])
+        return json.loads(self.capsys.readouterr().out)
+
+    def bundle(self, node="a"):
+        return self.run("certs", "bundle", node, "--ca", self.ca, "-s", self.source)["bundles"][0]["file"]
+
+    def files(self):
+        return {path: path.read_bytes() for path in self.etc.rglob("*") if path.is_file()}
+
+    def refused(self, *arguments):
+        before = self.files()
+        error = self.run(*arguments, "-s", self.target)["error"]
+        assert self.files() == before
+        return error
+
+
+@pytest.fixture
+def hosts(tmp_path, capsys):
+    return Hosts(tmp_path, capsys)
+
+
+def test_a_bundle_makes_a_node_and_has_no_key_of_the_ca(hosts, tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d" / "size.toml").write_text('[pool]\ndram = "2GiB"\n')
+    hosts.target.write_text('[pool]\ndram = "32GiB"\n')
+    file = hosts.bundle()
+    assert stat.S_IMODE(os.stat(file).st_mode) == 0o600
+    assert (hosts.ca / "ca.key").read_text().splitlines()[2] not in (hosts.ca / "a.bundle").read_text()
+    done = hosts.run("join", file, "-s", hosts.target)
+    assert (done["saved"], done["started"]) == ([f"{hosts.target}.before-join"], False)
+    settings = load_settings(hosts.target)
+    assert (settings.node.name, settings.pool.dram, check_identity(settings)) == ("a", 2 << 30, [])
+    assert hosts.target.read_text() == hosts.source.read_text()
+    assert hosts.run("join", file, "-s", hosts.target)["saved"] == []
+
+
+def test_join_enables_and_starts_the_service(hosts, tmp_path, monkeypatch):
+    program = tmp_path / "bin" / "systemctl"
+    program.parent.mkdir()
+    program.write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/calls\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(program.parent))
+    monkeypatch.setattr("kvtierd.cli.join.DEFAULT_SETTINGS", hosts.target)
+    assert hosts.run("join", hosts.bundle(), "-s", hosts.target)["started"]
+    assert (tmp_path / "calls").read_text() == "enable kvtierd.service\nrestart kvtierd.service\n"
+
+
+def test_the_bundle_of_another_node_is_refused(hosts):
+    assert hosts.refused("join", hosts.bundle("b"))["code"] == "bundle.other-node"
+
+
+@pytest.mark.parametrize("verb", [("join",), ("certs", "install")])
+def test_the_bundle_of_another_cluster_is_refused(hosts, verb):
+    hosts.target.write_text(hosts.source.read_text().replace('"prod"', '"test"'))
+    assert hosts.refused(*verb, hosts.bundle())["code"] == "bundle.other-cluster"
+
+
+def test_settings_of_the_hosts_own_are_replaced_only_by_force(hosts):
+    hosts.target.write_text(hosts.source.read_text().replace("1GiB", "3GiB"))
+    assert hosts.refused("join", hosts.bundle())["code"] == "bundle.settings-exist"
+    assert hosts.run("certs", "install", hosts.bundle(), "-s", hosts.target)["node"] == "a"
+    assert "3GiB" in hosts.target.read_text()
+    assert hosts.run("join", hosts.bundle(), "--force", "-s", hosts.target)["saved"]
+
+
+def test_an_expired_bundle_is_refused(hosts, monkeypatch):
+    monkeypatch.setattr(authority, "_now", lambda: datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC))
+    error = hosts.refused("join", hosts.bundle())
+    assert (error["code"], error["why"]) == ("bundle.invalid", "its certificate expired on 2022-04-05")
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda text: text[:-200],
+        lambda text: "",
+        lambda text: json.dumps(json.loads(text) | {"drop_ins": {"../outside.toml": ""}}),
+    ],
+)
+def test_a_damaged_bundle_is_refused_and_not_quoted(hosts, damage):
+    hosts.bundle()
+    file = hosts.ca / "a.bundle"
+    file.write_text(damage(file.read_text()))
+    error = hosts.refused("join", file)
+    assert error["code"] == "bundle.unreadable"
+    assert "PRIVATE" not in str(error)
+
+
+def test_settings_that_name_another_node_stay_out_of_a_bundle(hosts):
+    hosts.source.write_text(hosts.source.read_text() + '[node]\nname = "b"\n')
+    assert hosts.refused("join", hosts.bundle())["code"] == "bundle.no-settings"
+
+
+def test_a_former_voter_forgets_its_votes(hosts, tmp_path):
+    hosts.target.write_text(hosts.source.read_text())
+    assert hosts.run("voters", "recover", "--epoch", 7, "-s", hosts.target)["epoch"] == 7
+    assert "epoch 7" in hosts.refused("voters", "recover", "--epoch", 6)["message"]
+    instead = '127.0.77.1", voter = false }, { name = "d", address = "127.0.77.4"'
+    hosts.target.write_text(hosts.source.read_text().replace('127.0.77.1"', instead))
+    assert hosts.run("voters", "accept", "-s", hosts.target)["voters"] == ["d", "b", "c"]
+    assert not (tmp_path / "state/cluster/epoch.json").exists()
