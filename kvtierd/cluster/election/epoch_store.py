@@ -119,7 +119,7 @@ class EpochStore:
             The former voters; none if the list has not changed.
 
         Raises:
-            ClusterError: ``cluster.voters-unknown``, ``cluster.voters-unsafe``; the file is missing, damaged or another node's.
+            ClusterError: ``cluster.voters-unknown``, ``cluster.voters-unsafe``; or the file cannot be used.
         """
         content = self._content()
         if content is None:
