@@ -5,11 +5,23 @@ Configured ports never move; default ports do (the MetaService's HTTP port 8000 
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Set as AbstractSet
 
-from kvtierd.plan.inventory import Inventory, PortOwner
+from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import PortUse
 from kvtierd.plan.remarks import Remarks
+
+
+def addresses_overlap(first: str, second: str) -> bool:
+    """Whether two listeners on one port would be in each other's way. A host name may stand for any address."""
+    try:
+        one, other = (
+            getattr(a, "ipv4_mapped", None) or a for a in map(ipaddress.ip_address, (first, second))
+        )
+    except ValueError:
+        return True
+    return one == other or one.is_unspecified or other.is_unspecified
 
 
 class PortPlan:
@@ -20,9 +32,8 @@ class PortPlan:
     ) -> None:
         self._remarks = remarks
         self._uses: list[PortUse] = []
-        self._foreign: dict[int, PortOwner] = {
-            o.port: o for o in inventory.ports_in_use if o.pid is None or o.pid not in owned_pids
-        }
+        self._foreign = [o for o in inventory.ports_in_use if o.pid is None or o.pid not in owned_pids]
+        self._foreign_ports = {owner.port for owner in self._foreign}
 
     @property
     def uses(self) -> tuple[PortUse, ...]:
@@ -31,12 +42,13 @@ class PortPlan:
 
     def is_free(self, port: int) -> bool:
         """Whether neither the plan nor another process uses the port."""
-        return port not in self._foreign and all(use.port != port for use in self._uses)
+        return port not in self._foreign_ports and all(use.port != port for use in self._uses)
 
-    def claim(
-        self, port: int, unit: str, purpose: str, *, address: str = "127.0.0.1", setting: str = ""
-    ) -> int:
-        """Takes a port that was written in the settings (or is fixed); collisions become refusals."""
+    def claim(self, port: int, unit: str, purpose: str, *, address: str = "", setting: str = "") -> int:
+        """Takes a port that was written in the settings (or is fixed); collisions become refusals.
+
+        With ``address``, another process that listens on the port at a different address is no conflict.
+        """
         other = next((u for u in self._uses if u.port == port), None)
         if other:
             self._remarks.refuse(
@@ -44,7 +56,9 @@ class PortPlan:
                 f"port {port} is wanted by {other.unit} ({other.purpose}) and by {unit} ({purpose})",
                 f"give one of them another port{f': {setting}' if setting else ''}",
             )
-        owner = self._foreign.get(port)
+        owner = next(
+            (o for o in self._foreign if o.port == port and addresses_overlap(o.address, address)), None
+        )
         if owner:
             who = (
                 f"{owner.process or 'a process'} (pid {owner.pid})"
@@ -56,7 +70,7 @@ class PortPlan:
                 f"port {port} for {unit} ({purpose}) is held by {who}",
                 f"end that process, or choose another port{f': {setting}' if setting else ''}",
             )
-        self._uses.append(PortUse(port=port, address=address, unit=unit, purpose=purpose))
+        self._uses.append(PortUse(port=port, address=address or "127.0.0.1", unit=unit, purpose=purpose))
         return port
 
     def claim_default(

@@ -9,7 +9,6 @@ and cannot be traced to the unit, so it is accepted on the evidence that ``_is_w
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,6 +18,7 @@ from kvtierd.base.readable import readable
 from kvtierd.base.sockets import Listener, listeners_on, socket_inodes
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import HttpProbe, TcpProbe, UnitSpec
+from kvtierd.plan.ports import addresses_overlap
 from kvtierd.units import procfs
 from kvtierd.units.processes import root_pid, unit_processes
 
@@ -62,12 +62,7 @@ def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
             host = probe.address
         elif isinstance(probe, HttpProbe) and (url := urlsplit(probe.url)).port == listener.port:
             host = url.hostname or host
-    try:
-        ours, theirs = ipaddress.ip_address(host), ipaddress.ip_address(listener.address)
-    except ValueError:  # a host name
-        return True
-    theirs = getattr(theirs, "ipv4_mapped", None) or theirs
-    return ours == theirs or ours.is_unspecified or theirs.is_unspecified
+    return addresses_overlap(host, listener.address)
 
 
 def _find_conflict(

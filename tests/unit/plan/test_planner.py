@@ -9,8 +9,10 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from kvtierd.plan.engine import EngineLaunch, HttpCall
-from kvtierd.plan.inventory import NpuProcess, PortOwner
+from kvtierd.plan.inventory import Inventory, NpuProcess, PortOwner
 from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
+from kvtierd.plan.ports import PortPlan
+from kvtierd.plan.remarks import Remarks
 from kvtierd.settings import load_settings
 from tests.support.mentions import InOrder
 from tests.support.plan_lab import GIB, MIB, FakeDriver, configured, engine, host, plan
@@ -215,6 +217,19 @@ def test_a_stranger_s_port_is_refused_by_the_stranger_s_name():
     taken = [r.message for r in made.refusals if r.code == "port.taken"]
     assert any("5000" in m and "pid" in m for m in taken)
     assert made.meta.metrics_url != "http://127.0.0.1:8000", "8000 is taken too, but only a default"
+
+
+@pytest.mark.parametrize(
+    ("address", "taken"),
+    [("127.0.0.1", True), ("0.0.0.0", True), ("::", True), ("::ffff:127.0.0.1", True), ("10.0.0.9", False)],
+)
+def test_a_listener_on_another_address_is_no_conflict(address, taken):
+    remarks = Remarks()
+    listeners = (PortOwner(address=address, port=5000), PortOwner(address="10.0.0.8", port=5000))
+    PortPlan(Inventory.model_construct(ports_in_use=listeners), remarks).claim(
+        5000, "u", "p", address="127.0.0.1"
+    )
+    assert bool(remarks.refusals) == taken
 
 
 def test_our_own_units_ports_are_not_taken_by_somebody():
