@@ -423,6 +423,7 @@ tests:
       - { series: 'kvtierd_cluster_certificate_expiry_timestamp_seconds{instance="a:9476"}', values: '2592120x28 9000000x20' }
     alert_rule_test:
       - { eval_time: 1m, alertname: KvtierdCertificateExpires, exp_alerts: [] }
+      - { eval_time: 3m, alertname: KvtierdCertificateExpires, exp_alerts: [] }
       - eval_time: 6m
         alertname: KvtierdCertificateExpires
         exp_alerts:
