@@ -13,7 +13,7 @@ import typer
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
 from kvtierd.cluster.certificates.identity import own_name
-from kvtierd.cluster.election.config import ElectorConfig
+from kvtierd.cluster.coordinators.lease import elector_config
 from kvtierd.cluster.election.epoch_store import (
     SEEN_FILE,
     VOTER_FILE,
@@ -105,10 +105,7 @@ def recover(
 
 
 def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
-    cluster = settings.cluster
-    return EpochStore(
-        directory / VOTER_FILE, ElectorConfig(cluster.name, node, cluster.voters, cluster.lease)
-    )
+    return EpochStore(directory / VOTER_FILE, elector_config(settings.cluster, node))
 
 
 @contextlib.contextmanager
