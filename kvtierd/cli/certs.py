@@ -182,6 +182,8 @@ def bundle(
         if loaded.node.name in {None, "", node} and loaded.node.address in {None, "", addresses[node]}:
             one.settings = file.read_text(encoding="utf-8-sig")
             one.drop_ins = {each.name: each.read_text(encoding="utf-8-sig") for each in drop_ins(file)}
+            sources = {"": file} | {each.name: each for each in drop_ins(file)}
+            one.private = tuple(name for name, each in sources.items() if not each.stat().st_mode & 0o004)
         path = (out or ca) / f"{node}.bundle"
         one.write(path)
         until = f"{made.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"

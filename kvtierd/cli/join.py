@@ -61,7 +61,12 @@ def join(
         _refuse_to_replace(target, bundle, wanted)
     trusted_by = bundle.check(wanted, ask_peers=True)
     bundle.install_certificates(wanted.cluster.tls)
-    saved = [kept for name, text in files.items() if (kept := _replace(target.parent / name, text.encode()))]
+    private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
+    saved = [
+        kept
+        for name, text in files.items()
+        if (kept := _replace(target.parent / name, text.encode(), private=name in private))
+    ]
     started = start and target == DEFAULT_SETTINGS
     if started:
         for verb in ("enable", "restart"):
@@ -112,15 +117,15 @@ def _refuse_to_replace(target: Path, bundle: NodeBundle, wanted: Settings) -> No
     )
 
 
-def _replace(path: Path, content: bytes) -> str:
-    """Writes the file. Returns where its former content is kept, or "" if there was no other."""
+def _replace(path: Path, content: bytes, *, private: bool) -> str:
+    """Writes the file, with mode 0600 if ``private``. Returns where its former content is kept, or ""."""
     mode, kept = 0o644, ""
     if path.is_file():
         if path.read_bytes() == content:
             return ""
         mode, kept = path.stat().st_mode & 0o777, f"{path}{SAVED_SUFFIX}"
         write_atomic(kept, path.read_bytes(), mode=mode)
-    write_atomic(path, content, mode=mode)
+    write_atomic(path, content, mode=0o600 if private else mode)
     return kept
 
 

@@ -23,7 +23,10 @@ NODE_BUNDLE = StateFormat("*.bundle", holds="a node's settings, certificate and 
 
 
 class NodeBundle(BaseModel):
-    """What one node needs. ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` if it has none."""
+    """What one node needs. ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` if it has none.
+
+    ``private`` names the drop-ins that not everybody could read, and has "" for the settings file itself.
+    """
 
     cluster: str
     node: str
@@ -32,6 +35,7 @@ class NodeBundle(BaseModel):
     key: str = Field(repr=False)
     settings: str | None = None
     drop_ins: dict[Annotated[str, Field(pattern=r"^[^./\x00][^/\x00]*\.toml$")], str] = {}
+    private: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, file: Path) -> NodeBundle:
@@ -88,7 +92,7 @@ class NodeBundle(BaseModel):
                 "with this bundle the node would be cut off; nothing was changed",
                 why="; ".join(refusals),
                 hint="make it with the cluster's CA. To move to a new CA, all nodes first need a bundle made with"
-                " --trust; if the old CA is lost or has expired, use --force on every node",
+                " --trust; if the old CA is lost or has expired, use kvtierctl certs install --force on every node",
                 code="bundle.not-trusted",
             )
         return [peer.name for peer, why in zip(peers, answers, strict=True) if why is not None]

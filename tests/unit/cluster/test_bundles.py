@@ -70,6 +70,18 @@ def test_a_bundle_makes_a_node_and_has_no_key_of_the_ca(hosts, tmp_path):
     assert hosts.run("join", file, "-s", hosts.target)["saved"] == []
 
 
+def test_settings_with_secrets_stay_private(hosts, tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    for name, mode in (("secrets.toml", 0o600), ("open.toml", 0o644)):
+        (tmp_path / "conf.d" / name).write_text("# a drop-in\n")
+        (tmp_path / "conf.d" / name).chmod(mode)
+    hosts.source.chmod(0o640)
+    hosts.target.write_text('[pool]\ndram = "32GiB"\n')
+    hosts.run("join", hosts.bundle(), "-s", hosts.target)
+    files = (hosts.target, hosts.etc / "conf.d/secrets.toml", hosts.etc / "conf.d/open.toml")
+    assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600, 0o600, 0o644]
+
+
 def test_join_enables_and_starts_the_service(hosts, tmp_path, monkeypatch):
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
