@@ -85,6 +85,11 @@ def format_size(size_bytes: int) -> str:
     return f"{size_bytes} B"
 
 
+def size_setting(size_bytes: int) -> str:
+    """A size as it is written in settings: whole GiB, else MiB rounded up."""
+    return f"{size_bytes // GIB}GiB" if size_bytes % GIB == 0 else f"{-(-size_bytes // MIB)}MiB"
+
+
 def format_duration(seconds: float) -> str:
     """A duration for people: ``0.4s``, ``12s``, ``3m05s``, ``2h07m``, ``4d03h``."""
     if seconds < 10:

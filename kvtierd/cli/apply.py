@@ -200,7 +200,7 @@ def _outcome(reply: pb.ReloadReply, stale_label: str) -> list[str]:
         for unit in reply.changed_down_units
     ]
     if reply.pool_pending:
-        lines.append("apply needed     for the pool's new size")
+        lines.append("not in force     the pool's new size; the note says what brings it")
     return lines or ["nothing changed: the host is as planned"]
 
 

@@ -210,13 +210,9 @@ def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
         memcache_version=plan.memcache_version,
         hash_seed=",".join(sorted(seeds)),
         world_size=plan.pool.world_size,
+        max_rank_bytes=plan.pool.ceilings.rank_bytes,
         protocol=plan.pool.protocol,
     )
-
-
-def settings_digest(settings: Settings) -> str:
-    """A digest of the settings that must match on all nodes; per-node sizes, ports and engines are left out."""
-    return _digest(_shared_settings(settings))
 
 
 def _digest(value: object) -> str:
@@ -235,6 +231,7 @@ def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 
 def _shared_settings(settings: Settings) -> dict[str, dict[str, Any]]:
+    """The settings that must match on all nodes; per-node sizes, ports and engines are left out."""
     cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd", "relay_processes"})
     if settings.cluster.mode == "etcd":
         # Two nodes that ask two etcds, or use different prefixes, elect two masters.

@@ -151,13 +151,15 @@ class Membership:
             if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest
         }
 
-    def send_heartbeats(self) -> None:
-        """Exchanges facts with all peers in the background, unless that has just been done."""
+    def send_heartbeats(self) -> bool:
+        """Exchanges facts with all peers in the background, unless that has just been done. Returns whether it does."""
         now, names = time.monotonic(), list(self.network.links)
-        if now >= self._next_heartbeat_seconds and self._heartbeats.start(
+        if now < self._next_heartbeat_seconds or not self._heartbeats.start(
             self.network.send_heartbeats, names
         ):
-            self._next_heartbeat_seconds = now + HEARTBEAT_SECONDS + HEARTBEAT_PER_PEER_SECONDS * len(names)
+            return False
+        self._next_heartbeat_seconds = now + HEARTBEAT_SECONDS + HEARTBEAT_PER_PEER_SECONDS * len(names)
+        return True
 
     @property
     def outdated(self) -> str:

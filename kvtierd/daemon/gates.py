@@ -13,6 +13,7 @@ from kvtierd.gateway.local import LocalGateway
 from kvtierd.host.view import HostView
 from kvtierd.node.assembly import inventory_of_this_host
 from kvtierd.node.cards import Cards
+from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory
@@ -43,7 +44,9 @@ class Gates:
         mastership: Mastership,
         gateway: LocalGateway,
         start_checks: StartChecks,
+        fit: PoolFit,
     ) -> None:
+        self._fit = fit
         self._node, self._pool, self._mastership, self._gateway = node, pool, mastership, gateway
         self.start_checks = start_checks
         self.cards = Cards(node)
@@ -78,21 +81,24 @@ class Gates:
             return self._gateway.why_not_start()
         if spec.kind == "meta" and not self._mastership.may_run_meta:
             return "waits until this node is the master"  # a newly planned unit is not suspended yet
-        joins_pool = spec.kind == "pool" or spec.uses_pool
-        if joins_pool and node.plan is not None and (members := node.incompatible_members(node.plan)):
-            return f"waits for {', '.join(members)} to leave the pool of the old size (kvtierctl apply restarts them)"
+        if spec.kind == "meta" and (why := self._fit.why_wait(spec, views.get(spec.id))):
+            return why
         return (self.pool_wait.why_not_start if spec.kind == "engine" else self._why_no_pool)(spec, views)
 
     def _why_no_pool(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         node = self._node
         if spec.kind in {"pool", "engine"} and node.hugepages.problem:
             return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
+        if spec.kind in {"pool", "engine"} and (why := self._fit.why_wait(spec, views.get(spec.id))):
+            return why
         for other in spec.after:
             view = views.get(other)
             if view is None or not view.started:
                 return f"waits for {other} ({view.state if view else 'not there'})"
         tier = self._pool.tier
-        if spec.kind in {"pool", "engine"} and (why := self._mastership.client_gate()):
+        if spec.kind in {"pool", "engine"} and (
+            why := self._mastership.client_gate() or self._fit.why_unknown()
+        ):
             return why
         recovering = self._pool.keeper is not None and tier.phase == "recovering"
         if recovering and self._pool.endpoint is None and spec.kind != "meta":

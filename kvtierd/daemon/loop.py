@@ -52,6 +52,7 @@ from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.assembly import SOCKET_NAME
 from kvtierd.node.carry_out import last_plan
 from kvtierd.node.identities import Identities
+from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Constraints, RestartQueue
 from kvtierd.node.state import Node
@@ -104,6 +105,7 @@ class NodeDaemon:
         self._pool = pool = PoolLink(node)
         self._applier = SettingsApplier(node, pool.follow_plan)
         self._replanner = Replanner(node, self._applier, self._join_cluster)
+        self._fit = PoolFit(node, self._applier)
         self._mastership = mastership = Mastership(node, pool)
         self._switchover = SwitchoverSteps(node, pool, mastership)
         self._tier = TierMonitor(node, pool, mastership)
@@ -116,7 +118,7 @@ class NodeDaemon:
         l3 = L3Control(node, pool, engines.scraper, identities)
         self._whole = WholeEngines(node)
         self._gateway = gateway = GatewayMembership(node, self._why_unfit)
-        self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node))
+        self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self._fit)
 
         self._sources = NodeSources(node, pool, engines, self._curve)
         self._observer = observer = Observer(self._sources.sources(), state_dir=node.state)
@@ -290,6 +292,7 @@ class NodeDaemon:
         self._restarter.cancel()
         self._whole.cancel()
         self._ssd.job.cancel()
+        self._fit.job.cancel()
         self._tasks.cancel()
         await self._metrics_server.close()
         if self._controller is not None:
@@ -336,6 +339,7 @@ class NodeDaemon:
         await self._switchover.delay_round()
         await self._mastership.round()
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
+        self._fit.round()
         self._gates.cards.observe(self._observer.npus)
         self._keys.round(plan)
         self._whole.round(plan)
@@ -420,7 +424,7 @@ class NodeDaemon:
     def _facts(self) -> NodeFacts:
         """What this node tells its peers with each heartbeat."""
         facts = dataclasses.replace(
-            self._mastership.add_facts(facts_of(self.node.plan, self.node.settings)),
+            self._mastership.add_facts(self._fit.add_facts(facts_of(self.node.plan, self.node.settings))),
             engine_parts=self._gates.pool_wait.parts.own,
             engine_keys=self._keys.own,
             part_runs=self._whole.own,

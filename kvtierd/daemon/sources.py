@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import HASH_SEED
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.wire import MAX_TEXT_CHARS
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.output import merged
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
@@ -16,9 +17,11 @@ from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineSample, PoolSample
 from kvtierd.observe.observer import Poll, Sources
 from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, GatewaySnapshot, HostSnapshot, Snapshot
-from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, eviction_thresholds, max_new_holder_bytes
-from kvtierd.plan.model import SsdDisk
-from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL
+from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, eviction_thresholds, max_growth_bytes
+from kvtierd.plan.model import NodePlan, SsdDisk, UnitSpec
+from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL, host_reserve_bytes, total_bytes
+from kvtierd.plan.pool_wait import spanned_nodes
+from kvtierd.plan.shares import EngineShare
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.link import PoolLink
@@ -46,7 +49,8 @@ class NodeSources:
             meta_tls=lambda: tls_files(self._node.plan.tls) if self._node.plan is not None else None,
             headroom_bytes=lambda: self._node.settings.pool.host_free,
             holders=self._holders,
-            room_bytes=self._holder_capacity,
+            shares=self._shares,
+            room_bytes=self._room_bytes,
             peers=self._peers,
             engines_elsewhere=self._engines_elsewhere,
             gateway=self._gateway_snapshot,
@@ -64,8 +68,13 @@ class NodeSources:
         memory = None
         if host is not None and host.available_bytes is not None:
             memory = HostMemory(
-                host.available_bytes, host.total_bytes or 0, host.headroom_bytes, host.room_bytes, host.holders
-            )  # fmt: skip
+                host.available_bytes,
+                host.total_bytes or 0,
+                host.headroom_bytes,
+                host.room_bytes,
+                host.holders,
+                host.shares,
+            )
         engines = tuple(
             EngineFacts(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
             for e in (sample.engine for sample in self._engines())
@@ -173,20 +182,42 @@ class NodeSources:
         prefix = pool_id(ADDED_HOLDER_PREFIX)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
-    def _holder_capacity(self, host: HostSnapshot) -> int | None:
+    def _shares(self) -> tuple[EngineShare, ...]:
+        node, plan = self._node, self._node.plan
+        if plan is None:
+            return ()
+        return tuple(
+            dataclasses.replace(share, group=self._group(plan, spec), serving=view.serving)
+            for share in plan.pool.shares
+            if (spec := plan.unit(share.unit)) and (view := node.view(share.unit))
+        )
+
+    def _group(self, plan: NodePlan, spec: UnitSpec) -> str:
+        """Names the engines that take this one's requests. The parts of a multi-host engine cannot."""
+        if spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or "")):
+            return ""
+        worker = plan.gateway.workers.get(spec.id) if plan.gateway is not None else None
+        return spec.group or (f"{worker.role} {worker.model}"[:MAX_TEXT_CHARS] if worker else "")
+
+    def _room_bytes(self, host: HostSnapshot) -> int | None:
         plan, pool = self._node.plan, self._node.settings.pool
         if plan is None or host.available_bytes is None:
             return None
-        in_shm = plan.pool.protocol == SHARED_MEMORY_PROTOCOL and not plan.hugepages.pages
-        if in_shm and host.shm_free_bytes is None:
-            return None
-        return max_new_holder_bytes(
+        limits = [host.available_bytes - 2 * pool.host_free]  # or the rule host-short would take it back
+        if plan.pool.protocol == SHARED_MEMORY_PROTOCOL and not plan.hugepages.pages:
+            if host.shm_free_bytes is None:
+                return None
+            limits.append(host.shm_free_bytes)
+        if host.total_bytes:
+            bound_bytes = max(total_bytes(plan.pool), plan.hugepages.pages * plan.hugepages.page_size_bytes)
+            limits.append(host.total_bytes - host_reserve_bytes(pool, host.total_bytes) - bound_bytes)
+        if pool.dram_max is not None and plan.pool.placement == "standalone":
+            limits.append(pool.dram_max - total_bytes(plan.pool))
+        return max_growth_bytes(
             plan.pool,
             devices=None if plan.emulated else plan.dies,
             added=len(host.holders),
-            available_bytes=host.available_bytes,
-            keep_free_bytes=2 * pool.host_free,  # or the low-memory rule would remove the holder again
-            shm_free_bytes=host.shm_free_bytes if in_shm else None,
+            spare_bytes=min(limits),
         )
 
     def _peers(self) -> list[HostSnapshot]:
@@ -207,6 +238,7 @@ class NodeSources:
                     headroom_bytes=memory.headroom_bytes,
                     holders=memory.holders,
                     room_bytes=memory.room_bytes,
+                    shares=memory.shares,
                 )
             )
         return found

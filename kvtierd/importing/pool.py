@@ -15,7 +15,7 @@ from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.plan.addresses import is_loopback
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.pool import host_reserve_bytes
-from kvtierd.quantities import GIB, MIB
+from kvtierd.quantities import GIB, size_setting
 from kvtierd.settings import PoolSettings
 
 _PORTS: Final = {META_URL: ("port", 5000), LOCAL_STORE_URL: ("config_store_port", 6000)}
@@ -36,7 +36,7 @@ def old_pool(
     local: Mapping[str, str], meta: Mapping[str, str], dram_bytes: int, remarks: list[str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """``[pool]`` and ``[meta]`` for the keys of mmc-local.conf and mmc-meta.conf, and the memory of all ranks."""
-    pool: dict[str, Any] = {"dram": _size(dram_bytes)} if dram_bytes else {}
+    pool: dict[str, Any] = {"dram": size_setting(dram_bytes)} if dram_bytes else {}
     pool |= {"protocol": local[PROTOCOL].lower()} if PROTOCOL in local else {}
     pool |= {
         name: int(meta[key])
@@ -70,16 +70,12 @@ def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
     defaults = PoolSettings(dram=0)
     spare_bytes = (
         inventory.memory_available_bytes
-        - host_reserve_bytes(defaults, inventory)
+        - host_reserve_bytes(defaults, inventory.memory_total_bytes)
         - defaults.headroom
         - l2_bytes
     )
     each_gib = spare_bytes // 2 // max(1, ranks, len(inventory.npus)) // GIB
-    return _size(each_gib * max(1, ranks) * GIB) if each_gib > 0 else ""
-
-
-def _size(size_bytes: int) -> str:
-    return f"{size_bytes // GIB}GiB" if size_bytes % GIB == 0 else f"{-(-size_bytes // MIB)}MiB"
+    return size_setting(each_gib * max(1, ranks) * GIB) if each_gib > 0 else ""
 
 
 def _further(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> dict[str, str]:

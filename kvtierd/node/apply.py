@@ -30,6 +30,7 @@ from kvtierd.node.carry_out import (
     sync_files,
     writable_program_warnings,
 )
+from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
@@ -44,6 +45,7 @@ from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.plan.upgrade import accept_earlier_forms
 from kvtierd.plugins import PluginSet, load_plugins
+from kvtierd.quantities import format_size
 from kvtierd.settings import Settings, load_settings
 from kvtierd.units.unit_state import UnitState
 
@@ -225,6 +227,19 @@ class SettingsApplier:
         if node.hugepages.problem and not reported:
             node.events.add("error", "hugepages.short", node.hugepages.problem)
 
+    async def _refuse_growth_without_pages(self, plan: NodePlan) -> None:
+        """A member that left a running pool for a larger size would not come back."""
+        node, running = self.node, self._running_pool()
+        if node.plan is None or running is None or plan.pool.capacity_bytes <= running.capacity_bytes:
+            return
+        if shortage := node.hugepages.problem:
+            await self._reserve(node.settings, node.plan)
+            raise PlanError(
+                f"the pool cannot grow to {format_size(plan.pool.capacity_bytes)}: {shortage.splitlines()[0]}",
+                hint="lower [pool] dram, or free memory and try again; nothing has been changed",
+                code="plan.hugepages-short",
+            )
+
     async def _roll_back(self, plan: NodePlan) -> None:
         """Restores the saved adjustments and the generated files after a change failed."""
         node = self.node
@@ -316,6 +331,7 @@ class SettingsApplier:
             master=master,
             adjustments=adjusted,
             running=self._running_pool(),
+            ceilings=running_ceilings(node),
             resize=restart_changed,
         )
         # Docker's faults refuse only a change: at boot it may be late, and each unit reports what it lacks.
@@ -381,14 +397,18 @@ class SettingsApplier:
     def _describe(self, settings: Settings, plan: NodePlan, files: list[str]) -> pb.ReloadReply:
         running = self._running_digests(plan)
         changes = compare_plans(
-            self.node.plan, plan, running, purge_on_unclean=settings.pool.purge_on_unclean
+            self.node.plan,
+            plan,
+            running,
+            purge_on_unclean=settings.pool.purge_on_unclean,
+            follower=self.node.membership.clustered and not self.node.membership.is_master,
         )
         notes = [*pending_notes(plan.pool), *(note.message for note in plan.notes)]
         notes += plan.ssd.problems() if plan.ssd else ()
         if settings.has_pool and (members := self.node.incompatible_members(plan)):
             notes.append(
-                f"the size of each pool member changes, so apply stops {', '.join(members)} together (engines after a"
-                " drain): none of them serves until it is ready again"
+                f"members of the new pool cannot join the old one, so apply stops {', '.join(members)} together"
+                " (engines after a drain): none of them serves until it is ready again"
             )
         return pb.ReloadReply(
             **dataclasses.asdict(changes),
@@ -415,6 +435,7 @@ class SettingsApplier:
         if plan.emulated:
             await asyncio.to_thread(prepare_emulation, settings)
         await self._reserve(settings, plan)
+        await self._refuse_growth_without_pages(plan)
         await asyncio.to_thread(make_directories, settings, plan)
         if plan.tls is not None:
             account = file_owner(plan.tls.user)
@@ -424,7 +445,7 @@ class SettingsApplier:
         written = await asyncio.to_thread(sync_files, plan.files)
         await write_in_thread(save_plan, settings, plan)
         reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
-        node.joined_bytes = node.pool_members()
+        node.joined = node.pool_members()
         self._handle_ssd_changes(new)
         node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
         self._gaps = new.gaps
@@ -461,14 +482,24 @@ class SettingsApplier:
         running = self._running_digests(plan)
         cause = " ".join(u.digest for u in plan.units)
         together = self.node.incompatible_members(plan)  # one at a time, the first could not join again
+        oversized = self.node.oversized_members(plan)
         # The MetaService is quiesced through the endpoint, so that goes last.
         for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
             if unit.id in together:
                 self.node.queue_restart(Restart(unit.id, "settings", "the pool is resized", force=True))
             elif running.get(unit.id, unit.digest) != unit.digest:
-                self.node.queue_restart(Restart(unit.id, "settings", "its specification changed", cause))
+                force = unit.id in oversized and self._group_waits_for(unit.id, plan)
+                self.node.queue_restart(
+                    Restart(unit.id, "settings", "its specification changed", cause, force=force)
+                )
             else:
                 self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")
+
+    def _group_waits_for(self, unit_id: str, plan: NodePlan) -> bool:
+        """Whether the rest of the engine's group is new, and cannot start before the engine has given memory back."""
+        group = next(unit.group for unit in plan.units if unit.id == unit_id)
+        others = [self.node.view(u.id) for u in plan.units if group and u.group == group and u.id != unit_id]
+        return bool(others) and all(view is None or view.instance is None for view in others)
 
 
 def _software(plugins: PluginSet) -> str:

@@ -31,7 +31,7 @@ from kvtierd.plan.environment import (
 )
 from kvtierd.plan.gateway_unit import GATEWAY_USER, admin_key_file
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import NodePlan, PoolPlan
+from kvtierd.plan.model import Ceilings, NodePlan, PoolPlan
 from kvtierd.plan.planner import make_plan
 from kvtierd.plan.toolchain import UNIT_PATH, Emulation, Toolchain
 from kvtierd.plugins import PluginSet
@@ -279,6 +279,7 @@ def plan_for(
     master: str | None = None,
     adjustments: Adjustments = NO_ADJUSTMENTS,
     running: PoolPlan | None = None,
+    ceilings: Ceilings | None = None,
     resize: bool = False,
 ) -> NodePlan:
     """The plan of one node with this installation's programs and plugins."""
@@ -293,6 +294,7 @@ def plan_for(
         master=master,
         adjustments=adjustments,
         running=running,
+        ceilings=ceilings,
         resize=resize,
         gateways=plugins.gateways,
     )

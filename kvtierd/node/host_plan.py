@@ -13,7 +13,7 @@ from kvtierd.node.container_check import container_problems, with_container_prob
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.devices import accept_known_collisions
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import NodePlan, PoolPlan
+from kvtierd.plan.model import Ceilings, NodePlan, PoolPlan
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
 from kvtierd.units.owned import owned_pids
@@ -27,6 +27,7 @@ async def plan_this_host(
     master: str | None = None,
     adjustments: Adjustments | None = None,
     running: PoolPlan | None = None,
+    ceilings: Ceilings | None = None,
     resize: bool = False,
 ) -> tuple[NodePlan, Inventory]:
     """Takes this host's inventory and plans for it; returns both. Changes nothing.
@@ -34,7 +35,7 @@ async def plan_this_host(
     Args:
         settings: The settings.
         plugins: With the engines' drivers.
-        node, master, running, resize: As in ``make_plan``.
+        node, master, running, ceilings, resize: As in ``make_plan``.
         adjustments: Policy changes; default: those stored in the state directory.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
@@ -53,6 +54,7 @@ async def plan_this_host(
             owned_pages=pages,
             adjustments=adjusted,
             running=running,
+            ceilings=ceilings,
             resize=resize,
         )
     )

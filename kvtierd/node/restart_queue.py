@@ -219,11 +219,13 @@ class RestartQueue:
     def _not_helped(self, restart: Restart, units: Units) -> str:
         """Holds a restart back while an earlier one for the same cause has not helped.
 
-        For one cause, engines restart one at a time.
+        For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool.
         """
         for earlier in self._unproven:
-            engines = all(u in units and units[u].kind == "engine" for u in (earlier.unit, restart.unit))
-            if earlier.cause == restart.cause and (engines or earlier.unit == restart.unit):
+            kind = units[restart.unit].kind
+            in_turn = kind == "engine" or restart.cause != DISCONNECTED
+            same_kind = earlier.unit in units and units[earlier.unit].kind == kind
+            if earlier.cause == restart.cause and (earlier.unit == restart.unit or (in_turn and same_kind)):
                 if earlier.pending:
                     return f"{earlier.unit} is being restarted"
                 return f"restarting {earlier.unit} has not helped; kvtierctl logs {earlier.unit} may say why"

@@ -15,7 +15,7 @@ from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.detached import DetachedEngines
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
-from kvtierd.plan.model import NodePlan
+from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
@@ -52,7 +52,7 @@ class Node:
         plan: The plan in force, ``None`` until there is one.
         plan_problem: Why the last attempt to plan failed, or "".
         adjusted: The policy's adjustments to the settings, as in the plan in force.
-        joined_bytes: By unit and instance id, the provider size with which members joined the pool under an earlier plan.
+        joined: By unit and instance id, the pool of the earlier plan under which each member has joined.
         membership: Its place in its cluster, which may be a cluster of one.
         detached: The engines whose L3 an operator or the policy has detached.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
@@ -71,7 +71,7 @@ class Node:
     plan_problem: str = ""
     adjusted: Adjustments = NO_ADJUSTMENTS
     hugepages: HugepageState = dataclasses.field(default_factory=HugepageState)
-    joined_bytes: dict[tuple[str, str | None], int] = dataclasses.field(default_factory=dict)
+    joined: dict[tuple[str, str | None], PoolPlan] = dataclasses.field(default_factory=dict)
     membership: Membership = dataclasses.field(init=False)
     detached: DetachedEngines = dataclasses.field(init=False)
     paused: str | None = dataclasses.field(init=False)
@@ -114,22 +114,37 @@ class Node:
         """All units as last seen, by id."""
         return {view.id: view for view in self.supervisor.views()}
 
-    def pool_members(self) -> dict[tuple[str, str | None], int]:
-        """The running members of the pool, as ``joined_bytes`` has them."""
+    def pool_members(self) -> dict[tuple[str, str | None], PoolPlan]:
+        """The running members of the pool, as ``joined`` has them."""
         if self.plan is None:
             return {}
         units = [u for u in self.plan.units if not self.supervisor.running_spec(u).awaits_pool]
         planned = {u.id for u in units if u.kind == "pool" or u.uses_pool}
         return {
-            run: self.joined_bytes.get(run, self.plan.pool.dram_bytes_per_provider)
+            run: self.joined.get(run, self.plan.pool)
             for run in ((v.id, v.instance) for v in self.supervisor.views() if v.pid)
-            if run[0] in planned or run in self.joined_bytes
+            if run[0] in planned or run in self.joined
         }
 
     def incompatible_members(self, plan: NodePlan) -> list[str]:
-        """Units that must leave the pool before one of ``plan`` can join: MemCache wants one ``max.dram.size``."""
-        size_bytes = plan.pool.dram_bytes_per_provider
-        return [unit for (unit, _), joined_bytes in self.pool_members().items() if joined_bytes != size_bytes]
+        """Units that must leave the pool before one of ``plan`` can join."""
+        wanted = (plan.pool.ceilings, plan.pool.protocol)
+        return [
+            unit
+            for (unit, _), pool in self.pool_members().items()
+            if (pool.ceilings, pool.protocol) != wanted
+        ]
+
+    def oversized_members(self, plan: NodePlan) -> list[str]:
+        """Running providers that have more memory than ``plan`` gives them."""
+        return [
+            unit
+            for (unit, _), pool in self.pool_members().items()
+            if (spec := plan.unit(unit)) is not None
+            and plan.pool.is_provider(spec)
+            and pool.rank_bytes(unit) > plan.pool.rank_bytes(unit)
+            and not spec.accepts(self.supervisor.running_digests().get(unit, ""))
+        ]
 
     def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""

@@ -30,6 +30,7 @@ from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
 from kvtierd.observe.snapshot import DiskSnapshot, EngineIdentity, GatewaySnapshot, HostSnapshot, Snapshot
+from kvtierd.plan.shares import EngineShare
 
 log = structlog.get_logger(__name__)
 
@@ -60,7 +61,7 @@ class Sources:
         cluster: The master's name ("" if unknown), and whether it is this node.
         engines: The engines with their latest observations.
         pool: The MetaService; ``None`` if another node runs it.
-        headroom_bytes, holders, room_bytes: See ``HostSnapshot``.
+        headroom_bytes, holders, shares, room_bytes: See ``HostSnapshot``.
         peers, engines_elsewhere, curve: See ``Snapshot``.
         meta_tls: Client certificate for an ``https://`` metrics URL.
         gateway: ``None`` unless this node runs one.
@@ -74,6 +75,7 @@ class Sources:
     pool: Callable[[], PoolSample | None] = lambda: None
     headroom_bytes: Callable[[], int] = lambda: 0
     holders: Callable[[], tuple[str, ...]] = tuple
+    shares: Callable[[], tuple[EngineShare, ...]] = tuple
     room_bytes: Callable[[HostSnapshot], int | None] = lambda _: None
     peers: Callable[[], Sequence[HostSnapshot]] = tuple
     engines_elsewhere: Callable[[], Sequence[EngineIdentity]] = tuple
@@ -234,6 +236,7 @@ class Observer:
         seen = dataclasses.replace(
             host,
             holders=self._read_source("holders", self._sources.holders, ()),
+            shares=self._read_source("shares", self._sources.shares, ()),
             npus=self.npus.npus,
             npus_at_seconds=self.npus.at_seconds,
             npu_problem=self.npus.problem,

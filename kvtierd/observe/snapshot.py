@@ -13,6 +13,7 @@ from typing import Literal
 
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
+from kvtierd.plan.shares import EngineShare
 
 Tier = Literal["L1", "L2", "L3"]
 """L1: device memory of the engine; L2: host memory of the engine; L3: the pool."""
@@ -273,7 +274,8 @@ class HostSnapshot:
         hugepages: By NUMA node; empty if none are reserved.
         shm_free_bytes: Free space in /dev/shm.
         holders: Unit ids of the pool holders added at run time.
-        room_bytes: Memory available to one more pool holder.
+        room_bytes: Memory available to one more pool holder, or to the engines if they hold the pool.
+        shares: The engines that hold the pool.
         npus, npus_at_seconds: The dies that npu-smi listed last, and when.
         npu_problem: Why npu-smi failed last time, or "".
     """
@@ -290,6 +292,7 @@ class HostSnapshot:
     npus: tuple[NpuSnapshot, ...] = ()
     npus_at_seconds: float | None = None
     npu_problem: str = ""
+    shares: tuple[EngineShare, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Changes that the policy made on top of the settings: eviction thresholds and added pool holders.
+"""Changes that the policy made on top of the settings: eviction thresholds, added pool holders, larger engines.
 
 They are an input of the plan, like settings and inventory, so that there is one plan and one reconcile loop. They are
 stored in the state directory and survive a restart; ``kvtierctl policy reset`` reverts them. What the daemon
@@ -16,6 +16,7 @@ from kvtierd.errors import PlanError
 from kvtierd.plan.inventory import Record
 from kvtierd.plan.model import PoolPlan, SsdPlan
 from kvtierd.plan.remarks import Remarks
+from kvtierd.plan.shares import EngineShare
 from kvtierd.quantities import align_down, format_size
 from kvtierd.settings import PoolSettings
 
@@ -40,6 +41,7 @@ class Adjustments(Record):
     """All current policy changes. ``None``: the configured value applies.
 
     Attributes:
+        engine_bytes: By unit, the share of the pool of each engine that has more than ``[pool] dram`` gives it.
         ssd_off: Why each of these disks is not used until the next ``apply``.
         ssd_failures: How often each was turned off.
         ssd_in_cluster: Only other nodes have SSDs.
@@ -48,6 +50,9 @@ class Adjustments(Record):
     evict_high: Annotated[int, Field(ge=1, le=99)] | None = None
     evict_low: Annotated[int, Field(ge=1, le=98)] | None = None
     holders: tuple[AddedHolder, ...] = ()
+    engine_bytes: dict[str, Annotated[int, Field(gt=0)]] = Field(
+        default_factory=dict, exclude_if=lambda value: not value
+    )
     ssd_off: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
     ssd_failures: dict[str, int] = Field(default_factory=dict, exclude_if=lambda value: not value)
     ssd_in_cluster: bool = Field(default=False, exclude_if=lambda value: not value)
@@ -74,6 +79,11 @@ class Adjustments(Record):
 
     def without_holder(self, name: str) -> Adjustments:
         return self.model_copy(update={"holders": tuple(h for h in self.holders if h.name != name)})
+
+    def with_engine_bytes(self, unit: str, dram_bytes: int | None) -> Adjustments:
+        """Sets an engine's share; ``None``: as the settings say."""
+        others = {name: size for name, size in self.engine_bytes.items() if name != unit}
+        return self.model_copy(update={"engine_bytes": others | ({unit: dram_bytes} if dram_bytes else {})})
 
     @property
     def thresholds(self) -> tuple[int, int] | None:
@@ -117,44 +127,48 @@ def check_holders(
     kept = []
     for holder in holders:
         why = ""
+        fits = align_down(min(holder.dram_bytes, pool.ceilings.rank_bytes), pool.alignment_bytes or 1)
         if pool.placement != "standalone":
             why = "the engines hold the pool here"
         elif devices is not None and added_die(pool, holder) >= devices:
             why = f"it needs a die of its own, and this node has {devices}"
-        elif align_down(min(holder.dram_bytes, pool.dram_bytes_per_provider), pool.alignment_bytes or 1) == 0:
+        elif fits == 0:
             why = f"{format_size(holder.dram_bytes)} is less than one alignment unit"
         if why:
             remarks.note("pool.added-left-out", f"the added pool holder {holder.name} is left out: {why}")
             continue
-        # MemCache needs the same max.dram.size on all ranks, and no rank may exceed it.
-        fits = align_down(min(holder.dram_bytes, pool.dram_bytes_per_provider), pool.alignment_bytes or 1)
         kept.append(holder.model_copy(update={"dram_bytes": fits}))
     return tuple(kept)
 
 
-def max_new_holder_bytes(
-    pool: PoolPlan,
-    *,
-    devices: int | None,
-    added: int,
-    available_bytes: int,
-    keep_free_bytes: int,
-    shm_free_bytes: int | None,
-) -> int:
-    """How much one more pool holder of this node could take now, in bytes, aligned.
+def engine_shares(
+    pool: PoolPlan, ranks: Mapping[str, int], adjusted: Adjustments, dram_max_bytes: int | None
+) -> tuple[EngineShare, ...]:
+    """The engines' shares of a pool that they hold. ``ranks`` is by unit; ``dram_max_bytes`` is divided by ranks."""
+    if pool.placement != "engine" or not pool.dram_bytes_per_provider:
+        return ()
+    step, least, ceiling = pool.alignment_bytes, pool.dram_bytes_per_provider, pool.ceilings.rank_bytes
+    most = max(least, align_down(min((dram_max_bytes or 0) // pool.providers, ceiling), step))
+
+    def share(unit: str, count: int) -> EngineShare:
+        size = min(max(align_down(adjusted.engine_bytes.get(unit, 0) // count, step), least), most)
+        return EngineShare(
+            unit, count, size * count, least * count, most * count, ceiling * count, step * count
+        )
+
+    return tuple(share(unit, count) for unit, count in ranks.items() if count)
+
+
+def max_growth_bytes(pool: PoolPlan, *, devices: int | None, added: int, spare_bytes: int) -> int:
+    """How much one more pool holder could take now, or the engines together if they hold the pool; aligned.
 
     Args:
         pool: As planned, added holders included.
         devices: As in ``check_holders``.
         added: Holders that were added already.
-        available_bytes: Memory of the host that is available now.
-        keep_free_bytes: What must be left of it.
-        shm_free_bytes: Free space in /dev/shm; ``None`` if the pool does not use it.
+        spare_bytes: What the host can give.
     """
-    holders = pool.providers + len(pool.extra_holders) + added
-    if pool.placement != "standalone" or (devices is not None and holders >= devices):
-        return 0
-    limits = [pool.dram_bytes_per_provider, available_bytes - keep_free_bytes]
-    if shm_free_bytes is not None:
-        limits.append(shm_free_bytes)
-    return align_down(max(0, min(limits)), pool.alignment_bytes or 1)
+    if pool.placement == "standalone":
+        has_die = devices is None or pool.providers + len(pool.extra_holders) + added < devices
+        spare_bytes = min(spare_bytes, pool.dram_bytes_per_provider) if has_die else 0
+    return align_down(max(0, spare_bytes), pool.alignment_bytes or 1)

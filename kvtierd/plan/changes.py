@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Literal
 
-from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 
 Blocks = Literal["kept", "partly_lost", "lost"]
@@ -27,7 +27,12 @@ class Changes:
 
 
 def compare_plans(
-    before: NodePlan | None, after: NodePlan, running: Mapping[str, str], *, purge_on_unclean: bool
+    before: NodePlan | None,
+    after: NodePlan,
+    running: Mapping[str, str],
+    *,
+    purge_on_unclean: bool,
+    follower: bool = False,
 ) -> Changes:
     """The effect of applying ``after`` and restarting its stale units.
 
@@ -36,13 +41,14 @@ def compare_plans(
         after: The new plan.
         running: Unit id -> the digest that its process was started with.
         purge_on_unclean: The setting of that name.
+        follower: The MetaService is on another node.
     """
     old = {u.id: u.digest for u in before.units} if before else {}
     new = {u.id: u.digest for u in after.units}
     stale = [unit for unit, digest in new.items() if running.get(unit, digest) != digest]
     removed = [unit for unit in old if unit not in new]
     current = before or after
-    holding = [u.id for u in current.units if u.id in running and _holds_memory(current, u)]
+    holding = [u.id for u in current.units if u.id in running and current.pool.is_provider(u)]
     stopping = [unit for unit in holding if unit in stale or unit in removed]
     quiesced = ENDPOINT_ID in running and ENDPOINT_ID not in (*stale, *removed)
     blocks: Blocks = "kept"
@@ -50,6 +56,10 @@ def compare_plans(
     if stopping:
         blocks = "lost" if stopping == holding else "partly_lost"
         why = f"they are in the memory of {', '.join(stopping)}"
+    if follower and ENDPOINT_ID in stale and holding:
+        stale += [unit for unit in holding if unit not in stopping]
+        blocks = "lost"
+        why = f"the other nodes drop the memory of {', '.join(holding)} when this node's endpoint restarts"
     if blocks != "lost" and META_ID in stale and purge_on_unclean and not quiesced:
         blocks, why = "lost", "the MetaService restarts with no endpoint holding requests back meanwhile"
     return Changes(
@@ -62,7 +72,3 @@ def compare_plans(
         pool_before_bytes=before.pool.capacity_bytes if before else 0,
         pool_after_bytes=after.pool.capacity_bytes,
     )
-
-
-def _holds_memory(plan: NodePlan, unit: UnitSpec) -> bool:
-    return unit.kind == "pool" or (plan.pool.placement == "engine" and unit.uses_pool)

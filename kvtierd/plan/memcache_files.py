@@ -37,6 +37,7 @@ class MemcacheConf:
         version: The MemCache version; "" if unknown.
         adjustments: Policy changes, with only the holders that fit this node.
         ssd: The SSD tier, if there is one.
+        engine_file: The name of the engines' file.
     """
 
     settings: Settings
@@ -49,6 +50,15 @@ class MemcacheConf:
     version: str = ""
     adjustments: Adjustments = NO_ADJUSTMENTS
     ssd: SsdPlan | None = None
+    engine_file: str = "mmc-local.conf"
+
+    def for_engine(self, unit: str) -> MemcacheConf:
+        """The configuration as one engine sees it. One that the policy has made larger has a file of its own."""
+        size_bytes = self.pool.rank_bytes(unit)
+        if size_bytes == self.pool.dram_bytes_per_provider:
+            return self
+        pool = self.pool.model_copy(update={"dram_bytes_per_provider": size_bytes})
+        return dataclasses.replace(self, pool=pool, engine_file=f"mmc-local-{unit}.conf")
 
     @property
     def meta(self) -> MetaConf:
@@ -105,7 +115,7 @@ class MemcacheConf:
 
     @property
     def engine_path(self) -> str:
-        return f"{self.directory}/mmc-local.conf"
+        return f"{self.directory}/{self.engine_file}"
 
     def _holder_conf(self, holder: PlannedHolder) -> LocalConf:
         conf = self.holder.model_copy(update={"dram_size_bytes": holder.dram_bytes})
@@ -124,7 +134,7 @@ class MemcacheConf:
             protocol=self.pool.protocol,
             hcom_url=hcom_url(self.settings, self.node, self.pool.protocol),
             dram_size_bytes=dram_bytes,
-            max_dram_size_bytes=self.pool.dram_bytes_per_provider,
+            max_dram_size_bytes=self.pool.ceilings.rank_bytes,
             log_level=self.settings.meta.log_level,
             extra=self._extra("local", self.settings.meta.local_conf),
         )
@@ -150,7 +160,8 @@ class MemcacheConf:
                 h.file: h for h in pool_holders(self.pool, self.adjustments, self.ssd)
             }.items():
                 files.append(self._file(name, render_local(self._holder_conf(holder), version, a3=a3)))
-            files.append(FileSpec(path=self.engine_path, content=render_local(self.engine, version, a3=a3)))
+            confs = [self, *(self.for_engine(share.unit) for share in self.pool.shares if share.added_bytes)]
+            files += [self._file(c.engine_file, render_local(c.engine, version, a3=a3)) for c in confs]
             files.append(self._file("mmc-local-admin.conf", render_local(self.admin, version, a3=a3)))
         except ConfError as error:
             remarks.refuse(error.stable_code, error.message, error.hint)

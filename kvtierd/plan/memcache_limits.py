@@ -8,7 +8,7 @@ from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 from kvtierd.plan.hardware import series_defaults
 from kvtierd.plan.model import Series
 from kvtierd.plan.remarks import Remarks
-from kvtierd.settings.model import PoolSettings
+from kvtierd.settings.model import MetaSettings, PoolSettings
 
 # The first release without each limit.
 _LIMITS = (
@@ -26,6 +26,14 @@ _LIMITS = (
 def allows_ranks_without_memory(version: str) -> bool:
     """Whether a client's file may have no memory in it, as that of an engine beside pool holders."""
     return _known(version) > NO_CLIENT_ONLY_RANKS_UNTIL
+
+
+def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:
+    """Whether the pool's default ceilings are only as high as the plan needs.
+
+    Without an endpoint, each unused rank is released one by one. The constant ceilings were tried only from 1.3 on.
+    """
+    return meta.endpoint == "direct" or _known(version) < V1_3
 
 
 def pool_settings_for(version: str, pool: PoolSettings, series: Series, remarks: Remarks) -> PoolSettings:

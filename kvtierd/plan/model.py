@@ -13,6 +13,7 @@ from pydantic import Field, model_validator
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.plan.inventory import Record
+from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
 UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway"]
@@ -297,10 +298,20 @@ class HugepagePlan(Record):
 
 
 class ExtraHolder(Record):
-    """A holder with which ``apply`` has made a running pool larger; its unit is ``kvtier-pool-<die>``."""
+    """A holder with which release 0.2 has made a running pool larger; its unit is ``kvtier-pool-<die>``."""
 
     die: int
     dram_bytes: int
+
+
+class Ceilings(Record):
+    """The limits that all ranks of a pool must share: MemCache's ``world_size`` and ``max.dram.size``.
+
+    ``rank_bytes`` is 0 for a node before 0.3, whose limit is always the size of one provider.
+    """
+
+    world_size: int
+    rank_bytes: int = 0
 
 
 class PoolPlan(Record):
@@ -315,9 +326,32 @@ class PoolPlan(Record):
     dram_bytes_per_provider: int = 0
     alignment_bytes: int = 0
     world_size: int = 0
-    added_bytes: int = 0  # of holders that the policy added; not part of the capacity
+    added_bytes: int = 0  # what the policy added to holders or engines; not part of the capacity
     extra_holders: tuple[ExtraHolder, ...] = ()  # beside the providers; part of the capacity
-    pending_bytes: int = 0  # the capacity after ``apply``, while a change of size waits for it
+    pending_bytes: int = 0  # the capacity that the settings give, while a change of size waits
+    pending_restart: bool = Field(
+        default=False, exclude_if=lambda value: not value
+    )  # it waits for a full restart
+    max_rank_bytes: int = Field(default=0, exclude_if=lambda value: not value)  # 0: that of one provider
+    shares: tuple[EngineShare, ...] = Field(default=(), exclude_if=lambda value: not value)
+    # What a full restart would bring, if the pool runs with other ceilings.
+    next_ceilings: Ceilings | None = Field(default=None, exclude_if=lambda value: value is None)
+
+    @property
+    def ceilings(self) -> Ceilings:
+        """The limits that every rank's file has."""
+        return Ceilings(
+            world_size=self.world_size, rank_bytes=self.max_rank_bytes or self.dram_bytes_per_provider
+        )
+
+    def rank_bytes(self, unit_id: str) -> int:
+        """The memory of each rank of a planned provider."""
+        share = next((share for share in self.shares if share.unit == unit_id), None)
+        return share.dram_bytes // share.ranks if share else self.dram_bytes_per_provider
+
+    def is_provider(self, unit: UnitSpec) -> bool:
+        """Whether the unit brings memory to the pool."""
+        return unit.kind == "pool" or (self.placement == "engine" and unit.uses_pool)
 
 
 class SsdDisk(Record):
@@ -471,6 +505,7 @@ class GatewayPlan(Record):
     workers_call: HttpCall | None = None
 
 
+_NEW_POOL_FIELDS: Final = frozenset({"pending_restart", "max_rank_bytes", "next_ceilings", "shares"})
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
     "units": {"__all__": {"earlier_digest", "kv_keys"}},
@@ -523,9 +558,9 @@ class NodePlan(Record):
         ``for_old_clients`` also leaves out what a node with settings of that release has too.
         """
         unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(self.pool, name)}
-        return self.model_dump(
-            mode="json", exclude={"pool": unused} | (_NEW_FIELDS if for_old_clients else {})
-        )
+        if not for_old_clients:
+            return self.model_dump(mode="json", exclude={"pool": unused})
+        return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_POOL_FIELDS})
 
     def shown(self) -> Self:
         """This plan as it may be shown or leave the host: without secrets in environments, command lines and messages."""

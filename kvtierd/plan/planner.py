@@ -6,9 +6,8 @@ import functools
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 
-from kvtierd.errors import PlanError
 from kvtierd.plan.addresses import plan_addresses, plan_links
-from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders, engine_shares
 from kvtierd.plan.cluster_check import check_cluster
 from kvtierd.plan.devices import check_devices, with_card_remarks
 from kvtierd.plan.digest import with_files_digest
@@ -30,8 +29,9 @@ from kvtierd.plan.homes import homes_directory
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
-from kvtierd.plan.memcache_limits import pool_settings_for
+from kvtierd.plan.memcache_limits import needs_tight_ceilings, pool_settings_for
 from kvtierd.plan.model import (
+    Ceilings,
     HugepagePlan,
     NodePlan,
     Note,
@@ -42,7 +42,7 @@ from kvtierd.plan.model import (
 )
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.plan.pool import check_available_memory, check_memory, plan_hugepages, plan_pool, pool_holders
-from kvtierd.plan.resize import is_resize, keep_size, resize_in_place
+from kvtierd.plan.resize import fit_to_running
 from kvtierd.plan.resources import engine_resources
 from kvtierd.plan.tls import plan_tls
 from kvtierd.plan.toolchain import Toolchain
@@ -71,6 +71,7 @@ def make_plan(
     master: str | None = None,
     adjustments: Adjustments = NO_ADJUSTMENTS,
     running: PoolPlan | None = None,
+    ceilings: Ceilings | None = None,
     resize: bool = False,
     gateways: Mapping[str, GatewayDriver] | None = None,
 ) -> NodePlan:
@@ -88,7 +89,8 @@ def make_plan(
             an endpoint: any node may become the master, so every plan includes the MetaService.
         adjustments: policy changes on top of the settings.
         running: the current pool, while members of it run. It keeps its size unless ``resize`` is set.
-        resize: give that pool the configured size, by extra holders where possible.
+        ceilings: those of the pool that runs here or on other nodes; default: those of ``running``.
+        resize: give that pool the configured size, as far as its ceilings allow.
         gateways: gateway drivers by name.
     """
     context = functools.partial(
@@ -101,12 +103,17 @@ def make_plan(
     plan, ranks = _plan(context(master), estimate)
     if ranks != estimate:
         plan, _ = _plan(context(master), ranks)
-    pool = None
-    if running is not None and is_resize(running, plan.pool):
-        pool, notes = _pool_for_resize(context(master), plan, running, resize=resize)
-        if pool is not None:
-            plan, _ = _plan(context(master), ranks, pool)
-        plan = plan.model_copy(update={"notes": (*plan.notes, *notes)})
+    pool = fit_to_running(
+        plan.pool, running, ceilings or (running.ceilings if running else None), resize=resize,
+        alone=settings.cluster.mode == "standalone",
+    )  # fmt: skip
+    # A size that does not fit the host is refused at reload, not only at apply.
+    new_size_refused = plan.refusals and running is not None and pool.budget_bytes != running.budget_bytes
+    if settings.has_pool and pool != plan.pool and not new_size_refused:
+        plan, _ = _plan(context(master), ranks, pool)
+    if running is not None and settings.has_pool and plan.pool.ceilings != running.ceilings:
+        note = Note(code="pool.rebuilt", message="the pool is rebuilt: its ceiling is the size of one member")
+        plan = plan.model_copy(update={"notes": (*plan.notes, note)})
     plan = _with_failover_plans(
         plan, lambda other: _plan(context(other), ranks, pool, plan.left_out.keys())[0]
     )
@@ -193,27 +200,6 @@ def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePl
     return plan.model_copy(update={"failover_plans": plans})
 
 
-def _pool_for_resize(
-    node: NodeContext, plan: NodePlan, running: PoolPlan, *, resize: bool
-) -> tuple[PoolPlan | None, list[Note]]:
-    """The pool that keeps the running holders, with notes; ``None``: use the one of ``plan``."""
-    if plan.refusals and plan.pool.budget_bytes != running.budget_bytes:
-        return None, []  # a size that does not fit the host is refused at reload, not only at apply
-    if not resize:
-        return keep_size(running, plan.pool), []
-    try:
-        pool = resize_in_place(
-            running, plan.pool, node.adjustments.holders, dies=node.max_holders, clustered=not node.standalone
-        )
-    except PlanError as error:
-        if plan.pool.dram_bytes_per_provider == running.dram_bytes_per_provider:
-            return None, []
-        return None, [
-            Note(code="pool.rebuilt", message=f"the pool cannot be resized in place: {error.message}")
-        ]
-    return pool, []
-
-
 def _default_ranks(engine: EngineSettings) -> int:
     return len(engine.devices) or 1
 
@@ -231,11 +217,21 @@ def _pool(
         remarks=node.remarks,
         spare_ranks=max(0, sum(map(_default_ranks, node.engines)) - engine_ranks),
         growth=node.settings.policy.grow_holders,
+        tight=needs_tight_ceilings(node.version, node.settings.meta),
     )
     pool = fixed or configured
+    if pool.providers + pool.clients > pool.world_size != configured.world_size:
+        node.remarks.refuse(
+            "pool.world-size",
+            f"the running pool takes {pool.world_size} ranks, and this node alone has {pool.providers + pool.clients}",
+            "kvtierctl stop --all on every node, then kvtierctl apply and kvtierctl start --all",
+        )
     added = check_holders(node.adjustments.holders, pool, node.max_holders, node.remarks)
     adjustments = node.adjustments.model_copy(update={"holders": added})
-    return pool.model_copy(update={"added_bytes": adjustments.added_bytes}), adjustments
+    by_unit = {engine_id(e.name): ranks[e.name] for e in node.engines}
+    shares = engine_shares(pool, by_unit, adjustments, node.settings.pool.dram_max)
+    added_bytes = adjustments.added_bytes + sum(share.added_bytes for share in shares)
+    return pool.model_copy(update={"added_bytes": added_bytes, "shares": shares}), adjustments
 
 
 def _ssd(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) -> SsdPlan | None:
@@ -347,8 +343,9 @@ def _engines(
             continue
         planned = None
         if (driver := find_driver(engine, node.drivers, node.remarks)) is not None:
+            own_conf = memcache and memcache.for_engine(engine_id(engine.name))
             planned = plan_engine(
-                driver, engine, engine_context(node, engine, driver, memcache), node.remarks
+                driver, engine, engine_context(node, engine, driver, own_conf), node.remarks
             )
         if planned is None:
             left_out[engine.name] = node.remarks.notes[-1].message

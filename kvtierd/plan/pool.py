@@ -21,6 +21,7 @@ from kvtierd.settings import PoolSettings
 HUGETLB_LIMIT = "hugepages.cgroup-limit"
 UNUSED_PAGES = "hugepages.unused-size"
 MIN_WORLD_SIZE = 16
+WORLD_SIZE = 256  # with MAX_SIZE_BYTES for a rank: the values of upstream's guide
 FABRIC_PROTOCOL = "device_sdma"  # the pool is A3's fabric memory, which the driver allocates
 SHARED_MEMORY_PROTOCOL = "host_shm"  # without hugepages the pool's memory is in /dev/shm
 
@@ -34,6 +35,7 @@ def plan_pool(
     remarks: Remarks,
     spare_ranks: int = 0,
     growth: int = 0,
+    tight: bool = False,
 ) -> PoolPlan:
     """Ranks and sizes of this node's part of the pool.
 
@@ -45,6 +47,7 @@ def plan_pool(
             world size, which must be equal on all hosts, whatever their roles, and cannot change at run time.
         nodes: nodes in the cluster.
         growth: pool holders that may be added later on each node ([policy] grow_holders).
+        tight: the default ceilings follow from this plan's ranks and sizes, and are not the constant ones.
         remarks: where notes and refusals go.
     """
     defaults = series_defaults(series)
@@ -98,6 +101,14 @@ def plan_pool(
     world_size = _world_size(
         pool, providers + clients, spare_ranks, growth if placement == "standalone" else 0, nodes, remarks
     )
+    max_rank_bytes = align_down(pool.max_rank_dram or (0 if tight else MAX_SIZE_BYTES), step)
+    if pool.max_rank_dram and not dram <= max_rank_bytes <= MAX_SIZE_BYTES:
+        remarks.refuse(
+            "pool.max-rank-dram",
+            f"max_rank_dram must be between the {format_size(dram)} of one rank and MemCache's limit of"
+            f" {format_size(MAX_SIZE_BYTES)}, and is {format_size(pool.max_rank_dram)}",
+            "change [pool] max_rank_dram, or leave it out",
+        )
     return PoolPlan(
         placement=placement,
         protocol=protocol,
@@ -107,7 +118,8 @@ def plan_pool(
         clients=clients,
         dram_bytes_per_provider=dram,
         alignment_bytes=step,
-        world_size=world_size,
+        world_size=world_size if tight or pool.world_size else max(WORLD_SIZE, world_size),
+        max_rank_bytes=max_rank_bytes,
     )
 
 
@@ -121,7 +133,7 @@ class PlannedHolder(NamedTuple):
 
 
 def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None = None) -> list[PlannedHolder]:
-    """All holders of this node: those of the settings, the extra ones of ``apply``, and those that the policy added."""
+    """All holders of this node: those of the settings, extra ones that still run, and those that the policy added."""
     if pool.placement != "standalone":
         return []
     full_bytes = pool.dram_bytes_per_provider
@@ -144,7 +156,7 @@ def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None =
 
 
 def total_bytes(pool: PoolPlan) -> int:
-    """The pool's memory on this host, including added holders."""
+    """The pool's memory on this host, including what the policy added."""
     return pool.capacity_bytes + pool.added_bytes
 
 
@@ -274,7 +286,7 @@ def check_memory(
             f"mount -o remount,size={total_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
         )
     total = inventory.memory_total_bytes
-    reserve = host_reserve_bytes(pool, inventory)
+    reserve = host_reserve_bytes(pool, inventory.memory_total_bytes)
     named = "[pool] host_reserve" if pool.host_reserve is not None else "max(16 GiB, 10 % of memory)"
     already = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
     planned_pages = hugepages.pages * hugepages.page_size_bytes
@@ -301,6 +313,14 @@ def check_memory(
             advice,
         )
         return
+    if pool.dram_max is not None and pool.dram_max - total_bytes(planned) > left - reserve:
+        most_bytes = total_bytes(planned) + left - reserve
+        remarks.refuse(
+            "memory.dram-max",
+            f"dram_max is {format_size(pool.dram_max)}, and this host can give the pool {format_size(most_bytes)}:"
+            f" {format_size(reserve)} stay for the host ({named})",
+            "lower [pool] dram_max",
+        )
     new_pages = max(0, planned_pages - reusable)
     left_now = inventory.memory_available_bytes - new_pages
     if new_pages and left_now < min(reserve, total // 2):
@@ -318,7 +338,9 @@ def check_available_memory(
     """Warns if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
     needed = total_bytes(planned) + ssd_bytes
     available = inventory.memory_available_bytes
-    if available - needed < min(host_reserve_bytes(pool, inventory), inventory.memory_total_bytes // 2):
+    if available - needed < min(
+        host_reserve_bytes(pool, inventory.memory_total_bytes), inventory.memory_total_bytes // 2
+    ):
         remarks.note(
             "memory.busy-now",
             f"the pool needs {format_size(needed)} and {format_size(available)} are available now, which leaves the host"
@@ -332,8 +354,8 @@ def check_available_memory(
         )
 
 
-def host_reserve_bytes(pool: PoolSettings, inventory: Inventory) -> int:
+def host_reserve_bytes(pool: PoolSettings, memory_total_bytes: int) -> int:
     """The memory that the plan leaves to the host."""
     if pool.host_reserve is not None:
         return pool.host_reserve
-    return max(16 * GIB, inventory.memory_total_bytes // 10)
+    return max(16 * GIB, memory_total_bytes // 10)

@@ -1,90 +1,112 @@
-"""Plans a change of size for a running pool.
+"""Fits the pool that the settings give to the pool that runs.
 
-All ranks of a MemCache pool must have the same ``max.dram.size``, which is the size of one provider. With another
-value in its file, a restarted engine cannot join. So a reload keeps the sizes that run, and ``apply`` adds holders
-of at most that size where it can; otherwise all members restart with the new size.
+A rank can join only with the ceilings of the ranks that are there, so a pool keeps them until all of it has stopped.
+Below them each provider may have any size: ``apply`` changes it by a rolling restart, and a reload leaves it as it is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from kvtierd.plan.model import Ceilings, ExtraHolder, PoolPlan
+from kvtierd.quantities import align_down, format_size
 
-from kvtierd.errors import PlanError
-from kvtierd.plan.adjustments import AddedHolder, added_die
-from kvtierd.plan.model import ExtraHolder, PoolPlan
-from kvtierd.quantities import format_size
+FULL_RESTART = "a full restart (kvtierctl stop --all on every node, then kvtierctl start --all)"
 
 
-def is_resize(running: PoolPlan, wanted: PoolPlan) -> bool:
-    """Whether ``wanted`` is the same kind of pool with other sizes of providers."""
-    if (running.placement, running.protocol) != (wanted.placement, wanted.protocol):
-        return False
-    if wanted.placement == "engine" and running.providers != wanted.providers:
-        return False  # other engines: the old size for each could exceed the budget
-    return running.dram_bytes_per_provider != wanted.dram_bytes_per_provider or bool(running.extra_holders)
+def fit_to_running(
+    wanted: PoolPlan, running: PoolPlan | None, ceilings: Ceilings | None, *, resize: bool, alone: bool
+) -> PoolPlan:
+    """Returns the pool to plan for now.
 
-
-def keep_size(running: PoolPlan, wanted: PoolPlan) -> PoolPlan:
-    """``wanted`` with the providers that run; the difference is left to ``apply``."""
-    same_count = running.providers == wanted.providers
-    done = same_count and running.capacity_bytes == wanted.capacity_bytes
-    return running.model_copy(
+    Args:
+        wanted: The pool that the settings give where nothing runs.
+        running: This node's part of the pool, while a member of it runs.
+        ceilings: Those of the pool that runs here or on other nodes; ``None`` if none does.
+        resize: Members may restart with a new size.
+        alone: No other node shares the pool.
+    """
+    if ceilings is None:
+        return wanted
+    rank_bytes = ceilings.rank_bytes or wanted.dram_bytes_per_provider
+    by_apply = (
+        alone and not wanted.max_rank_bytes
+    )  # a tight ceiling follows the size: all members restart together
+    if by_apply and (running is None or (resize and _differ_in_size(running, wanted))):
+        rank_bytes = wanted.dram_bytes_per_provider
+    fits = wanted.dram_bytes_per_provider <= rank_bytes
+    pool = _sized(wanted, running, rank_bytes, resize=resize)
+    is_tight = rank_bytes == pool.dram_bytes_per_provider and not wanted.max_rank_bytes
+    pool = pool.model_copy(
+        update={"world_size": ceilings.world_size, "max_rank_bytes": 0 if is_tight else rank_bytes}
+    )
+    outdated = pool.world_size != wanted.world_size or (not by_apply and pool.ceilings != wanted.ceilings)
+    pending = _differ_in_size(pool, wanted)
+    return pool.model_copy(
         update={
-            "budget_bytes": wanted.budget_bytes,
-            "clients": wanted.clients,
-            "world_size": wanted.world_size if same_count else running.world_size,
-            "pending_bytes": 0 if done else wanted.capacity_bytes,
+            "pending_bytes": wanted.capacity_bytes if pending else 0,
+            "pending_restart": pending and not fits and not by_apply,
+            # A node before 0.3 would bring the old ceilings back.
+            "next_ceilings": wanted.ceilings if outdated and ceilings.rank_bytes else None,
         }
     )
 
 
-def resize_in_place(
-    running: PoolPlan, wanted: PoolPlan, added: Sequence[AddedHolder], *, dies: int | None, clustered: bool
-) -> PoolPlan:
-    """The wanted capacity by more or fewer extra holders, with the providers that run.
+def _differ_in_size(one: PoolPlan, other: PoolPlan) -> bool:
+    return (one.capacity_bytes, one.providers) != (other.capacity_bytes, other.providers)
 
-    Args:
-        running: The current pool.
-        wanted: The pool that the settings give on a host where nothing runs.
-        added: The policy's holders, which keep their dies.
-        dies: Of this node; ``None``: any number, as in emulation.
-        clustered: Other nodes share the pool.
 
-    Raises:
-        PlanError: it cannot be done; the message says why.
-    """
-    size_bytes = running.dram_bytes_per_provider
-    extra_bytes = wanted.capacity_bytes - running.providers * size_bytes
-    if wanted.placement != "standalone":
-        raise PlanError("the pool's memory is in the engines' processes")
-    if extra_bytes < 0:
-        raise PlanError("a holder cannot give memory back while it runs")
-    if clustered or wanted.providers != running.providers:
-        # A node that joins later can derive the common holder size only from the settings.
-        raise PlanError(
-            "the size of each holder changes; to keep cached blocks, raise [pool] holders with dram so that each"
-            f" still has {format_size(size_bytes)}, and write world_size = {running.world_size}"
-        )
-    extra = list(running.extra_holders)
-    while sum(h.dram_bytes for h in extra) > extra_bytes:
-        extra.pop()
-    die = max([running.providers - 1, *(h.die for h in extra), *(added_die(running, h) for h in added)])
-    for left_bytes in range(extra_bytes - sum(h.dram_bytes for h in extra), 0, -size_bytes):
-        die += 1
-        if dies is not None and die >= dies:
-            raise PlanError(f"each further holder needs a die of its own, and this node has {dies}")
-        if running.providers + wanted.clients + len(added) + len(extra) >= wanted.world_size:
-            raise PlanError(f"world_size {wanted.world_size} has no room for enough further holders")
-        extra.append(ExtraHolder(die=die, dram_bytes=min(left_bytes, size_bytes)))
-    return wanted.model_copy(update={"dram_bytes_per_provider": size_bytes, "extra_holders": tuple(extra)})
+def _sized(wanted: PoolPlan, running: PoolPlan | None, rank_bytes: int, *, resize: bool) -> PoolPlan:
+    """``wanted`` with the sizes that its providers can have now."""
+    fits = wanted.dram_bytes_per_provider <= rank_bytes
+    if running is not None and _has_same_providers(running, wanted):
+        kept = running.model_copy(update={"budget_bytes": wanted.budget_bytes, "clients": wanted.clients})
+        same_size = running.dram_bytes_per_provider == wanted.dram_bytes_per_provider
+        if not resize and (running.extra_holders or not same_size):
+            return kept
+        if not fits and running.providers == wanted.providers:
+            return _with_extra_holders_that_fit(kept, wanted.capacity_bytes)
+    if fits:
+        return wanted
+    size_bytes = align_down(rank_bytes, wanted.alignment_bytes or 1)
+    return wanted.model_copy(
+        update={"dram_bytes_per_provider": size_bytes, "capacity_bytes": size_bytes * wanted.providers}
+    )
+
+
+def _has_same_providers(running: PoolPlan, wanted: PoolPlan) -> bool:
+    """With other engines, the old size for each could exceed the budget. Holders can keep their old number."""
+    same_kind = (running.placement, running.protocol) == (wanted.placement, wanted.protocol)
+    return same_kind and (wanted.placement == "standalone" or running.providers == wanted.providers)
+
+
+def _with_extra_holders_that_fit(pool: PoolPlan, budget_bytes: int) -> PoolPlan:
+    capacity_bytes = pool.providers * pool.dram_bytes_per_provider
+    kept: list[ExtraHolder] = []
+    for holder in pool.extra_holders:
+        if capacity_bytes + holder.dram_bytes > budget_bytes:
+            break
+        kept.append(holder)
+        capacity_bytes += holder.dram_bytes
+    return pool.model_copy(update={"extra_holders": tuple(kept), "capacity_bytes": capacity_bytes})
 
 
 def pending_notes(pool: PoolPlan) -> list[str]:
-    """Describes the resize that waits for ``apply``; empty if there is none."""
-    if not pool.pending_bytes:
-        return []
-    change = "changes its holders"
-    if pool.pending_bytes != pool.capacity_bytes:
-        direction = "larger" if pool.pending_bytes > pool.capacity_bytes else "smaller"
-        change = f"makes it {direction} ({format_size(pool.pending_bytes)})"
-    return [f"the pool in force has {format_size(pool.capacity_bytes)}; kvtierctl apply {change}"]
+    """Describes what of the settings is not in force yet, and what brings it."""
+    notes = []
+    if pool.pending_bytes:
+        change = "changes its holders"
+        if pool.pending_bytes != pool.capacity_bytes:
+            direction = "larger" if pool.pending_bytes > pool.capacity_bytes else "smaller"
+            change = f"makes it {direction} ({format_size(pool.pending_bytes)})"
+        how = FULL_RESTART if pool.pending_restart else "kvtierctl apply"
+        notes.append(f"the pool in force has {format_size(pool.capacity_bytes)}; {how} {change}")
+    if pool.next_ceilings is not None:
+        how = "that restart" if pool.pending_restart else FULL_RESTART
+        notes.append(
+            f"the running pool takes {describe_ceilings(pool.ceilings)}; after {how} it takes"
+            f" {describe_ceilings(pool.next_ceilings)}"
+        )
+    return notes
+
+
+def describe_ceilings(ceilings: Ceilings) -> str:
+    return f"{ceilings.world_size} ranks of up to {format_size(ceilings.rank_bytes)}"

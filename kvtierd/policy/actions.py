@@ -15,6 +15,7 @@ from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
+from kvtierd.policy.holders import RESIZE_SECONDS
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.pool.link import PoolLink
@@ -72,12 +73,14 @@ class NodeActions:
         return self._node.hugepages.problem.splitlines()[0] if self._node.hugepages.problem else ""
 
     def planned_bytes(self, unit: str) -> int | None:
-        """The planned memory of a pool holder that the policy added; ``None`` for any other unit."""
+        """The planned memory of an added pool holder or of an engine's share; ``None`` for any other unit."""
         plan = self._node.plan
         if plan is None or plan.unit(unit) is None:
             return None
+        if share := next((share for share in plan.pool.shares if share.unit == unit), None):
+            return share.dram_bytes
         holder = next((h for h in self.adjustments().holders if unit.endswith(f"-{h.name}")), None)
-        return min(holder.dram_bytes, plan.pool.dram_bytes_per_provider) if holder is not None else None
+        return min(holder.dram_bytes, plan.pool.ceilings.rank_bytes) if holder is not None else None
 
     def unit(self, unit: str) -> UnitCondition | None:
         view = self._node.view(unit)
@@ -122,9 +125,16 @@ class NodeActions:
         return await self._pool.purge(POLICY)
 
     async def change_remote_holder(
-        self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
+        self,
+        node: str,
+        token: str,
+        reason: str,
+        *,
+        add_bytes: int = 0,
+        remove_unit: str = "",
+        resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Asks another node's daemon to add or remove a pool holder.
+        """Asks another node's daemon to add or remove a pool holder, or to resize an engine.
 
         Raises:
             ClusterError: this is not the master, or the other one refuses or cannot be reached.
@@ -137,6 +147,6 @@ class NodeActions:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
         epoch = membership.leadership.epoch
         return await network.change_holders(
-            node, epoch, f"{epoch}-{self._nonce}-{token}", reason, REMOTE_SECONDS,
-            add_bytes=add_bytes, remove_unit=remove_unit,
+            node, epoch, f"{epoch}-{self._nonce}-{token}", reason, RESIZE_SECONDS if resize_unit else REMOTE_SECONDS,
+            add_bytes=add_bytes, remove_unit=remove_unit, resize_unit=resize_unit,
         )  # fmt: skip

@@ -10,6 +10,7 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import functools
 import time
 import zlib
 from collections.abc import Awaitable, Callable
@@ -28,6 +29,7 @@ from kvtierd.errors import ActionError, KvtierError
 from kvtierd.node.restart_queue import DISCONNECTED, Constraints, Restart
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.units import pool_id
 from kvtierd.policy.actions import NodeActions, restart_of
 from kvtierd.policy.decider import Decider
@@ -241,6 +243,14 @@ class PolicyController:
         for holder in saved.holders:
             unit, memory_bytes = await self._holders.remove(pool_id(holder.name))
             did(f"{unit} ({format_size(memory_bytes)}) was removed")
+        for unit in saved.engine_bytes:
+            before_bytes = self._actions.planned_bytes(unit)
+            await self._actions.adjust(
+                functools.partial(Adjustments.with_engine_bytes, unit=unit, dram_bytes=None)
+            )
+            if (after_bytes := self._actions.planned_bytes(unit)) and after_bytes != before_bytes:
+                self._node.queue_restart(Restart(unit, "settings", "kvtierctl policy reset", "policy reset"))
+                did(f"{unit} restarts with {format_size(after_bytes)} of the pool, as the settings say")
         if saved.evict_high is not None or saved.evict_low is not None:
             await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
             did(f"thresholds {saved.evict_high}/{saved.evict_low} are as the settings say again")
@@ -263,12 +273,11 @@ class PolicyController:
         if not change.remove_unit and change.add_bytes <= 0:
             raise ActionError("the size of a pool holder must be positive", code="act.no-size")
         what = f"remove {change.remove_unit}" if change.remove_unit else "add a pool holder"
+        if change.resize_unit:
+            what = f"restart {change.resize_unit} with {format_size(change.add_bytes)} of the pool"
         node.events.add("info", "policy.asked", f"{change.sender} asks to {what}: {change.reason}")
         return await self._requests.take(
-            change.token,
-            add_bytes=change.add_bytes,
-            remove_unit=change.remove_unit,
-            say=lambda text: self._event("info", "policy.asked", f"{change.sender} asked: {text}"),
+            change, lambda text: self._event("info", "policy.asked", f"{change.sender} asked: {text}")
         )
 
     def _journal_problem(self, text: str) -> None:

@@ -19,7 +19,7 @@ from kvtierd.errors import ActionError, KvtierError
 from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.policy.holders import Holders
+from kvtierd.policy.holders import RESIZE_SECONDS, Holders
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
 from kvtierd.policy.proposals import (
     AddHolder,
@@ -29,6 +29,7 @@ from kvtierd.policy.proposals import (
     Purge,
     Rebalance,
     RemoveHolder,
+    ResizeEngine,
     RestartUnit,
     SetThresholds,
 )
@@ -99,6 +100,8 @@ class Executor:
         seconds = self.deadline_seconds
         if isinstance(proposal.action, RestartUnit):
             seconds = max(seconds, RESTART_SECONDS)
+        elif isinstance(proposal.action, ResizeEngine):
+            seconds += RESIZE_SECONDS
         try:
             async with asyncio.timeout(seconds):
                 text = await self._execute(proposal)
@@ -131,6 +134,8 @@ class Executor:
                 return await self._remove(action, proposal)
             case Rebalance():
                 return await self._rebalance(action, proposal)
+            case ResizeEngine():
+                return await self._resize(action, proposal)
             case RestartUnit():
                 return await self._actions.restart_unit(proposal)
             case DetachL3():
@@ -256,6 +261,45 @@ class Executor:
                 action.node, f"remove-{proposal.id}-{action.unit}", proposal.reason, remove_unit=action.unit
             )
 
+    # -- engines that hold the pool
+
+    async def _resize(self, action: ResizeEngine, proposal: Proposal) -> str:
+        memory_bytes = await self._resize_on(action, action.bytes, proposal)
+        done = f"{action.unit} on {action.node} holds {format_size(memory_bytes)}"
+        if (before := self._pool()) is None:
+            return f"{done}; the pool's capacity cannot be seen from here"
+
+        def has_joined(pool: PoolSnapshot) -> bool:
+            own = [s.total_bytes for s in pool.segments if (s.node, s.unit) == (action.node, action.unit)]
+            return sum(own) >= memory_bytes * MIN_CAPACITY_SHARE
+
+        if joined := await self._wait_for(has_joined, CAPACITY_SECONDS, after=before):
+            return f"{done}; the pool has {_size(joined)}"
+        problem = (
+            f"the memory of {action.unit} was not in the pool {CAPACITY_SECONDS:.0f} s after its restart"
+        )
+        if action.bytes < action.before_bytes:
+            raise PartiallyAppliedError(problem)
+        try:
+            await self._resize_on(action, action.before_bytes, proposal)
+        except (KvtierError, OSError) as error:
+            raise PartiallyAppliedError(
+                f"{problem}, and it keeps its new size: {describe_error(error)}"
+            ) from error
+        raise UndoneError(f"{problem}; it has its old size")
+
+    async def _resize_on(self, action: ResizeEngine, dram_bytes: int, proposal: Proposal) -> int:
+        if action.node == self._actions.node:
+            return (await self._holders.resize_engine(action.unit, dram_bytes, proposal.reason))[1]
+        with _remote_errors(action.node):
+            _, memory_bytes = await self._actions.change_remote_holder(
+                action.node, f"resize-{proposal.id}-{dram_bytes}", proposal.reason, add_bytes=dram_bytes,
+                resize_unit=action.unit,
+            )  # fmt: skip
+        return memory_bytes
+
+    # -- purging
+
     async def _purge(self) -> str:
         before = self._pool()
         seconds = await self._actions.purge()
@@ -304,6 +348,7 @@ def _precondition(snapshot: Snapshot | None, adjustments: Adjustments) -> str:
         )
     if adjustments.holders:
         parts.append(f"added holders {', '.join(h.name for h in adjustments.holders)}")
+    parts += [f"{unit} holds {format_size(size)}" for unit, size in adjustments.engine_bytes.items()]
     return "; ".join(parts)
 
 

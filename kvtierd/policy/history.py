@@ -14,6 +14,7 @@ from kvtierd.policy.proposals import (
     Proposal,
     Rebalance,
     RemoveHolder,
+    ResizeEngine,
     SetThresholds,
 )
 from kvtierd.quantities import HOUR_SECONDS
@@ -54,7 +55,7 @@ class ActionHistory:
         futile_until_seconds: The pool does not grow before this time.
         refused_high_percent: The ``evict_high`` at which allocations failed recently.
         refused_at_seconds: When it was lowered for that reason.
-        short_nodes: When each host lost a holder because it was short of memory.
+        short_nodes: When each host gave memory back because it was short of memory.
     """
 
     detached: dict[str, Detached] = dataclasses.field(default_factory=dict)
@@ -74,9 +75,12 @@ class ActionHistory:
             self.detached[action.engine] = Detached(now, self.detached[action.engine].times, attached=True)
         elif isinstance(action, SetThresholds) and proposal.direction == "lower":
             self.refused_high_percent, self.refused_at_seconds = int(proposal.numbers["high_percent"]), now
-        elif isinstance(action, AddHolder) and (rate := proposal.numbers.get("hit_rate")) is not None:
+        elif (
+            isinstance(action, AddHolder | ResizeEngine)
+            and (rate := proposal.numbers.get("hit_rate")) is not None
+        ):
             self.trial = GrowthTrial(now, float(rate), _trial_seconds(proposal, action, policy))
-        elif isinstance(action, RemoveHolder | Rebalance) and proposal.rule == "host-short":
+        elif isinstance(action, RemoveHolder | Rebalance | ResizeEngine) and proposal.rule == "host-short":
             removed = action.remove if isinstance(action, Rebalance) else action
             self.short_nodes[removed.node] = now
 
@@ -151,7 +155,7 @@ class ActionHistory:
         return history
 
 
-def _trial_seconds(proposal: Proposal, action: AddHolder, policy: PolicySettings) -> float:
+def _trial_seconds(proposal: Proposal, action: AddHolder | ResizeEngine, policy: PolicySettings) -> float:
     """New memory helps only once it is filled; the pool's turnover rate gives the time for that."""
     turnovers = float(proposal.numbers.get("turnovers_per_hour", 0.0))
     capacity = float(proposal.numbers.get("capacity_bytes", 0))

@@ -1,4 +1,4 @@
-"""Adds and removes pool holders on this node. A holder that does not become ready is rolled back."""
+"""Adds and removes pool holders on this node, and resizes engines. What does not become ready is rolled back."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
+from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, AddedHolder, Adjustments
 from kvtierd.plan.units import pool_id
-from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, describe_error
+from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
+from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.quantities import format_size
 from kvtierd.units.unit_state import UnitState
 
@@ -17,11 +20,12 @@ from kvtierd.units.unit_state import UnitState
 JOIN_SECONDS = 360.0
 # How long a rollback waits for a plan that is still being applied: reserving hugepages can take minutes.
 ADJUST_SECONDS = 300.0
+RESIZE_SECONDS = 2 * (RESTART_SECONDS + ADJUST_SECONDS)  # the restart of an engine, and its rollback
 POLL_SECONDS = 0.1
 
 
 class Holders:
-    """This node's added pool holders; one change at a time."""
+    """This node's added pool holders and its engines' shares; one change at a time."""
 
     def __init__(self, actions: ActionInterface, *, join_seconds: float = JOIN_SECONDS) -> None:
         self._actions = actions
@@ -109,6 +113,48 @@ class Holders:
                 ) from error
             return unit, memory_bytes
 
+    async def resize_engine(self, unit: str, dram_bytes: int, reason: str) -> tuple[str, int]:
+        """Restarts an engine with another share of the pool, hugepages first. Returns its unit id and its share.
+
+        Raises:
+            PartiallyAppliedError: it failed, and so did the rollback.
+            KvtierError: it failed and was rolled back.
+        """
+        async with self._lock:
+            actions = self._actions
+            adjusted, before_bytes = actions.adjustments().engine_bytes.get(unit), actions.planned_bytes(unit)
+            instance = (now := actions.unit(unit)) and now.instance
+            await actions.adjust(lambda a: a.with_engine_bytes(unit, dram_bytes))
+            try:
+                memory_bytes = actions.planned_bytes(unit)
+                if memory_bytes is None or memory_bytes == before_bytes:
+                    raise ActionError(
+                        f"the plan does not give {unit} {format_size(dram_bytes)}",
+                        hint="check [pool] dram_max", code="act.no-room",
+                    )  # fmt: skip
+                if memory_bytes > (before_bytes or 0) and (shortage := actions.shortage()):
+                    raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
+                await self._restart_engine(unit, reason)
+            except (KvtierError, TimeoutError) as error:
+                problem = describe_error(error) if isinstance(error, KvtierError) else "it took too long"
+                try:
+                    await actions.adjust(lambda a: a.with_engine_bytes(unit, adjusted))
+                    if (now := actions.unit(unit)) and now.instance != instance and now.state != "stopped":
+                        await self._restart_engine(unit, f"back to its old size: {problem}")
+                except (KvtierError, OSError) as rollback_error:
+                    raise PartiallyAppliedError(
+                        f"{unit} could not get its old size back: {describe_error(rollback_error)}",
+                        why=problem,
+                    ) from rollback_error
+                raise UndoneError(f"{problem}; {unit} has its old size") from error
+            return unit, memory_bytes
+
+    async def _restart_engine(self, unit: str, reason: str) -> None:
+        async with asyncio.timeout(RESTART_SECONDS):
+            await self._actions.restart_unit(
+                Proposal("pool-size", unit, RestartUnit(unit, drained=True, rolling=True), reason)
+            )
+
     async def _stop_and_remove(self, name: str) -> None:
         unit = pool_id(name)
         if self._actions.unit(unit) is not None:
@@ -137,28 +183,31 @@ class HolderRequests:
         self._holders = holders
         self._answers: dict[str, asyncio.Task[tuple[str, int]]] = {}
 
-    async def take(
-        self, token: str, *, add_bytes: int, remove_unit: str, say: Callable[[str], None]
-    ) -> tuple[str, int]:
+    async def take(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:
         """Starts the request, or joins the one with the same token. Raises ``KvtierError``."""
-        task = self._answers.get(token)
+        task = self._answers.get(change.token)
         if task is None:
             while len(self._answers) >= self.MAX_KEPT:
                 done = next((t for t, w in self._answers.items() if w.done()), None)
                 if done is None:
                     raise ActionError("too many changes are under way", code="act.busy")
                 del self._answers[done]
-            task = asyncio.ensure_future(self._execute(add_bytes, remove_unit, say))
-            self._answers[token] = task
+            task = asyncio.ensure_future(self._execute(change, say))
+            self._answers[change.token] = task
         return await asyncio.shield(task)
 
-    async def _execute(self, add_bytes: int, remove_unit: str, say: Callable[[str], None]) -> tuple[str, int]:
+    async def _execute(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:
         try:
-            if remove_unit:
-                unit, memory_bytes = await self._holders.remove(remove_unit)
+            if change.resize_unit:
+                unit, memory_bytes = await self._holders.resize_engine(
+                    change.resize_unit, change.add_bytes, change.reason
+                )
+                say(f"{unit} was restarted with {format_size(memory_bytes)}")
+            elif change.remove_unit:
+                unit, memory_bytes = await self._holders.remove(change.remove_unit)
                 say(f"{unit} was removed ({format_size(memory_bytes)})")
             else:
-                unit, memory_bytes = await self._holders.add(add_bytes)
+                unit, memory_bytes = await self._holders.add(change.add_bytes)
                 say(f"{unit} was added ({format_size(memory_bytes)})")
         except KvtierError as error:
             partial = isinstance(error, PartiallyAppliedError)

@@ -61,7 +61,7 @@ class ActionInterface(Protocol):
         ...
 
     def planned_bytes(self, unit: str) -> int | None:
-        """The planned size of an added holder; ``None`` if the plan has no such unit."""
+        """The planned size of an added holder or of an engine's share; ``None`` if the plan has no such unit."""
         ...
 
     def unit(self, unit: str) -> UnitCondition | None:
@@ -85,7 +85,14 @@ class ActionInterface(Protocol):
         ...
 
     async def change_remote_holder(
-        self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
+        self,
+        node: str,
+        token: str,
+        reason: str,
+        *,
+        add_bytes: int = 0,
+        remove_unit: str = "",
+        resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Asks another node to add or remove a holder (master only). Returns its unit id and size."""
+        """Asks another node to add or remove a holder, or to resize an engine (master only). Returns the unit and size."""
         ...

@@ -73,6 +73,21 @@ class Rebalance:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class ResizeEngine:
+    """Drain an engine that holds a share of the pool, and restart it with another size. Its keys are lost."""
+
+    node: str
+    unit: str
+    before_bytes: int
+    bytes: int
+
+    @property
+    def text(self) -> str:
+        sizes = f"{format_size(self.bytes)} of the pool in place of {format_size(self.before_bytes)}"
+        return f"restart {self.unit} on {self.node} with {sizes}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class RestartUnit:
     """Restart a unit in place. ``drained``: first it gets no requests; ``rolling``: one of its group at a time."""
 
@@ -125,10 +140,19 @@ class Advise:
 
 
 Action = (
-    SetThresholds | AddHolder | RemoveHolder | Rebalance | RestartUnit | DetachL3 | AttachL3 | Purge | Advise
+    SetThresholds
+    | AddHolder
+    | RemoveHolder
+    | Rebalance
+    | ResizeEngine
+    | RestartUnit
+    | DetachL3
+    | AttachL3
+    | Purge
+    | Advise
 )
 
-DISRUPTIVE = (RemoveHolder, Rebalance, RestartUnit, Purge)
+DISRUPTIVE = (RemoveHolder, Rebalance, ResizeEngine, RestartUnit, Purge)
 
 _DIRECTIONS: dict[type, str] = {
     AddHolder: "grow",
@@ -189,6 +213,8 @@ def direction_of(action: Action, *, high_now_percent: int | None = None) -> str:
     """The action's direction; "" if it has no opposite."""
     if isinstance(action, SetThresholds):
         return "lower" if high_now_percent is None or action.high_percent < high_now_percent else "raise"
+    if isinstance(action, ResizeEngine):
+        return "grow" if action.bytes > action.before_bytes else "shrink"
     return _DIRECTIONS.get(type(action), "")
 
 
@@ -202,7 +228,7 @@ def opposite_of(direction: str) -> str:
 _BY_NAME: dict[str, type[Any]] = {
     c.__name__: c
     for c in (
-        SetThresholds, AddHolder, RemoveHolder, RestartUnit, DetachL3, AttachL3, Purge, Advise,
+        SetThresholds, AddHolder, RemoveHolder, ResizeEngine, RestartUnit, DetachL3, AttachL3, Purge, Advise,
     )
 }  # fmt: skip
 

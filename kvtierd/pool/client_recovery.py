@@ -17,7 +17,7 @@ from kvtierd.memcache.answers import PROVIDER
 DEADLINE_SECONDS = 30.0
 HOLDER_DEADLINE_SECONDS = 10.0
 DIRECT_HOLDER_DEADLINE_SECONDS = 20.0
-FENCED = "the other nodes released its memory while this node was unreachable, and accept only a new process"
+FENCED = "the other nodes released its memory when this node's link to the master broke, and accept only a new process"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -139,8 +139,7 @@ async def release_before_attach(pool: PoolLink, plan: NodePlan, spec: UnitSpec) 
 
 
 def _needs_release(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> bool:
-    provider = spec.kind == "pool" or (spec.uses_pool and plan.pool.placement == "engine")
-    return provider and _is_direct(pool, plan)
+    return plan.pool.is_provider(spec) and _is_direct(pool, plan)
 
 
 def _is_direct(pool: PoolLink, plan: NodePlan) -> bool:

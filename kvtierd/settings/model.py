@@ -76,6 +76,12 @@ class PoolSettings(Section):
     dram: Size = Field(
         description="DRAM of the whole HOST for the pool; kvtierd divides it by ranks", examples=["256GiB"]
     )
+    dram_max: Size | None = Field(
+        None,
+        description="size up to which the policy may grow this host's part of the pool. Engines that hold the pool are"
+        " restarted for size only if it is set",
+        examples=["512GiB"],
+    )
     placement: Literal["auto", "standalone", "engine"] = Field(
         "auto",
         description="which processes hold the memory; standalone: dedicated pool holders; engine: the engines; auto:"
@@ -151,8 +157,16 @@ class PoolSettings(Section):
     )
     world_size: Annotated[int, Field(ge=1, le=1024)] | None = Field(
         None,
-        description="maximum number of ranks in the pool; default: computed, with spare ranks",
+        description="maximum number of ranks in the pool; default: 256, or more for a large cluster. A running pool"
+        " keeps its value",
         examples=[64],
+    )
+    max_rank_dram: Size | None = Field(
+        None,
+        gt=0,
+        description="maximum memory of one rank (MemCache's max.dram.size); default: 1 TiB. A running pool keeps its"
+        " value",
+        examples=["128GiB"],
     )
     engine_wait: Duration | None = Field(
         None,
@@ -189,9 +203,11 @@ class PoolSettings(Section):
         return size_bytes
 
     @model_validator(mode="after")
-    def _thresholds(self) -> Self:
+    def _ranges(self) -> Self:
         if self.evict_low >= self.evict_high:
             raise ValueError(f"evict_low ({self.evict_low}) must be below evict_high ({self.evict_high})")
+        if self.dram_max is not None and self.dram_max < self.dram:
+            raise ValueError("dram_max must not be below dram")
         return self
 
 

@@ -10,9 +10,13 @@ import time
 import pytest
 
 from tests.support.cluster_lab import Cluster, hits
+from tests.support.gateway_clients import Load, ask, errors, reference_texts
+from tests.support.gateway_lab import edit_settings, unused_ports, wait_for_workers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+
+LOW_CEILINGS = 'world_size = 64\nmax_rank_dram = "64MiB"\n'
 
 
 def run(node, *arguments, code=0):
@@ -21,9 +25,10 @@ def run(node, *arguments, code=0):
     return done.stdout + done.stderr
 
 
-def write_peers(lab, names, voters):
+def write_peers(lab, names, voters, witness=""):
     rows = [
-        f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n in voters)} }}'
+        f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n in voters)}'
+        + (", witness = true }" if n == witness else " }")
         for n in names
     ]
     for node in lab.nodes.values():
@@ -33,6 +38,10 @@ def write_peers(lab, names, voters):
 
 def pids(lab, names):
     return {name: (lab[name].daemon_pid, [unit.pid for unit in lab[name].status().units]) for name in names}
+
+
+def capacity_mib(lab):
+    return next(tier.capacity_bytes for tier in lab[lab.master()].status().tiers if tier.name == "L3") >> 20
 
 
 def from_the_pool(node, prompt):
@@ -64,12 +73,12 @@ def load(*nodes):
 
 @pytest.fixture
 def lab():
-    """The voters a, b and c run, with a as the master. The hosts d and e have nothing yet."""
+    """The voters a, b and c run, with a as the master and low ceilings. The hosts d and e have nothing yet."""
     made = Cluster(3, net=31, observers=2, tls=True)
     try:
         write_peers(made, "abc", "abc")
         for node in made.nodes.values():
-            text = node.settings.read_text().replace("[pool]\n", "[pool]\nworld_size = 64\n")
+            text = node.settings.read_text().replace("[pool]\n", f"[pool]\n{LOW_CEILINGS}")
             node.settings.write_text(text.replace(f"{made.memory}/ca/ca.pem", f"{node.directory}/ca.pem"))
             (node.directory / "node.key").unlink()
         for name in "abc":
@@ -101,6 +110,10 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         before = pids(lab, "abc")
         lab["a"].ask(kept)
         write_peers(lab, "abcde", "abc")
+        for (
+            node
+        ) in lab.nodes.values():  # as after an upgrade: the new hosts have to learn the pool's ceilings
+            edit_settings(node, LOW_CEILINGS, "")
         for name in "abc":
             assert "the peers are now a, b, c, d, e" in run(lab[name], "reload")
         for name in "de":
@@ -108,6 +121,7 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         lab.wait_well(120)
         assert from_the_pool(lab["d"], kept)
         assert hits(lab, "e", "b")
+        assert "takes 64 ranks of up to 64 MiB; after a full restart" in str(lab["e"].status().notes)
 
         run(lab["e"], "stop", "--all")
         assert "standby: a is the master" in run(lab["e"], "start", "--all")
@@ -140,6 +154,24 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         wait_until((lab["d"].directory / "state" / "cluster" / "epoch.json").exists, 100, lab.told)
         run(lab["a"], "switchover", "d")
         wait_until(lambda: hits(lab, "a", "b"), 60, lab.told)
+
+
+def test_a_full_restart_brings_the_new_ceilings_and_the_size_that_waited(lab):
+    for name, dram in zip("abc", ("96MiB", "64MiB", "128MiB"), strict=True):
+        edit_settings(lab[name], LOW_CEILINGS, "")
+        edit_settings(lab[name], 'dram = "64MiB"', f'dram = "{dram}"')
+    before = pids(lab, "abc")
+    for name in "abc":
+        run(lab[name], "apply")
+    assert (pids(lab, "abc"), capacity_mib(lab)) == (before, 192)
+    for name in "cba":
+        run(lab[name], "stop", "--all")
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        list(threads.map(lambda name: run(lab[name], "start", "--all"), "abc"))
+    lab.wait_well()
+    wait_until(lambda: capacity_mib(lab) == 288, 30, lab.told)
+    assert hits(lab, "b", "c")
+    assert not [note for name in "abc" for note in lab[name].status().notes]
 
 
 def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
@@ -190,3 +222,98 @@ def test_a_lost_majority_is_recovered(lab):
         assert lab.epoch() > epoch + 1000
         lab.wait_well(120)
         assert hits(lab, "a", "d")
+
+
+@pytest.fixture
+def two_hosts():
+    """The hosts a and b run with the witness f, and the gateway is on a. The engines hold the pool, as on A2."""
+    made = Cluster(3, net=32, observers=3, tls=True)
+    try:
+        port, metrics_port = unused_ports(2, *made.nodes.values())
+        made.url = f"http://127.0.0.1:{port}"
+        gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
+        write_peers(made, "abf", "abf", witness="f")
+        for name, node in made.nodes.items():
+            edit_settings(node, "[[engine]]\n", f'{gateway}\n[[engine]]\nhost = "{made.addresses[name]}"\n')
+            edit_settings(node, "[pool]\n", '[pool]\nplacement = "engine"\n')
+            edit_settings(node, f"{made.memory}/ca/ca.pem", f"{node.directory}/ca.pem")
+            (node.directory / "node.key").unlink()
+        edit_settings(made["d"], 'dram = "64MiB"', 'dram = "32MiB"')
+        for name in "abf":
+            join(made, name)
+        settle(made, "ab", 128)
+        yield made
+    finally:
+        made.close()
+
+
+def settle(lab, names, pool_mib):
+    def units_are_ready():
+        units = [unit for name in names for unit in lab[name].status().units]
+        return all(unit.state in {"ready", "stopped"} and not unit.stale for unit in units)
+
+    def masters():
+        return [name for name in names if lab[name].status().role == "master"]
+
+    def pool_is_whole():
+        tiers = [tier for name in masters() for tier in lab[name].status().tiers if tier.name == "L3"]
+        return [tier.capacity_bytes >> 20 for tier in tiers] == [pool_mib]
+
+    wait_until(lambda: units_are_ready() and pool_is_whole(), 180, lab.told)
+    wait_for_workers(lab["a"], len(names))
+    return masters()[0]
+
+
+@pytest.mark.timeout(900)
+def test_two_hosts_grow_to_five_and_no_request_through_the_gateway_fails(two_hosts, record_property):
+    lab = two_hosts
+    expected = reference_texts(f"http://{lab.addresses['a']}:{lab['a'].engine_port}")
+    with Load(lab.url, expected, clients=2, pause_seconds=0.2) as load:
+        before = pids(lab, "ab")
+        write_peers(lab, "abcdef", "abf", witness="f")
+        for name in "abf":
+            run(lab[name], "reload")
+        for name in "cde":
+            join(lab, name)
+        master = settle(lab, "abcde", 288)
+        assert pids(lab, "ab") == before
+
+        engines = {name: lab[name].pid("engine-ref") for name in "abcde"}
+        lab["f"].kill_host()
+        write_peers(lab, "abcde", "abc")
+        for name in sorted("abc", key=lambda name: name != master):
+            lab[name].stop_daemon()
+        for name in "abc":
+            run(lab[name], "voters", "accept", "--removed", "f")
+        for name in "abc":
+            lab[name].start_daemon()
+        for name in "de":
+            lab[name].stop_daemon()
+            lab[name].start_daemon()
+        settle(lab, "abcde", 288)
+
+        for name in "abcde":
+            old = (lab[name].directory / "node.pem").read_text()
+            run(lab[name], "certs", "install", bundle(lab, name))
+            assert (lab[name].directory / "node.pem").read_text() != old
+        assert {name: lab[name].pid("engine-ref") for name in "abcde"} == engines
+
+        pool_mib = 288
+        for name, mib in zip("abcde", (64, 64, 64, 32, 64), strict=True):
+            edit_settings(lab[name], f'dram = "{mib}MiB"', f'dram = "{2 * mib}MiB"')
+            run(lab[name], "apply", "--wait", "--window", "0")
+            pool_mib += mib
+            settle(lab, "abcde", pool_mib)
+
+        run(lab["e"], "stop", "--all")
+        lab["e"].kill_host()
+        write_peers(lab, "abcd", "abc")
+        for name in "abcd":
+            run(lab[name], "reload")
+        settle(lab, "abcd", 448)
+        load.wait_for_more(20)
+    record_property("requests", len(load.answers))
+    assert errors(load.answers) == [], lab.told()
+    prompt = "what one host has computed another reads " * 12
+    texts = [ask(f"http://{lab.addresses[name]}:{lab[name].engine_port}", prompt) for name in "adcb"]
+    assert texts[-1].usage["kvtier"]["l3_tokens"] > 0

@@ -8,7 +8,9 @@ import signal
 import pytest
 
 from kvtierd.workload.demo import DemoNode, free_ports
+from tests.support.cluster_lab import ENGINE
 from tests.support.demo_node import ask, kvtierctl, quiet, units
+from tests.support.gateway_lab import edit_settings
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
@@ -30,48 +32,82 @@ def wait_for_engine_after(node, pid, name="engine-ref"):
     wait_until(lambda: (u := units(node)[name]).state == "ready" and u.pid != pid, 90)
 
 
-def test_a_pool_waits_for_apply_grows_with_its_blocks_and_shrinks_without():
-    extra = f'group = "g"\n[[engine]]\nname = "two"\nplugin = "refengine"\ngroup = "g"\nport = {free_ports(1)[0]}\n'
-    with DemoNode(quiet, pool="64MiB", extra=extra, orderly=False) as node:
-        cold = ask(node)
-        wait_until(lambda: l3(node).used_bytes > 0)
+def two_engines(pool_lines, **more):
+    extra = f'group = "g"\n[[engine]]\nname = "two"\n{ENGINE}group = "g"\nport = {free_ports(1)[0]}\n'
+    node = DemoNode(quiet, pool="64MiB", engine=ENGINE, extra=extra, orderly=False, **more)
+    edit_settings(node, "[pool]\n", f"[pool]\n{pool_lines}")
+    return node
+
+
+def wait_for_capacity(node, mib):
+    wait_until(lambda: l3(node).capacity_bytes == mib << 20, 60, lambda: str(node.status()))
+    node.wait_ready()
+
+
+def crash(node):
+    engine = pids(node)["engine-ref"]
+    os.kill(engine, signal.SIGKILL)
+    wait_for_engine_after(node, engine)
+    node.wait_ready()
+
+
+def test_holders_change_their_size_and_an_old_pool_waits_for_a_full_restart():
+    old_ceilings = 'world_size = 16\nmax_rank_dram = "32MiB"\n'
+    with two_engines(f"holders = 2\n{old_ceilings}") as node:
+        before = pids(node)
+        edit_settings(node, old_ceilings, "")
         set_dram(node, 160)
-        kvtierctl(node, "reload")
-        engine = pids(node)["engine-ref"]
-        os.kill(engine, signal.SIGKILL)
-        wait_for_engine_after(node, engine)
-        node.wait_ready()
-        assert "apply makes it larger" in kvtierctl(node, "status")
+        assert json.loads(kvtierctl(node, "apply", "--json"))["pool_pending"]
+        assert "kvtierctl start --all) makes it larger (160 MiB)" in " ".join(
+            kvtierctl(node, "status").split()
+        )
+        assert pids(node) == before
+
+        kvtierctl(node, "stop", "--all")
+        kvtierctl(node, "start", "--all")
+        wait_for_capacity(node, 160)
+        assert not node.status().notes
 
         before = pids(node)
-        assert json.loads(kvtierctl(node, "apply", "--dry-run", "--json"))["cached_blocks"] == "kept"
-        assert pids(node) == before
+        set_dram(node, 96)
         kvtierctl(node, "apply")
-        wait_until(lambda: l3(node).capacity_bytes == 160 << 20, 60)
-        node.stop_daemon()
-        node.start_daemon()
-        node.wait_ready()
-        assert "nothing changed" in kvtierctl(node, "apply")
-        assert before.items() < pids(node).items()
-        warm = ask(node)
-        assert warm.text == cold.text
-        assert warm.usage["kvtier"]["l3_tokens"] > 700
+        wait_for_capacity(node, 96)
+        assert {name for name, pid in pids(node).items() if pid != before[name]} == {"pool-0", "pool-1"}
+        until_l3_hits(node)
 
-        set_dram(node, 128)
-        assert "PARTLY LOST" in kvtierctl(node, "apply")
-        wait_until(lambda: l3(node).capacity_bytes == 128 << 20 and "pool-2" not in pids(node))
-        node.wait_ready()
-        assert before.items() < pids(node).items()
 
-        set_dram(node, 32)
-        os.kill(before["engine-two"], signal.SIGSTOP)  # a member that is slow to leave
-        try:
-            assert "LOST" in kvtierctl(node, "apply")
-            wait_until(lambda: "engine-two" in units(node)["pool-0"].reason, 60)
-        finally:
-            os.kill(before["engine-two"], signal.SIGCONT)
-        wait_for_engine_after(node, before["engine-two"], "engine-two")
-        wait_for_engine_after(node, before["engine-ref"])
-        assert l3(node).capacity_bytes == 32 << 20
-        assert units(node)["pool-0"].restarts == 1
-        assert ask(node).usage["kvtier"]["l3_tokens"] == 0
+def test_engines_change_their_size_one_at_a_time_and_come_back_after_any_reload():
+    with two_engines('placement = "engine"\n') as node:
+        set_dram(node, 160)
+        kvtierctl(node, "reload")
+        assert "apply makes it larger" in kvtierctl(node, "status")
+
+        def one_serves_until_resized():
+            assert any(
+                unit.state in {"ready", "degraded"} for unit in node.status().units if unit.kind == "engine"
+            )
+            return l3(node).capacity_bytes == 160 << 20
+
+        kvtierctl(node, "apply")
+        wait_until(one_serves_until_resized, 90)
+        node.wait_ready()
+        until_l3_hits(node)
+
+        both = node.settings.read_text()
+        node.settings.write_text(both[: both.index('[[engine]]\nname = "two"')])
+        kvtierctl(node, "reload")
+        crash(node)
+        wait_for_capacity(node, 160)
+
+        node.settings.write_text(both)
+        kvtierctl(node, "reload")
+        wait_until(lambda: "to give memory back" in str(units(node).get("engine-two")))
+        kvtierctl(node, "apply")
+        wait_until(lambda: units(node)["engine-two"].state == "ready", 60, lambda: str(node.status()))
+        wait_for_capacity(node, 160)
+
+
+def until_l3_hits(node):
+    """The first level holds only one of these prompts."""
+    prompts = [f"{n} " + "a text " * 70 for n in range(3)]
+    wait_until(lambda: min(ask(node, prompt).usage["kvtier"]["l3_tokens"] for prompt in prompts) > 0, 30)

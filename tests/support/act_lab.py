@@ -102,6 +102,8 @@ class FakeActions:
         return self.short
 
     def planned_bytes(self, unit: str) -> int | None:
+        if unit.startswith("kvtier-engine-"):
+            return self.kept.engine_bytes.get(unit, 4 * GIB) if self.room else 4 * GIB
         found = next((h for h in self.kept.holders if pool_id(h.name) == unit), None)
         return found.dram_bytes if found is not None and self.room else None
 
@@ -125,8 +127,18 @@ class FakeActions:
         return 1.5
 
     async def change_remote_holder(
-        self, node: str, token: str, reason: str, *, add_bytes: int = 0, remove_unit: str = ""
+        self,
+        node: str,
+        token: str,
+        reason: str,
+        *,
+        add_bytes: int = 0,
+        remove_unit: str = "",
+        resize_unit: str = "",
     ) -> tuple[str, int]:
+        if resize_unit:
+            await self._called("resize there", node, token, add_bytes)
+            return resize_unit, add_bytes
         await self._called(
             "remove there" if remove_unit else "add there", node, token, add_bytes or remove_unit
         )

@@ -31,7 +31,7 @@ from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import Completion, complete
 from tests.support.waiting import wait_until
 
-NAMES = ("a", "b", "c", "d", "e")
+NAMES = ("a", "b", "c", "d", "e", "f")
 LEASE = 'mode = "lease"\nlease = "6s"'
 # The first level holds one prompt and a bit, so that one that comes again has to come from the pool; and the engine's own
 # pause after a failed call is short, since it is not what is measured.

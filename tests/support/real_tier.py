@@ -71,7 +71,10 @@ class Unit:
         return self.process.poll() is None
 
     def signal(self, number: signal.Signals) -> None:
+        """SIGSTOP returns once it has taken effect: until then other threads still answer."""
         self.process.send_signal(number)
+        if number == signal.SIGSTOP:
+            os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def wait(self, timeout_seconds: float) -> int:
         """The exit status (negative: the signal). Raises subprocess.TimeoutExpired."""

@@ -7,8 +7,11 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from kvtierd.plan.shares import EngineShare
+
 OLD_KEYS = "old"
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
+CEILINGS = ("world_size", "max_rank_bytes")
 MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
@@ -16,13 +19,14 @@ WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing l
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HostMemory:
-    """What the master must know of a host to place a pool holder there.
+    """What the master must know of a host to grow the pool there.
 
     Attributes:
         available_bytes, total_bytes: Memory of the host.
         headroom_bytes: What must stay for it.
-        room_bytes: What one more pool holder could take; ``None``: not known.
+        room_bytes: What one more pool holder could take, or the engines if they hold the pool; ``None``: not known.
         holders: Units of pool holders that were added beside the settings.
+        shares: The engines that hold the pool.
     """
 
     available_bytes: int = 0
@@ -30,6 +34,7 @@ class HostMemory:
     headroom_bytes: int = 0
     room_bytes: int | None = None
     holders: tuple[str, ...] = ()
+    shares: tuple[EngineShare, ...] = ()
 
 
 class EnginePart(NamedTuple):
@@ -92,6 +97,8 @@ class NodeFacts:
     Attributes:
         hash_seed: PYTHONHASHSEED that its engines get. With another one the same prompt has other keys.
         world_size: How many ranks it expects in the pool.
+        max_rank_bytes: How much memory it allows a rank; 0 from a node before 0.3.
+        members_run, meta_runs: Whether a member of the pool runs there, and whether a MetaService does.
         settings_digest: Of the settings that must agree.
         shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
         role, epoch, master: Its leadership state.
@@ -127,6 +134,9 @@ class NodeFacts:
     engine_keys: tuple[EngineKeys, ...] = ()
     part_runs: tuple[PartRun, ...] = ()
     shared_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    max_rank_bytes: int = 0
+    members_run: bool = False
+    meta_runs: bool = False
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
@@ -138,15 +148,23 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
     for name, mine_is, theirs_is, matters in (
         ("hash_seed", mine.hash_seed, theirs.hash_seed, "no hit of the one's KV by the other"),
         ("world_size", mine.world_size, theirs.world_size, "ranks do not find each other"),
+        ("max_rank_bytes", mine.max_rank_bytes, theirs.max_rank_bytes, "ranks do not find each other"),
         ("protocol", mine.protocol, theirs.protocol, "ranks do not find each other"),
         ("memcache_version", mine.memcache_version, theirs.memcache_version, "not known to work together"),
         ("settings_digest", mine.settings_digest, theirs.settings_digest, "the settings files are not the same"),
         ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
     ):  # fmt: skip
+        if name in CEILINGS and not (_holds_ceilings(mine) and _holds_ceilings(theirs)):
+            continue
         if mine_is and theirs_is and mine_is != theirs_is:
             by_key = _differing_keys(mine, theirs) if name == "settings_digest" else []
             found += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
     return tuple(found)
+
+
+def _holds_ceilings(facts: NodeFacts) -> bool:
+    """A node on which no member runs takes on the others' ceilings, unless it is older than 0.3."""
+    return facts.members_run or not facts.max_rank_bytes
 
 
 def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:

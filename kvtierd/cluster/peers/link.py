@@ -177,14 +177,16 @@ class PeerLink:
         *,
         add_bytes: int = 0,
         remove_unit: str = "",
+        resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Has the peer add a pool holder, or remove one; its unit and its memory in bytes, when that is done."""
+        """Sends a ``HolderChange``. Returns the unit and its memory in bytes, when that is done."""
         request = pb.ChangeHoldersRequest(
             cluster=self._cluster,
             sender=self._node,
             epoch=under_epoch,
             token=token,
             reason=reason[:MAX_TEXT_CHARS],
+            resize_unit=resize_unit,
         )
         if remove_unit:
             request.remove_unit = remove_unit

@@ -212,14 +212,21 @@ class PeerNetwork:
         *,
         add_bytes: int = 0,
         remove_unit: str = "",
+        resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Has a peer add a pool holder, or remove one that was added; its unit and its memory in bytes.
+        """Has a peer add or remove a pool holder, or resize an engine; returns the unit and its memory in bytes.
 
         Raises:
             ClusterError: it refuses, cannot be reached, or it did not work out there; then nothing has changed.
         """
         return await self.link(to).change_holders(
-            epoch, token, reason, timeout_seconds, add_bytes=add_bytes, remove_unit=remove_unit
+            epoch,
+            token,
+            reason,
+            timeout_seconds,
+            add_bytes=add_bytes,
+            remove_unit=remove_unit,
+            resize_unit=resize_unit,
         )
 
     def set_hint(self, master: str) -> None:

@@ -64,7 +64,7 @@ _log = structlog.get_logger(__name__)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HolderChange:
-    """The master's request to add a pool holder, or to remove an added one.
+    """The master's request to add a pool holder, to remove an added one, or to resize an engine.
 
     Attributes:
         sender: The master, as it says, and by its certificate.
@@ -73,6 +73,7 @@ class HolderChange:
         reason: Why, in words.
         add_bytes: The memory of the one to add; 0: none.
         remove_unit: The unit to remove; "": none.
+        resize_unit: The engine that is to restart with ``add_bytes`` in all, in place of a new holder; "": none.
     """
 
     sender: str
@@ -81,6 +82,7 @@ class HolderChange:
     reason: str
     add_bytes: int = 0
     remove_unit: str = ""
+    resize_unit: str = ""
 
 
 @dataclasses.dataclass(slots=True)
@@ -249,6 +251,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 text("reason", request.reason),
                 request.add_bytes,
                 text("remove_unit", request.remove_unit),
+                text("resize_unit", request.resize_unit),
             )
         except ClusterError as error:
             await self._abort(context, peer, error)

@@ -34,6 +34,7 @@ from kvtierd.cluster.peers.facts import (
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
+from kvtierd.plan.shares import EngineShare
 
 SERVICE = "kvtierd.v1.Peers"
 _T = TypeVar("_T")
@@ -280,6 +281,9 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         engine_keys=[pb.EngineKeys(**keys._asdict()) for keys in facts.engine_keys[:MAX_ENGINES]],
         part_runs=[pb.PartRun(**dataclasses.asdict(run)) for run in facts.part_runs[:MAX_ENGINES]],
         shared_settings=facts.shared_settings,
+        max_rank_bytes=facts.max_rank_bytes,
+        members_run=facts.members_run,
+        meta_runs=facts.meta_runs,
     )  # fmt: skip
 
 
@@ -288,8 +292,11 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
         available_bytes=memory.available_bytes,
         total_bytes=memory.total_bytes,
         headroom_bytes=memory.headroom_bytes,
-        room_bytes=memory.room_bytes,
+        # A master before 0.3 would ask for a pool holder.
+        room_bytes=0 if memory.shares else memory.room_bytes,
         holders=memory.holders[:MAX_HOLDERS],
+        shares=[pb.EngineShare(**dataclasses.asdict(share)) for share in memory.shares[:MAX_ENGINES]],
+        shares_room_bytes=(memory.room_bytes or 0) if memory.shares else 0,
     )
 
 
@@ -340,6 +347,9 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             text("key", key): text("value", value)
             for key, value in bounded("shared settings", list(wire.shared_settings.items()), MAX_SETTINGS)
         },
+        max_rank_bytes=wire.max_rank_bytes,
+        members_run=wire.members_run,
+        meta_runs=wire.meta_runs,
     )
 
 
@@ -359,9 +369,17 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
         wire.available_bytes,
         wire.total_bytes,
         wire.headroom_bytes,
-        wire.room_bytes if wire.HasField("room_bytes") else None,
+        wire.room_bytes + wire.shares_room_bytes if wire.HasField("room_bytes") else None,
         tuple(text("holder", h) for h in bounded("holders", wire.holders, MAX_HOLDERS)),
+        tuple(map(_share_from_wire, bounded("shares", wire.shares, MAX_ENGINES))),
     )
+
+
+def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
+    return EngineShare(
+        text("unit", wire.unit), max(1, wire.ranks), wire.dram_bytes, wire.min_bytes, wire.max_bytes, wire.ceiling_bytes,
+        max(1, wire.step_bytes), text("group", wire.group), wire.serving,
+    )  # fmt: skip
 
 
 # -- checks

@@ -141,7 +141,7 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs")
     class SharedSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -171,6 +171,9 @@ class NodeFacts(_message.Message):
     ENGINE_KEYS_FIELD_NUMBER: _ClassVar[int]
     PART_RUNS_FIELD_NUMBER: _ClassVar[int]
     SHARED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RANK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_RUN_FIELD_NUMBER: _ClassVar[int]
+    META_RUNS_FIELD_NUMBER: _ClassVar[int]
     node: str
     version: str
     memcache_version: str
@@ -193,7 +196,10 @@ class NodeFacts(_message.Message):
     engine_keys: _containers.RepeatedCompositeFieldContainer[EngineKeys]
     part_runs: _containers.RepeatedCompositeFieldContainer[PartRun]
     shared_settings: _containers.ScalarMap[str, str]
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    max_rank_bytes: int
+    members_run: bool
+    meta_runs: bool
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ...) -> None: ...
 
 class PartRun(_message.Message):
     __slots__ = ("unit", "instance", "running", "state", "reason", "partners", "options", "asks", "order", "order_number")
@@ -253,18 +259,44 @@ class EnginePart(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., state: _Optional[str] = ..., pool_ready: _Optional[bool] = ...) -> None: ...
 
 class HostMemory(_message.Message):
-    __slots__ = ("available_bytes", "total_bytes", "headroom_bytes", "room_bytes", "holders")
+    __slots__ = ("available_bytes", "total_bytes", "headroom_bytes", "room_bytes", "holders", "shares", "shares_room_bytes")
     AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     HEADROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    SHARES_FIELD_NUMBER: _ClassVar[int]
+    SHARES_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     available_bytes: int
     total_bytes: int
     headroom_bytes: int
     room_bytes: int
     holders: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, available_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ..., room_bytes: _Optional[int] = ..., holders: _Optional[_Iterable[str]] = ...) -> None: ...
+    shares: _containers.RepeatedCompositeFieldContainer[EngineShare]
+    shares_room_bytes: int
+    def __init__(self, available_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ..., room_bytes: _Optional[int] = ..., holders: _Optional[_Iterable[str]] = ..., shares: _Optional[_Iterable[_Union[EngineShare, _Mapping]]] = ..., shares_room_bytes: _Optional[int] = ...) -> None: ...
+
+class EngineShare(_message.Message):
+    __slots__ = ("unit", "ranks", "dram_bytes", "min_bytes", "max_bytes", "ceiling_bytes", "step_bytes", "group", "serving")
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    DRAM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MIN_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CEILING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    STEP_BYTES_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SERVING_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    ranks: int
+    dram_bytes: int
+    min_bytes: int
+    max_bytes: int
+    ceiling_bytes: int
+    step_bytes: int
+    group: str
+    serving: bool
+    def __init__(self, unit: _Optional[str] = ..., ranks: _Optional[int] = ..., dram_bytes: _Optional[int] = ..., min_bytes: _Optional[int] = ..., max_bytes: _Optional[int] = ..., ceiling_bytes: _Optional[int] = ..., step_bytes: _Optional[int] = ..., group: _Optional[str] = ..., serving: _Optional[bool] = ...) -> None: ...
 
 class OwnRank(_message.Message):
     __slots__ = ("rank", "unit")
@@ -419,7 +451,7 @@ class PeerEvent(_message.Message):
     def __init__(self, id: _Optional[int] = ..., at_unix_seconds: _Optional[float] = ..., severity: _Optional[str] = ..., kind: _Optional[str] = ..., unit: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
 
 class ChangeHoldersRequest(_message.Message):
-    __slots__ = ("cluster", "sender", "epoch", "token", "reason", "add_bytes", "remove_unit")
+    __slots__ = ("cluster", "sender", "epoch", "token", "reason", "add_bytes", "remove_unit", "resize_unit")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -427,6 +459,7 @@ class ChangeHoldersRequest(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     ADD_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMOVE_UNIT_FIELD_NUMBER: _ClassVar[int]
+    RESIZE_UNIT_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     sender: str
     epoch: int
@@ -434,7 +467,8 @@ class ChangeHoldersRequest(_message.Message):
     reason: str
     add_bytes: int
     remove_unit: str
-    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., epoch: _Optional[int] = ..., token: _Optional[str] = ..., reason: _Optional[str] = ..., add_bytes: _Optional[int] = ..., remove_unit: _Optional[str] = ...) -> None: ...
+    resize_unit: str
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., epoch: _Optional[int] = ..., token: _Optional[str] = ..., reason: _Optional[str] = ..., add_bytes: _Optional[int] = ..., remove_unit: _Optional[str] = ..., resize_unit: _Optional[str] = ...) -> None: ...
 
 class ChangeHoldersReply(_message.Message):
     __slots__ = ("code", "problem", "why", "hint", "unit", "memory_bytes")

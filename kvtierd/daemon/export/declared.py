@@ -333,7 +333,7 @@ _HOST: Final[MetricGroup[HostSnapshot]] = MetricGroup((), lambda state: _one(_ho
     Metric("kvtierd_host_memory_available_bytes", "MemAvailable of the host.", lambda h: h.available_bytes),
     Metric("kvtierd_host_memory_capacity_bytes", "MemTotal of the host.", lambda h: h.total_bytes),
     Metric("kvtierd_host_headroom_bytes", "Memory that the settings keep free.", lambda h: h.headroom_bytes),
-    Metric("kvtierd_host_room_bytes", "Memory available to one more pool holder.", lambda h: h.room_bytes),
+    Metric("kvtierd_host_room_bytes", "Memory by which the pool could grow on this host.", lambda h: h.room_bytes),
     Metric("kvtierd_host_shm_free_bytes", "Free space in /dev/shm.", lambda h: h.shm_free_bytes),
     Metric("kvtierd_host_added_holders", "Pool holders that were added at run time.", lambda h: len(h.holders)),
     Metric("kvtierd_npu_smi_up", "1 while npu-smi answers as it should.",
@@ -369,7 +369,7 @@ _CLUSTER: Final[MetricGroup[ClusterState]] = MetricGroup((), _cluster, (
 _PEERS: Final[MetricGroup[HostSnapshot]] = MetricGroup(("node",), _peers, (
     Metric("kvtierd_peer_memory_available_bytes", "MemAvailable of another node, on the master.",
            lambda p: p.available_bytes),
-    Metric("kvtierd_peer_room_bytes", "Memory available to one more pool holder on another node.",
+    Metric("kvtierd_peer_room_bytes", "Memory by which the pool could grow on another node.",
            lambda p: p.room_bytes),
     Age("kvtierd_peer_age_seconds", "Age of another node's last report.", lambda p: p.at_seconds),
 ), max_items=256)  # fmt: skip

@@ -18,7 +18,7 @@ from kvtierd.settings.cluster import ClusterSettings
 GROUP = Group("cluster")
 SHORT_LEASE_SECONDS = 3.0
 LONG_LEASE_SECONDS = 20.0
-MUST_MATCH = ("hash_seed", "world_size", "protocol")
+MUST_MATCH = ("hash_seed", "world_size", "max_rank_bytes", "protocol")
 """What peers must agree on; a mismatch means no cache hits, or no pool."""
 MAY_DIFFER_DURING_UPGRADE = ("version",)
 

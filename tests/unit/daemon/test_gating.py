@@ -11,6 +11,7 @@ import pytest
 
 from kvtierd.daemon.gates import Gates
 from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.state import Node, PlanState
 from kvtierd.plan.model import PoolPlan, UnitSpec
 from kvtierd.pool.machine import TierView
@@ -39,7 +40,7 @@ def unit(kind: str, **more: Any) -> UnitSpec:
 
 def gates_of(node, keeper=None, checks=None, **mastership):
     role = SimpleNamespace(**{"may_run_meta": True, "client_gate": lambda: None} | mastership)
-    return Gates(node, make_pool(node, keeper), role, None, checks or StubChecks(None))
+    return Gates(node, make_pool(node, keeper), role, None, checks or StubChecks(None), PoolFit(node, None))
 
 
 @pytest.mark.parametrize("kind", ["endpoint", "meta", "pool", "engine"])

@@ -221,7 +221,8 @@ async def test_room_is_what_is_left_beside_twice_what_must_stay(node: Node, sour
     change_plan(node, emulated=False)
     assert room(host(holders=("kvtier-pool-added-0",))) == 0, "each needs a die of its own"
     change_plan(node, pool=node.plan.pool.model_copy(update={"placement": "engine"}))
-    assert room(host()) == 0
+    assert room(host()) == 12 * GIB, "engines need no die, and may be of any size"
+    assert room(host(total_bytes=28 * GIB)) == 11 * GIB, "16 GiB stay, and 1 GiB is hugepages"
     node.plan = None
     assert room(host()) is None
 

@@ -12,6 +12,7 @@ from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.node import apply as apply_module
 from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import Refusal
@@ -242,14 +243,36 @@ async def test_the_pool_keeps_its_size_only_while_it_runs(node: Node, applier: S
     assert link.keeper is keeper is not None
 
 
-async def test_the_stored_plan_has_fields_of_a_resize_only_when_in_use(
-    node: Node, applier: SettingsApplier
-) -> None:
-    assert node.plan is not None
-    stored = node.state / "plan.json"
-    assert "extra_holders" not in stored.read_text()
+def set_dram(node, size):
+    node.settings_file.write_text(node.settings_file.read_text().replace("64MiB", size))
+
+
+async def test_a_size_whose_hugepages_cannot_be_had_changes_nothing(node, applier, monkeypatch):
+    asked = []
+
+    async def reserve(settings, *_):
+        asked.append(settings.pool.dram >> 20)
+        return HugepageState(3, "asked for 48 pages, got 3" if asked[-1] > 64 else "")
+
+    monkeypatch.setattr(apply_module, "reserve_hugepages", reserve)
     node.supervisor.run(node.plan.units)
-    node.settings_file.write_text(node.settings_file.read_text().replace("64MiB", "96MiB"))
-    await applier.reload(True)
-    assert "extra_holders" in stored.read_text()
-    assert "pending_bytes" not in stored.read_text()
+    before = node.plan
+    set_dram(node, "96MiB")
+    with raises_code(PlanError, "plan.hugepages-short", "got 3"):
+        await applier.reload(True)
+    assert (asked, node.plan, node.hugepages.problem, node.restarts.requests) == ([96, 64], before, "", [])
+
+
+async def test_units_that_outlive_the_stored_plan_keep_their_ceilings(tmp_path, monkeypatch):
+    node = emulated_node(tmp_path, monkeypatch)
+    write_settings(node.settings_file, more='world_size = 16\nmax_rank_dram = "64MiB"\n')
+    await make_applier(node).reload(False)
+    before = node.plan
+    node.supervisor.run(before.units)
+    node.plan = None
+    write_settings(node.settings_file)
+    reply = await make_applier(node).reload(False)
+    assert (node.plan.files, reply.stale_units) == (before.files, [])
+    assert any(
+        "16 ranks of up to 64 MiB" in note and "256 ranks of up to 1 TiB" in note for note in reply.notes
+    )

@@ -167,6 +167,15 @@ def test_pool_holders_go_together_undrained_and_once():
     assert host.step() == []
 
 
+def test_changed_settings_restart_one_pool_holder_at_a_time():
+    host = Host("pool", p=None, q=None)
+    for name in "pq":
+        host.ask(name)
+    assert (host.step(), host.step()) == (["p"], [])
+    host.come_back("p")
+    assert host.step() == ["q"]
+
+
 def test_all_requests_for_one_run_are_one_restart():
     host = Host(a=None)
     host.ask("a")

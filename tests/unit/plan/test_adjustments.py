@@ -48,8 +48,9 @@ def test_an_added_holder_is_a_unit_with_a_file_of_its_own_and_leaves_the_others_
 
 
 def test_an_added_holder_brings_no_more_than_any_rank_may() -> None:
-    made = small(AddedHolder(index=0, dram_bytes=GIB))
-    assert made.pool.added_bytes == made.pool.dram_bytes_per_provider
+    settings = configured(node={"series": "emulated"}, pool={"dram": "256MiB", "max_rank_dram": "512MiB"})
+    added = Adjustments(holders=(AddedHolder(index=0, dram_bytes=GIB),))
+    assert plan(settings, host("emulated-small"), adjustments=added).pool.added_bytes == 512 * MIB
 
 
 def test_memory_of_added_holders_counts_like_any() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli.plan import print_plan
-from kvtierd.cluster.coordination import settings_digest
+from kvtierd.cluster.coordination import facts_of
 from kvtierd.plan.pool_wait import wait_seconds
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
@@ -149,3 +149,7 @@ def test_containers_find_the_libraries_of_host_rdma_in_their_image():
     for unit in ("kvtier-pool-0", "kvtier-engine-e"):
         (path,) = (word for word in made.unit(unit).argv if word.startswith("--env=LD_LIBRARY_PATH="))
         assert "python3.12/site-packages/memfabric_hybrid/lib" in path
+
+
+def settings_digest(settings):
+    return facts_of(None, settings).settings_digest

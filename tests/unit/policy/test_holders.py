@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
+from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.policy.holders import ADJUST_SECONDS, HolderRequests, Holders
-from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.interface import PartiallyAppliedError, UndoneError, UnitCondition
 from tests.support.act_lab import GIB, FakeActions, fault, use_loop_clock
 from tests.support.mentions import InOrder, raises_code
 
@@ -24,6 +25,10 @@ ONE = Adjustments(holders=(AddedHolder(index=0, dram_bytes=2 * GIB),))
 def actions(monkeypatch: pytest.MonkeyPatch) -> FakeActions:
     use_loop_clock(monkeypatch)
     return FakeActions()
+
+
+def asked_for(token, add_bytes, remove_unit):
+    return HolderChange("m", 1, token, "why not", add_bytes, remove_unit)
 
 
 def with_one(actions: FakeActions) -> FakeActions:
@@ -187,11 +192,11 @@ async def test_the_64_numbers_run_out_with_words() -> None:
 async def test_a_request_that_is_repeated_gets_the_first_answer(actions: FakeActions) -> None:
     said: list[str] = []
     requests = HolderRequests(Holders(actions))
-    asked = [requests.take("t", add_bytes=GIB, remove_unit="", say=said.append) for _ in range(2)]
+    asked = [requests.take(asked_for("t", GIB, ""), said.append) for _ in range(2)]
     assert await asyncio.gather(*asked) == [(UNIT, GIB), (UNIT, GIB)]
-    assert await requests.take("t", add_bytes=GIB, remove_unit="", say=said.append) == (UNIT, GIB)
+    assert await requests.take(asked_for("t", GIB, ""), said.append) == (UNIT, GIB)
     assert (len(actions.kept.holders), said) == (1, [f"{UNIT} was added (1 GiB)"])
-    await requests.take("u", add_bytes=0, remove_unit=UNIT, say=said.append)
+    await requests.take(asked_for("u", 0, UNIT), said.append)
     assert said[1:] == [f"{UNIT} was removed (1 GiB)"]
 
 
@@ -200,7 +205,7 @@ async def test_a_refusal_is_repeated_too_and_said_once(actions: FakeActions) -> 
     requests = HolderRequests(Holders(actions))
     for _ in range(2):
         with pytest.raises(ActionError, match="no room"):
-            await requests.take("t", add_bytes=GIB, remove_unit="", say=said.append)
+            await requests.take(asked_for("t", GIB, ""), said.append)
     assert said == [InOrder("changed nothing", "no room")]
 
 
@@ -208,36 +213,80 @@ async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:
     said: list[str] = []
     with_one(actions).fails["stop"] = fault("it did not stop")
     with pytest.raises(PartiallyAppliedError):
-        await HolderRequests(Holders(actions)).take("t", add_bytes=0, remove_unit=UNIT, say=said.append)
+        await HolderRequests(Holders(actions)).take(asked_for("t", 0, UNIT), said.append)
     assert "is partially applied" in said[0]
 
 
 async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
     requests = HolderRequests(Holders(actions))
-    first = asyncio.ensure_future(requests.take("t", add_bytes=GIB, remove_unit="", say=lambda _: None))
+    first = asyncio.ensure_future(requests.take(asked_for("t", GIB, ""), lambda _: None))
     await asyncio.sleep(0.02)
     first.cancel()
     await asyncio.sleep(0.02)
     actions.units[UNIT] = UnitCondition("ready", "1")
-    assert await requests.take("t", add_bytes=GIB, remove_unit="", say=lambda _: None) == (UNIT, GIB)
+    assert await requests.take(asked_for("t", GIB, ""), lambda _: None) == (UNIT, GIB)
     assert len(actions.kept.holders) == 1
 
 
 async def test_answers_are_not_kept_without_end(actions: FakeActions) -> None:
     requests = HolderRequests(Holders(actions))
     for number in range(HolderRequests.MAX_KEPT + 5):
-        await requests.take(f"add {number}", add_bytes=GIB, remove_unit="", say=lambda _: None)
-        await requests.take(f"remove {number}", add_bytes=0, remove_unit=UNIT, say=lambda _: None)
+        await requests.take(asked_for(f"add {number}", GIB, ""), lambda _: None)
+        await requests.take(asked_for(f"remove {number}", 0, UNIT), lambda _: None)
     assert len(requests._answers) <= HolderRequests.MAX_KEPT
     actions.hangs.add("adjust")
     hanging = [
-        asyncio.ensure_future(requests.take(f"{n}", add_bytes=GIB, remove_unit="", say=lambda _: None))
+        asyncio.ensure_future(requests.take(asked_for(f"{n}", GIB, ""), lambda _: None))
         for n in range(HolderRequests.MAX_KEPT)
     ]
     await asyncio.sleep(0.02)
     with raises_code(ActionError, "act.busy"):
-        await requests.take("one more", add_bytes=GIB, remove_unit="", say=lambda _: None)
+        await requests.take(asked_for("one more", GIB, ""), lambda _: None)
     for task in (*hanging, *requests._answers.values()):
         task.cancel()
     await asyncio.gather(*hanging, *requests._answers.values(), return_exceptions=True)
+
+
+ENGINE = "kvtier-engine-a"
+
+
+def with_engine(actions):
+    actions.units[ENGINE] = UnitCondition("ready", "1")
+    return actions
+
+
+def steps(actions):
+    return [call[0] for call in actions.calls]
+
+
+async def test_an_engine_is_restarted_after_the_plan_has_its_new_size(actions):
+    assert await Holders(with_engine(actions)).resize_engine(ENGINE, 8 * GIB, "why") == (ENGINE, 8 * GIB)
+    assert (steps(actions), actions.kept.engine_bytes) == (["adjust", "restart"], {ENGINE: 8 * GIB})
+
+
+@pytest.mark.parametrize("obstacle", [{"short": "asked for 512 pages, got 3"}, {"room": False}])
+async def test_an_engine_is_not_restarted_for_memory_that_it_would_not_get(actions, obstacle):
+    vars(with_engine(actions)).update(obstacle)
+    with pytest.raises(UndoneError, match="has its old size"):
+        await Holders(actions).resize_engine(ENGINE, 8 * GIB, "why")
+    assert (steps(actions), actions.kept) == (["adjust", "adjust"], NO_ADJUSTMENTS)
+
+
+async def test_an_engine_that_fails_with_its_new_size_is_started_with_the_old_one(actions):
+    def fail_once(call):
+        if steps(actions) == ["adjust", "restart"]:
+            actions.units[ENGINE] = UnitCondition("failed")
+            raise PartiallyAppliedError("it does not come back")
+
+    with_engine(actions).react = fail_once
+    with pytest.raises(UndoneError, match="does not come back"):
+        await Holders(actions).resize_engine(ENGINE, 8 * GIB, "why")
+    assert (steps(actions), actions.kept) == (["adjust", "restart"] * 2, NO_ADJUSTMENTS)
+
+
+async def test_an_engine_whose_turn_never_comes_keeps_its_size(actions):
+    with_engine(actions).hangs.add("restart")
+    with pytest.raises(UndoneError, match="too long"):
+        await Holders(actions).resize_engine(ENGINE, 8 * GIB, "why")
+    assert (steps(actions), actions.kept) == (["adjust", "restart", "adjust"], NO_ADJUSTMENTS)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.cluster.coordination import LEASE_EPOCH_FILE, held_lease, settings_digest
+from kvtierd.cluster.coordination import LEASE_EPOCH_FILE, facts_of, held_lease
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError, EndpointError
@@ -425,3 +425,7 @@ async def test_a_standalone_node_is_its_own_master_and_shows_no_cluster(tmp_path
     assert (node.membership.master, mastership.may_run_meta, mastership.client_gate()) == ("a", True, None)
     assert (event_kinds(node), node.membership.state().role, node.membership.state().master) == ([], "", "")
     await node.membership.close()
+
+
+def settings_digest(settings):
+    return facts_of(None, settings).settings_digest

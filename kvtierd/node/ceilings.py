@@ -1,0 +1,71 @@
+"""Finds the ceilings of the pool that runs, on this node or on others. Only ranks that share them can join it."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Set
+
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.errors import ConfError
+from kvtierd.mmc_conf.parse import parse_conf
+from kvtierd.mmc_conf.render import WORLD_SIZE
+from kvtierd.mmc_conf.rules import DRAM, MAX_OF
+from kvtierd.mmc_conf.sizes import parse_mmc_size
+from kvtierd.node.state import Node
+from kvtierd.plan.model import Ceilings
+from kvtierd.plan.units import META_ID
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LocalPool:
+    """The ceilings of this node's plan, if it has one, and what runs with them."""
+
+    ceilings: Ceilings | None
+    members_run: bool = False
+    meta_runs: bool = False
+
+
+def agreed_ceilings(own: LocalPool, peers: Mapping[str, NodeFacts], expected: Set[str]) -> Ceilings | None:
+    """Returns the ceilings that this node must plan with, or ``None`` if it is known that nothing of the pool runs.
+
+    Args:
+        own: This node.
+        peers: The last facts of the other nodes, however old: units outlive a daemon that has gone silent.
+        expected: The other nodes that have a part in the pool.
+    """
+    if own.members_run:
+        return own.ceilings
+    planned = sorted((f for f in peers.values() if f.world_size), key=lambda f: (f.role != "master", f.node))
+    with_members = [f for f in planned if f.members_run]
+    released = [f for f in planned if not f.max_rank_bytes]
+    with_meta = [] if own.meta_runs else [f for f in planned if f.meta_runs]
+    if binding := [*with_members, *released, *with_meta]:
+        return Ceilings(world_size=binding[0].world_size, rank_bytes=binding[0].max_rank_bytes)
+    # A MetaService keeps the world size of its first rank.
+    return own.ceilings if own.meta_runs or not expected <= peers.keys() else None
+
+
+def local_pool(node: Node) -> LocalPool:
+    """What this node knows of its own part."""
+    running = node.supervisor.running_digests()
+    if node.plan is None:
+        return LocalPool(_written_ceilings(node) if running else None, members_run=bool(running))
+    ceilings = node.plan.pool.ceilings if node.plan.meta is not None else None
+    return LocalPool(ceilings, bool(node.pool_members()), META_ID in running)
+
+
+def running_ceilings(node: Node) -> Ceilings | None:
+    """``agreed_ceilings`` for a node as it is now."""
+    expected = {peer.name for peer in node.settings.cluster.nodes} - {node.name}
+    return agreed_ceilings(local_pool(node), node.membership.peer_facts(math.inf), expected)
+
+
+def _written_ceilings(node: Node) -> Ceilings | None:
+    """Reads them from the engines' file, for units that run although the stored plan is lost."""
+    try:
+        entries = parse_conf((node.state / "conf" / "mmc-local.conf").read_bytes()).entries
+        values = {entry.key: entry.value for entry in entries}
+        return Ceilings(world_size=int(values[WORLD_SIZE]), rank_bytes=parse_mmc_size(values[MAX_OF[DRAM]]))
+    except (OSError, KeyError, ValueError, ConfError):
+        return None

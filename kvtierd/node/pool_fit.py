@@ -1,0 +1,119 @@
+"""Keeps the plan fit for the pool that runs, and holds back the members that would not fit it.
+
+It plans again when the pool's ceilings turn out to be other than planned or have become free, and when the last
+provider of a larger size has left, so that its hugepages are given back.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+
+from kvtierd.base.tasks import Job
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.errors import KvtierError
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.ceilings import local_pool, running_ceilings
+from kvtierd.node.state import Node
+from kvtierd.plan.model import Ceilings, PoolPlan, UnitSpec
+from kvtierd.plan.resize import describe_ceilings
+from kvtierd.units.views import UnitView
+
+RETRY_SECONDS = 30.0
+
+
+class PoolFit:
+    """Follows one node's pool.
+
+    Attributes:
+        job: The planning in the background.
+    """
+
+    def __init__(self, node: Node, applier: SettingsApplier) -> None:
+        self._node, self._applier = node, applier
+        self.job = Job("fit the plan to the pool")
+        self._announced = (False, False)
+        self._pages_to_release = False
+        self._retry_at = 0.0
+        self._error = ""
+
+    def add_facts(self, facts: NodeFacts) -> NodeFacts:
+        """Returns the heartbeat's facts with what runs of the pool here."""
+        own = local_pool(self._node)
+        return dataclasses.replace(facts, members_run=own.members_run, meta_runs=own.meta_runs)
+
+    def round(self) -> None:
+        """Tells the peers when this node's part of the pool starts or stops, and plans again if that is due."""
+        node, plan = self._node, self._node.plan
+        if plan is None or plan.meta is None:
+            return
+        own = local_pool(node)
+        runs = (own.members_run, own.meta_runs)
+        if runs != self._announced and node.membership.clustered and node.membership.send_heartbeats():
+            self._announced = runs
+        oversized = bool(plan.hugepages.pages and node.oversized_members(plan))
+        self._pages_to_release |= oversized
+        due = not _has_ceilings(plan.pool, running_ceilings(node)) or (
+            self._pages_to_release and not oversized
+        )
+        if due and node.plan_state.accepted and time.monotonic() >= self._retry_at:
+            self.job.start(self._plan_again, plan.pool.ceilings)
+
+    def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
+        """Why the MetaService or a member of the pool may not start with the plan in force."""
+        node, plan = self._node, self._node.plan
+        if plan is None or not (spec.kind in {"meta", "pool"} or spec.uses_pool):
+            return None
+        ceilings = running_ceilings(node)
+        # After a refusal the old ceilings do as long as no other ones bind.
+        if (
+            node.plan_state.accepted
+            and not _has_ceilings(plan.pool, ceilings)
+            and (ceilings or not self._error)
+        ):
+            return f"waits for a plan with the pool's ceilings{self._error}"
+        if spec.kind == "meta":
+            return None
+        if members := node.incompatible_members(plan):
+            return f"waits for {', '.join(members)} to leave the old pool (kvtierctl apply restarts them)"
+        is_new = view is None or view.instance is None
+        if is_new and plan.pool.is_provider(spec) and (members := node.oversized_members(plan)):
+            return f"waits for {', '.join(members)} to give memory back (kvtierctl apply restarts them)"
+        return None
+
+    def why_unknown(self) -> str | None:
+        """Why a member may not join the master's MetaService yet: no node has told with which ceilings it runs."""
+        node = self._node
+        own, peers = local_pool(node), node.membership.peer_facts(math.inf).values()
+        if not node.membership.clustered or own.members_run or own.meta_runs:
+            return None
+        if any(f.members_run or f.meta_runs or (f.world_size and not f.max_rank_bytes) for f in peers):
+            return None
+        return "waits to learn the pool's ceilings from the master"
+
+    async def _plan_again(self, before: Ceilings) -> None:
+        node = self._node
+        try:
+            plan = await self._applier.adjust(lambda unchanged: unchanged)
+        except KvtierError as error:
+            if not self._error:
+                node.events.add(
+                    "error", "pool.ceilings", f"the plan cannot follow the pool: {error.one_line()}"
+                )
+            self._error, self._retry_at = f" ({error.message})", time.monotonic() + RETRY_SECONDS
+            return
+        self._error, self._pages_to_release = "", False
+        if plan.pool.ceilings != before:
+            node.events.add(
+                "info", "pool.ceilings", f"the pool takes {describe_ceilings(plan.pool.ceilings)}"
+            )
+        node.supervisor.wake()
+
+
+def _has_ceilings(pool: PoolPlan, ceilings: Ceilings | None) -> bool:
+    """Whether the pool is planned with these ceilings; for ``None``, with those of its settings."""
+    if ceilings is None:
+        return pool.next_ceilings is None
+    rank_bytes = ceilings.rank_bytes or pool.dram_bytes_per_provider
+    return pool.ceilings == Ceilings(world_size=ceilings.world_size, rank_bytes=rank_bytes)
