@@ -10,7 +10,7 @@ from kvtierd.policy.proposals import POOL, opposite_of
 from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings
 from tests.sim.pool.scenarios import SCENARIOS
-from tests.sim.pool.world import World
+from tests.sim.pool.world import GIB, World
 
 
 @dataclasses.dataclass
@@ -50,6 +50,8 @@ def problems_of(world, scenario, without):
     check(len(acts) <= scenario.max_actions, f"{len(acts)} actions, at most {scenario.max_actions}")
     check(len(acts) >= scenario.min_actions, f"{len(acts)} actions, at least {scenario.min_actions}")
     check(turns_of(acts) <= scenario.max_turns, f"{turns_of(acts)} changes of direction")
+    final_gib = world.pool.capacity_bytes / GIB
+    check(final_gib <= scenario.max_final_gib, f"the pool ends with {final_gib:.0f} GiB")
     if scenario.quiet_at_the_end:
         late = [a for a in acts if a.at_seconds > scenario.hours * 3600 * 0.75]
         check(not late, f"{len(late)} actions in the last quarter: it does not converge")

@@ -19,15 +19,15 @@ def weights(count, exponent):
     return tuple(itertools.accumulate(1 / (i + 1) ** exponent for i in range(count)))
 
 
-def zipf(world, count, exponent, lookups=LOOKUPS_PER_TICK, *, name="z", size=VALUE, node="a"):
+def zipf(world, count, exponent, lookups=LOOKUPS_PER_TICK, *, name="z", size=VALUE, writer_rank=None):
     for key in world.rng.choices(range(count), cum_weights=weights(count, exponent), k=lookups):
-        yield (name, key), size, node
+        yield (name, key), size, writer_rank
 
 
-def fresh(world, now, lookups, *, size=VALUE, node="a"):
+def fresh(world, now, lookups, *, size=VALUE):
     """Keys that nobody asks for again."""
     for i in range(lookups):
-        yield ("once", now, i), size, node
+        yield ("once", now, i), size, None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,12 +45,12 @@ class Scenario:
     pool: tuple = (("a", 16 * GIB), ("b", 16 * GIB))
     hosts: tuple = (("a", 128 * GIB, 60 * GIB), ("b", 256 * GIB, 160 * GIB))
     thresholds: tuple = (90, 80)
-    local_first: bool = False
     engines: int = 0
     failing: float = 0.0
     action_seconds: float = 60.0
     quiet_at_the_end: bool = True
     curve: bool = False
+    max_final_gib: float = math.inf  # of the pool at the end
 
 
 def small_pool(world, now):
@@ -84,14 +84,14 @@ def scan(world, now):
     """Round and round over much more than the pool: least recently used is always what comes next."""
     start = int(now / 20) * LOOKUPS_PER_TICK
     for i in range(LOOKUPS_PER_TICK):
-        yield ("scan", (start + i) % 60_000), VALUE, "a"
+        yield ("scan", (start + i) % 60_000), VALUE, None
 
 
 def cliff(world, now):
     """Round and round over what fits after three steps, and not before."""
     start = int(now / 20) * LOOKUPS_PER_TICK
     for i in range(LOOKUPS_PER_TICK):
-        yield ("loop", (start + i) % (47 * GIB // VALUE)), VALUE, "a"
+        yield ("loop", (start + i) % (47 * GIB // VALUE)), VALUE, None
 
 
 def one_hit_wonders(world, now):
@@ -112,14 +112,53 @@ def large_values(world, now):
     return zipf(world, 120, 0.9, 20, size=660 * MIB)
 
 
+def medium_values(world, now):
+    """An eighth of the smallest rank each, and 0.4 % of the pool."""
+    return zipf(world, 350, 0.8, 30, size=128 * MIB)
+
+
 def one_sided(world, now):
-    """All writers are on a, whose part of the pool is small; b's lies idle."""
-    return zipf(world, 3_000, 0.8)
+    """The only writer holds a's part of the pool, which is small."""
+    return zipf(world, 3_000, 0.8, writer_rank=0)
+
+
+def one_sided_scan(world, now):
+    """The only writer holds most of the pool, so the other node's part is far emptier. No memory would help."""
+    return ((key, size, 0) for key, size, _ in scan(world, now))
+
+
+def shrinking(world, now):
+    """Far too much for the pool, and after three hours very little."""
+    return small_pool(world, now) if now < 3 * 3600 else zipf(world, 500, 0.9)
+
+
+def purged(world, now):
+    """Values never expire, so only a purge shows that the pool has become too large."""
+    if now == 3 * 3600:
+        world.pool.purge()
+
+
+def follows_advice(world, _now):
+    """An operator who gives the pool a host's room as soon as idle-memory advises it, once for each host."""
+    grown = {segment.node for segment in world.pool.segments if segment.unit == "advised"}
+    for host in world.hosts:
+        advice = [
+            p for _, p in world.advice if p.rule == "idle-memory" and p.reason.startswith(f"{host.node} has")
+        ]
+        if advice and host.node not in grown:
+            host.other_bytes += advice[0].numbers["room_bytes"]
+            world.pool.join(host.node, "advised", advice[0].numbers["room_bytes"])
 
 
 def short_later(world, now):
     """After three hours something else needs b's memory."""
     world.hosts[1].other_bytes = (160 if now < 3 * 3600 else 234) * GIB
+
+
+def room_moves(world, now):
+    """After three hours something else needs b's memory, and a has some to spare."""
+    short_later(world, now)
+    world.hosts[0].other_bytes = (100 if now < 3 * 3600 else 40) * GIB
 
 
 def tide(world, now):
@@ -151,6 +190,7 @@ def paused(world, now):
 
 
 B_FULL = (("a", 128 * GIB, 100 * GIB), ("b", 256 * GIB, 160 * GIB))
+UNEQUAL = (("a", 1 * GIB), ("a", 15 * GIB), ("b", 16 * GIB))
 
 SCENARIOS = [
     Scenario("too small", small_pool, gain=0.05, min_actions=2, max_actions=8),
@@ -162,8 +202,16 @@ SCENARIOS = [
     Scenario("one-hit wonders", one_hit_wonders, gain=0.0, max_actions=4),
     Scenario("scan between", scan_between, gain=0.0, max_actions=5),
     Scenario("large values", large_values, gain=0.04, min_actions=1, max_actions=8, thresholds=(99, 90)),
-    Scenario("one-sided", one_sided, gain=0.05, min_actions=1, max_actions=6, local_first=True,
-             pool=(("a", 8 * GIB), ("b", 24 * GIB))),
+    Scenario("one-sided", one_sided, gain=-0.001, max_actions=0, pool=(("a", 8 * GIB), ("b", 24 * GIB))),
+    Scenario("one-sided scan", one_sided_scan, gain=-0.001, max_actions=2, pool=(("a", 28 * GIB), ("b", 4 * GIB))),
+    Scenario("unequal ranks", medium_values, gain=0.02, min_actions=4, max_actions=4, pool=UNEQUAL, thresholds=(70, 60),
+             hours=8.0),
+    Scenario("traffic shrinks", shrinking, gain=0.0, min_actions=6, max_actions=10, max_turns=1, events=purged, hours=10.0,
+             quiet_at_the_end=False, max_final_gib=32),
+    Scenario("advice followed", fitting, gain=0.04, max_actions=0, events=follows_advice, curve=True),
+    Scenario("advice on a scan", scan, gain=-0.001, max_actions=0, events=follows_advice, curve=True, max_final_gib=32),
+    Scenario("room moves", small_pool, gain=0.05, min_actions=3, max_actions=12, max_turns=2, events=room_moves,
+             hosts=B_FULL, quiet_at_the_end=False),
     Scenario("memory gets short", small_pool, gain=0.02, min_actions=3, max_actions=12, max_turns=1,
              events=short_later, hosts=B_FULL),
     Scenario("tide", small_pool, gain=-0.01, min_actions=2, max_actions=8, max_turns=1, events=tide, hosts=B_FULL,

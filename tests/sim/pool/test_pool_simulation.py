@@ -7,7 +7,7 @@ import pytest
 from tests.sim.pool.mutants import MUTANTS, run_mutant
 from tests.sim.pool.run import play
 from tests.sim.pool.scenarios import SCENARIOS
-from tests.sim.pool.world import GIB, MIB, Pool, World
+from tests.sim.pool.world import World
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.name)
@@ -33,24 +33,3 @@ def test_traffic_is_the_same_with_and_without_actions():
     runs = [World(scenario, 3, decider=d).run() for d in (True, False)]
     assert runs[0].pool.counts["queries"] == runs[1].pool.counts["queries"]
     assert runs[0].rng.random() == runs[1].rng.random()
-
-
-def test_the_modelled_pool_evicts_between_its_thresholds_and_fails_values_that_find_no_room():
-    pool = Pool(90, 80, rng=None)
-    pool.join("a", "p", 100 * MIB)
-    for i in range(90):
-        pool.put(i, MIB, "a")
-    assert (len(pool.keys), pool.counts["evicted_keys"]) == (90, 0)
-    pool.look_up(0)
-    pool.put("one more", MIB, "a")
-    assert (len(pool.keys), pool.counts["evicted_keys"]) == (80, 11)
-    assert 0 in pool.keys
-    assert 1 not in pool.keys
-    stuck = Pool(99, 90, rng=None)
-    stuck.join("a", "p", GIB)
-    for i in range(200):
-        stuck.put(i, 21 * MIB, "a")
-    assert stuck.counts["evicted_keys"] == 0
-    assert stuck.counts["failed"] == 200 - GIB // (21 * MIB)
-    stuck.leave("a", "p")
-    assert stuck.keys == {}

@@ -1,8 +1,6 @@
 """A modelled pool on two hosts, and the real decider beside it. Time goes in ticks; everything follows from a seed.
 
-The pool does what MemCache does: values go into segments that holders bring; above ``evict_high`` the least recently used
-go until ``evict_low`` is reached; a value that finds no room fails, and that alone evicts nothing; a holder that leaves
-takes its values along. What an action costs in time is modelled, and what it costs in keys.
+What an action costs in time is modelled, and what it costs in keys.
 """
 
 from __future__ import annotations
@@ -36,97 +34,12 @@ from kvtierd.policy.proposals import (
 from kvtierd.pool.curve.model import CurveModel
 from kvtierd.pool.curve.sample import AccessKind, KeyAccess
 from kvtierd.settings.policy import PolicySettings
+from tests.sim.pool.model import COUNTERS, Pool
 
 GIB = 1024**3
 MIB = 1024**2
 TICK_SECONDS = 20.0
 WINDOWS = (60, 300, 3600)
-KEYS = ("evicted_keys", "evicted_bytes", "failed", "allocations", "queries", "hits")
-
-
-@dataclasses.dataclass(slots=True, eq=False)
-class Segment:
-    node: str
-    unit: str
-    total_bytes: int
-    used_bytes: int = 0
-    rank: int = 0
-
-
-class Pool:
-    """Keys in one LRU order over all segments."""
-
-    def __init__(self, high, low, *, local_first=False, rng):
-        self.high, self.low = high, low
-        self.segments = []
-        self.keys = collections.OrderedDict()  # key -> (segment, bytes)
-        self.counts = dict.fromkeys(KEYS, 0)
-        self.local_first = local_first
-        self.rng = rng
-        self.ranks = 0
-
-    @property
-    def capacity_bytes(self):
-        return sum(s.total_bytes for s in self.segments)
-
-    @property
-    def used_bytes(self):
-        return sum(s.used_bytes for s in self.segments)
-
-    def join(self, node, unit, size):
-        self.segments.append(Segment(node, unit, size, rank=self.ranks))
-        self.ranks += 1
-
-    def leave(self, node, unit):
-        gone = [s for s in self.segments if (s.node, s.unit) == (node, unit)]
-        self.segments = [s for s in self.segments if s not in gone]
-        for key in [k for k, (s, _) in self.keys.items() if s in gone]:
-            del self.keys[key]
-
-    def purge(self):
-        self.keys.clear()
-        for segment in self.segments:
-            segment.used_bytes = 0
-
-    def look_up(self, key):
-        self.counts["queries"] += 1
-        if key not in self.keys:
-            return False
-        self.keys.move_to_end(key)
-        self.counts["hits"] += 1
-        return True
-
-    def put(self, key, size, node):
-        self.counts["allocations"] += 1
-        free = [s for s in self.segments if s.total_bytes - s.used_bytes >= size]
-        if self.local_first:
-            free = [s for s in free if s.node == node]
-        if not free:
-            self.counts["failed"] += 1
-        else:
-            segment = max(free, key=lambda s: s.total_bytes - s.used_bytes)
-            segment.used_bytes += size
-            self.keys[key] = (segment, size)
-        self.evict(node)
-
-    def evict(self, node):
-        """Over all of the pool; with local values first, over the writer's part."""
-        segments = [s for s in self.segments if s.node == node] if self.local_first else self.segments
-        total, used = sum(s.total_bytes for s in segments), sum(s.used_bytes for s in segments)
-        if used * 100 <= self.high * total:
-            return
-        gone = []
-        for key, (segment, size) in self.keys.items():
-            if used * 100 <= self.low * total:
-                break
-            if not self.local_first or segment.node == node:
-                gone.append(key)
-                segment.used_bytes -= size
-                used -= size
-                self.counts["evicted_keys"] += 1
-                self.counts["evicted_bytes"] += size
-        for key in gone:
-            del self.keys[key]
 
 
 @dataclasses.dataclass
@@ -154,16 +67,16 @@ class Act:
 
 
 class World:
-    """One run: ``traffic(world, now)`` yields (key, bytes, node) lookups, ``events(world, now)`` changes things."""
+    """One run: ``traffic(world, now)`` yields (key, bytes, writer's rank) lookups, ``events(world, now)`` changes things."""
 
     def __init__(self, scenario, seed, *, decider=True, policy=None):
         self.scenario = scenario
         self.rng = random.Random(f"{scenario.name}/{seed}")
-        # A separate source, so that the traffic is the same with and without actions.
+        # Separate sources, so that the traffic is the same with and without actions.
         self.failure_rng = random.Random(f"luck/{seed}")
-        self.pool = Pool(*scenario.thresholds, local_first=scenario.local_first, rng=self.rng)
-        for node, size in scenario.pool:
-            self.pool.join(node, "kvtier-pool-0", size)
+        self.pool = Pool(*scenario.thresholds, rng=random.Random(f"placement/{seed}"))
+        for index, (node, size) in enumerate(scenario.pool):
+            self.pool.join(node, f"kvtier-pool-{index}", size)
         self.hosts = [Host(node, total, 8 * GIB, other) for node, total, other in scenario.hosts]
         self.engines = [Engine(f"kvtier-engine-{i}") for i in range(scenario.engines)]
         self.policy = policy or PolicySettings()
@@ -223,7 +136,7 @@ class World:
             if len(self.history) <= ticks:
                 continue
             before = self.history[-1 - ticks]
-            delta = {k: pool.counts[k] - before[k] for k in KEYS}
+            delta = {k: pool.counts[k] - before[k] for k in COUNTERS}
             windows[seconds] = PoolWindow(
                 evicted_keys_per_second=delta["evicted_keys"] / seconds,
                 evicted_bytes_per_second=delta["evicted_bytes"] / seconds,
@@ -250,15 +163,16 @@ class World:
             self.now = tick * TICK_SECONDS
             if self.scenario.events:
                 self.scenario.events(self, self.now)
-            for key, size, node in self.scenario.traffic(self, self.now):
+            for key, size, writer_rank in self.scenario.traffic(self, self.now):
                 hit = self.pool.look_up(key)
                 if not hit:
-                    self.pool.put(key, size, node)
+                    self.pool.put(key, size, writer_rank)
                 if self.model:
                     self.sample(key, size, hit)
                 if tick >= warm:
                     self.counted[0] += 1
                     self.counted[1] += hit
+            self.pool.check()
             if self.model and tick % 15 == 0:
                 self.curve = self.model.predict(self.pool_snapshot(), self.now)
             self.history.append(dict(self.pool.counts))
@@ -305,7 +219,7 @@ class World:
             host = next(h for h in self.hosts if h.node == action.node)
             if self.available(host) < action.bytes:
                 return False
-            unit = f"kvtier-pool-{len(self.acts)}"
+            unit = f"kvtier-pool-added-{self.pool.ranks}"
             self.added[action.node, unit] = action.bytes
             self.pool.join(action.node, unit, action.bytes)
         elif isinstance(action, RemoveHolder):
