@@ -70,19 +70,18 @@ def place_for_holder(
     size_bytes: int,
     *,
     min_bytes: int,
-    only: str = "",
     exclude: str = "",
 ) -> AddHolder | str:
     """Places a holder on the host with the most spare memory (this one on a tie), or says why none can take it.
 
-    The holder gets ``size_bytes`` if that fits, and at least ``min_bytes``. ``only`` and ``exclude`` restrict the
-    hosts. Hosts that were recently short of memory are skipped.
+    The holder gets ``size_bytes`` if that fits, and at least ``min_bytes``. The host ``exclude`` is skipped, and so
+    are hosts that were recently short of memory.
     """
     if snapshot.pool is not None and snapshot.pool.ssd is not None:
         return "an added holder would have no SSD; add disk space to [pool] ssd instead"
     reasons, best, best_room = [], "", 0
     for host in hosts_of(snapshot, policy):
-        if (only and host.node != only) or host.node == exclude:
+        if host.node == exclude:
             continue
         room = known(host.room_bytes)
         if room is None:
@@ -96,7 +95,5 @@ def place_for_holder(
         elif room > best_room:
             best, best_room = host.node, int(room)
     if not best:
-        return "; ".join(reasons) or (
-            f"the memory of {only} is not known" if only else "no host's memory is known"
-        )
+        return "; ".join(reasons) or "no host's memory is known"
     return AddHolder(best, min(aligned(best_room), size_bytes))

@@ -1,8 +1,9 @@
-"""Rules for the size of the pool and its distribution over the hosts.
+"""Rules for the size of the pool and the hosts' memory.
 
 A pool is too small when it has both a high turnover and a low hit rate. A scan causes both in a pool of any size, so
 the hit-rate curve is asked first (``growth``), and each growth is evaluated afterwards (``history``): two in a row that
-do not raise the hit rate suspend growth.
+do not raise the hit rate suspend growth. Where the memory lies does not matter: MemCache writes to any rank that has
+room, and evicts by the use of the whole pool.
 """
 
 from __future__ import annotations
@@ -32,7 +33,6 @@ CLEAR_HIT_RATE = 0.05  # pool-small clears this far above grow_hit_rate
 IDLE_TURNOVERS = 0.05  # per hour; less counts as no eviction
 IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
 SHORT_CLEAR = 1.25  # of the reserve
-UNBALANCED_CLEAR = 0.6  # of the difference at which it fires
 
 
 def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
@@ -224,72 +224,6 @@ def _relieve(
         if isinstance(place, AddHolder):
             return Rebalance(place, victim.removal)
     return victim.removal
-
-
-def pool_unbalanced(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """One node's segments are full and evict while another's have room."""
-    rule = "pool-unbalanced"
-    watched = watched_pool(snapshot, policy, policy.window_seconds)
-    if isinstance(watched, str):
-        yield Finding(rule, POOL, "unknown", watched)
-        return
-    pool, window = watched
-    uses = _use_by_node(pool)
-    evicted = known(window.evicted_keys_per_second)
-    if uses is None or evicted is None:
-        yield Finding(rule, POOL, "unknown", "the segments' nodes or the eviction rate are not known")
-        return
-    if len(uses) < 2:
-        yield Finding(rule, POOL, "clear", "one node has all segments")
-        return
-    (full, most), (idle, least) = max(uses.items(), key=_by_use), min(uses.items(), key=_by_use)
-    text = f"{full} uses {most:.0%} of its part of the pool, {idle} {least:.0%}; {evicted:.1f} keys/s are evicted"
-    under_pressure = evicted > 0 or bool(known(window.failed_allocations))
-    if most - least < policy.unbalanced * UNBALANCED_CLEAR or not under_pressure:
-        yield Finding(rule, POOL, "clear", text)
-    elif most - least < policy.unbalanced:
-        yield Finding(rule, POOL, "between", text)
-    else:
-        yield _finding(
-            rule, _balance(full, idle, pool, snapshot, policy, history), text,
-            numbers={"most_used": most, "least_used": least, "evicted_keys_per_second": evicted},
-            expected=f"{full} evicts less", verified_by="the difference in use between the two nodes falls",
-        )  # fmt: skip
-
-
-def _by_use(item: tuple[str, float]) -> tuple[float, str]:
-    return (item[1], item[0])
-
-
-def _use_by_node(pool: PoolSnapshot) -> dict[str, float] | None:
-    total: dict[str, int] = {}
-    used: dict[str, int] = {}
-    for segment in pool.segments:
-        if not segment.node:
-            return None
-        total[segment.node] = total.get(segment.node, 0) + segment.total_bytes
-        used[segment.node] = used.get(segment.node, 0) + segment.used_bytes
-    return {node: min(used[node] / size, 1.0) for node, size in total.items() if size > 0} or None
-
-
-def _balance(
-    full: str,
-    idle: str,
-    pool: PoolSnapshot,
-    snapshot: Snapshot,
-    policy: PolicySettings,
-    history: ActionHistory,
-) -> Action:
-    host = next((h for h in hosts_of(snapshot, policy) if h.node == idle), None)
-    spare = next((h for h in holders_of(host, pool) if h.bytes), None) if host else None
-    size = spare.bytes if spare else step_bytes(pool.capacity_bytes or 0, policy)
-    place = place_for_holder(snapshot, policy, history, size, min_bytes=int(size * MIN_STEP), only=full)
-    if not isinstance(place, AddHolder):
-        return Advise(
-            f"the pool's memory is on {idle} and its writers on {full}, which cannot take more: {place}; move an engine"
-            f" to {idle}, or give {full} a larger [pool] dram"
-        )
-    return Rebalance(place, spare.removal) if spare else place
 
 
 def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:

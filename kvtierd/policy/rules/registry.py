@@ -19,7 +19,6 @@ RULES: Mapping[RuleName, Rule] = {
     "engine-unregistered": Rule(engines.engine_unregistered, lambda policy: policy.unregistered_hold),
     "alloc-failing": Rule(meta.alloc_failing, lambda policy: policy.alloc_hold),
     "thresholds": Rule(thresholds.thresholds, lambda policy: policy.alloc_hold),
-    "pool-unbalanced": Rule(pool.pool_unbalanced, lambda policy: policy.grow_hold),
     "pool-small": Rule(pool.pool_small, lambda policy: policy.grow_hold),
     "pool-idle": Rule(pool.pool_idle, lambda policy: policy.idle_hold),
     "l3-attach": Rule(engines.l3_attach),

@@ -14,14 +14,18 @@ from kvtierd.settings.policy import PolicySettings, RuleName
 SOURCES = Path(kvtierd.policy.__file__).parent
 
 
-def test_the_settings_name_exactly_the_registered_rules():
-    assert get_args(RuleName) == tuple(RULES)
+def test_the_settings_name_exactly_the_registered_rules_and_the_retired_one():
+    assert [name for name in get_args(RuleName) if name != "pool-unbalanced"] == list(RULES)
+
+
+def test_the_retired_rule_and_its_key_are_still_accepted():
+    assert PolicySettings(off=["pool-unbalanced"], unbalanced=0.5).off == ("pool-unbalanced",)
 
 
 def test_every_key_is_read_by_a_rule_or_a_limit():
     text = "".join(p.read_text() for p in (*SOURCES.rglob("*.py"), SOURCES.parent / "engines/hangs/watch.py"))
     read = {name.removesuffix("_seconds") for name in re.findall(r"policy\.(\w+)", text)}
-    assert PolicySettings.model_fields.keys() <= read
+    assert PolicySettings.model_fields.keys() - read == {"unbalanced"}
 
 
 @pytest.mark.parametrize("name", RULES)

@@ -111,7 +111,6 @@ POOL_RULES = [
     "pool-small",
     "pool-idle",
     "host-short",
-    "pool-unbalanced",
     "idle-memory",
     "thresholds",
     "alloc-failing",
@@ -226,44 +225,6 @@ def test_a_short_host_of_a_pool_in_need_hands_its_holder_to_one_with_room():
         AddHolder("a", 32 * GIB), RemoveHolder("b", "kvtier-pool-9", 32 * GIB)
     )
     assert found["b"].proposal.disruptive
-
-
-def uneven(a_used, b_used, **changes):
-    return pool(
-        PRESSED,
-        segments=(
-            SegmentSnapshot("rank-0-dram", "cpu", 0, 32 * GIB, int(a_used * 32 * GIB), "a", "kvtier-pool-0"),
-            SegmentSnapshot("rank-1-dram", "cpu", 1, 8 * GIB, int(b_used * 8 * GIB), "b", "kvtier-pool-9"),
-        ),
-        **changes,
-    )
-
-
-@pytest.mark.parametrize(
-    ("why", "a_pool", "b", "state", "action"),
-    [
-        ("even", uneven(0.9, 0.8), IDLE_HOST, "clear", None),
-        ("somewhat uneven: as before", uneven(0.9, 0.6), IDLE_HOST, "between", None),
-        (
-            "uneven, and the spare one was added", uneven(0.9, 0.3), IDLE_HOST, "holds",
-            Rebalance(AddHolder("a", 8 * GIB), RemoveHolder("b", "kvtier-pool-9", 8 * GIB)),
-        ),
-        ("uneven, only more can help", uneven(0.9, 0.3), host("b"), "holds", AddHolder("a", 16 * GIB)),
-        ("uneven but nothing is evicted", replace(uneven(0.9, 0.3), windows={300: QUIET}), IDLE_HOST, "clear", None),
-        ("whose they are is not known", replace(uneven(0.9, 0.3), segments=(
-            SegmentSnapshot("rank-0-dram", "cpu", 0, GIB, GIB), )), IDLE_HOST, "unknown", None),
-        ("of one node", replace(uneven(0.9, 0.3), segments=uneven(0.9, 0.3).segments[:1]), IDLE_HOST, "clear", None),
-    ],
-)  # fmt: skip
-def test_pool_unbalanced(why, a_pool, b, state, action):
-    (found,) = findings("pool-unbalanced", snapshot(pool=a_pool, peers=(b,)))
-    assert (found.state, found.proposal and found.proposal.action) == (state, action), why
-
-
-def test_an_unbalanced_pool_whose_full_node_has_no_room_is_for_a_person():
-    scene = snapshot(pool=uneven(0.9, 0.3), host=host("a", room_bytes=0), peers=(IDLE_HOST,))
-    (found,) = findings("pool-unbalanced", scene)
-    assert isinstance(found.proposal.action, Advise)
 
 
 @pytest.mark.parametrize(
