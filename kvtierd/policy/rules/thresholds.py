@@ -1,8 +1,9 @@
 """The rule that fits the eviction thresholds to the size of the values.
 
-A put fails when the value does not fit, and eviction starts only above ``evict_high``. So each segment needs space
-for several values above that threshold: at 99 %, a value of 1 % of the segment always fails and never triggers an
-eviction. On the other hand, memory above the threshold is unused.
+A put fails when the value fits no segment, and eviction starts only when the whole pool is above ``evict_high``. Every
+segment can leave almost a value's size unused, so the pool needs several values for each segment above that threshold:
+at 99 %, values of more than 1 % of the mean segment can fail without ever triggering an eviction. On the other hand,
+memory above the threshold is unused.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
 
 
 def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
-    """The room that values need above the threshold, in percent of the smallest segment."""
+    """The room that values need above the threshold, in percent of the mean segment."""
     mean = known(pool.mean_value_bytes)
-    smallest = min((s.total_bytes for s in pool.segments if s.total_bytes > 0), default=0)
-    room = smallest or known(pool.capacity_bytes)
+    sizes = [s.total_bytes for s in pool.segments if s.total_bytes > 0]
+    room = sum(sizes) / len(sizes) if sizes else known(pool.capacity_bytes)
     if mean is None or not room:
         return None
     return 100.0 * policy.value_headroom * mean / room

@@ -83,6 +83,15 @@ def test_thresholds_go_up_when_much_is_free_for_nothing(why, a_pool, state, acti
         assert found.proposal.direction == "raise"
 
 
+def test_one_small_rank_does_not_decide_the_room_that_values_need():
+    segments = tuple(
+        SegmentSnapshot(f"rank-{rank}-dram", "cpu", rank, mib * MIB, mib * MIB, "a")
+        for rank, mib in enumerate((64, 960))
+    )
+    # 4 x 10 MiB are 7.8 % of the mean segment, and 62 % of the smallest.
+    assert of("lower", full(value=10 * MIB, segments=segments)).proposal.action == SetThresholds(92, 83)
+
+
 def test_thresholds_do_not_go_back_to_where_values_failed():
     scene = snapshot(pool=full(BUSY, value=4096, high=80, low=70))
     for refused, action in ((85, SetThresholds(84, 74)), (80, None), (95, SetThresholds(85, 75))):
