@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
-from kvtierd.observe.curve import FACTORS
+from kvtierd.observe.curve import FACTORS, PoolCurve
 from kvtierd.observe.snapshot import HostSnapshot, Snapshot
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import AddHolder
@@ -28,34 +28,47 @@ class GrowthForecast:
     settled: bool = True  # if not, the gain may turn out larger
 
 
+def forecast_addition(snapshot: Snapshot, capacity_bytes: int, added_bytes: int) -> GrowthForecast | None:
+    """Predicts what so much more memory would gain; ``None`` if there is no hit-rate curve for this pool."""
+    found = _curve_and_rate(snapshot, capacity_bytes)
+    return None if found is None else _forecast(*found, capacity_bytes + added_bytes)
+
+
+def _curve_and_rate(snapshot: Snapshot, capacity_bytes: int) -> tuple[PoolCurve, float] | None:
+    """The curve, if it is of a pool of this size, and the hit rate now."""
+    curve = snapshot.curve
+    if curve is None or not capacity_bytes or curve.capacity_bytes != capacity_bytes:
+        return None
+    # What an SSD serves is a hit already.
+    now = known(curve.measured_hit_rate if curve.ssd else curve.at(1))
+    return None if now is None else (curve, now)
+
+
+def _forecast(curve: PoolCurve, now: float, size_bytes: float, steps: int = 0) -> GrowthForecast:
+    rate = max(now, known(curve.at(min(size_bytes / curve.capacity_bytes, FACTORS[-1]))) or 0.0)
+    added = format_size(int(size_bytes - curve.capacity_bytes)) + (f" in {steps} steps" if steps > 1 else "")
+    text = f"adding {added} would take the blocks' hit rate from {now:.0%} to {rate:.0%}"
+    return GrowthForecast(steps, rate - now, text)
+
+
 def forecast_growth(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> GrowthForecast | None:
     """Predicts what a larger pool would gain; ``None`` if there is no hit-rate curve for this pool."""
-    curve = snapshot.curve
-    if curve is None or curve.capacity_bytes != capacity_bytes:
+    usable = _curve_and_rate(snapshot, capacity_bytes)
+    if usable is None:
         return None
-    # What an SSD serves is a hit already.
-    now = known(curve.measured_hit_rate if curve.ssd else curve.at(1))
-    if now is None:
-        return None
-
-    def forecast(size_bytes: float, steps: int = 0) -> GrowthForecast:
-        rate = max(now, known(curve.at(min(size_bytes / capacity_bytes, FACTORS[-1]))) or 0.0)
-        added = format_size(int(size_bytes - capacity_bytes)) + (f" in {steps} steps" if steps > 1 else "")
-        text = f"adding {added} would take the blocks' hit rate from {now:.0%} to {rate:.0%}"
-        return GrowthForecast(steps, rate - now, text)
-
+    curve, now = usable
     sizes = list(_reachable_sizes(snapshot, policy, history, capacity_bytes))
     sizes = sizes or [capacity_bytes + step_bytes(capacity_bytes, policy)]
     for steps, size_bytes in enumerate(sizes, 1):  # a cliff may lie several steps away
-        if (found := forecast(size_bytes, steps)).gain >= steps * policy.grow_gain:
+        if (found := _forecast(curve, now, size_bytes, steps)).gain >= steps * policy.grow_gain:
             return found
     if sizes[0] > curve.settled_factor * capacity_bytes:
         return GrowthForecast(0, 0.0, "a larger pool would not have gained enough so far", settled=False)
-    first = forecast(sizes[0])
+    first = _forecast(curve, now, sizes[0])
     for factor in FACTORS[-2:]:
-        if (larger := forecast(factor * capacity_bytes)).gain >= first.gain + policy.grow_gain:
+        if (larger := _forecast(curve, now, factor * capacity_bytes)).gain >= first.gain + policy.grow_gain:
             return dataclasses.replace(
                 first, text=f"{first.text}, {factor:g} times the pool to {now + larger.gain:.0%}"
             )

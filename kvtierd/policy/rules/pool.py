@@ -23,7 +23,7 @@ from kvtierd.policy.proposals import (
     Rebalance,
     direction_of,
 )
-from kvtierd.policy.rules.growth import MIN_STEP, forecast_growth
+from kvtierd.policy.rules.growth import MIN_STEP, forecast_addition, forecast_growth
 from kvtierd.policy.rules.placement import holder_to_relieve, holders_of, place_for_holder, step_bytes
 from kvtierd.policy.rules.readings import hit_rate, hosts_of, known, pool_of, share, watched_pool
 from kvtierd.quantities import HOUR_SECONDS, format_size
@@ -227,13 +227,13 @@ def _relieve(
 
 
 def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Advises a larger pool when a host's memory stays unused while the pool evicts."""
+    """Advises a larger pool when a host's memory stays unused while the pool evicts, unless it would gain too little."""
     rule = "idle-memory"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
         yield Finding(rule, POOL, "unknown", watched)
         return
-    _, window = watched
+    pool, window = watched
     turnovers = known(window.turnovers_per_hour)
     for host in hosts_of(snapshot, policy):
         room, room_share = known(host.room_bytes), share(host.room_bytes, host.total_bytes)
@@ -246,7 +246,11 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
             f"{host.node} has room for {format_size(int(room))} more ({room_share:.0%} of its memory)"
             f" while the pool turns over {turnovers:.2f} times an hour"
         )
-        if turnovers < policy.grow_turnovers / 8 or room_share < policy.idle_room / 2:
+        forecast = forecast_addition(snapshot, pool.capacity_bytes or 0, int(room))
+        if forecast is not None:
+            text = f"{text}; {forecast.text}"
+        futile = forecast is not None and forecast.gain < policy.grow_gain
+        if futile or turnovers < policy.grow_turnovers / 8 or room_share < policy.idle_room / 2:
             yield Finding(rule, POOL, "clear", text, key=host.node)
         elif turnovers < policy.grow_turnovers / 4 or room_share < policy.idle_room:
             yield Finding(rule, POOL, "between", text, key=host.node)

@@ -13,7 +13,7 @@ from kvtierd.policy import limits
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.limits import DecisionContext, Limits
-from kvtierd.policy.rules import growth, readings
+from kvtierd.policy.rules import growth, pool, readings, thresholds
 from kvtierd.settings.policy import PolicySettings
 from tests.sim.pool.run import play
 from tests.sim.pool.scenarios import SCENARIOS
@@ -93,6 +93,20 @@ def growth_is_not_judged(stack):
 @mutant("cliff, curve")
 def one_step_ahead_only(stack):
     stack.enter_context(mock.patch.object(growth, "MAX_STEPS", 1))
+
+
+@mutant("unequal ranks")
+def the_smallest_rank_decides(stack):
+    def need_percent(seen, policy):
+        smallest = min(segment.total_bytes for segment in seen.segments)
+        return 100 * policy.value_headroom * (seen.mean_value_bytes or 0) / smallest
+
+    stack.enter_context(mock.patch.object(thresholds, "_need_percent", need_percent))
+
+
+@mutant("advice on a scan")
+def advice_ignores_the_curve(stack):
+    stack.enter_context(mock.patch.object(pool, "forecast_addition", return_value=None))
 
 
 @mutant("tide")

@@ -277,6 +277,18 @@ def test_pool_small_asks_the_curve(why, predicted, action, trial, words):
     assert found.text == InOrder("40%", *words)
 
 
+@pytest.mark.parametrize(
+    ("slope", "state", "rates"), [(0.2, "holds", ("20%", "80%")), (0.0, "clear", ("0%", "0%"))]
+)
+def test_idle_memory_asks_the_curve(slope, state, rates):
+    scene = snapshot(
+        pool=pool(PRESSED), host=host("a", room_bytes=200 * GIB), peers=(), curve=curve(lambda x: slope * x)
+    )
+    (found,) = findings("idle-memory", scene)
+    assert found.state == state
+    assert found.text == InOrder("adding 200 GiB", *rates)
+
+
 @pytest.mark.parametrize(("slope", "waits"), [(0.0, True), (0.2, False)])
 def test_pool_small_waits_unless_a_lower_bound_is_enough(slope, waits):
     predicted = curve(lambda x: slope * x, settled_factor=1.0)
