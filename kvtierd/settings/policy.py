@@ -26,7 +26,7 @@ RuleName = Literal[
     "l2-costs",
     "pool-harms",
 ]
-"""The names of ``decide.rules.registry.RULES``, in the same order."""
+"""The names of ``policy.rules.registry.RULES``, in the same order, and ``pool-unbalanced``, which is only accepted."""
 
 Percent = Annotated[int, Field(ge=1, le=99)]
 Share = Annotated[float, Field(ge=0, le=1)]
@@ -81,17 +81,16 @@ class PolicySettings(Section):
     )
     grow_hold: Duration = Field(
         600.0,
-        description="pool-small, pool-unbalanced, zero-hits: how long the condition must hold",
+        description="pool-small, zero-hits: how long the condition must hold",
     )
-    grow_step: Size = Field(
-        0, description="pool-small, pool-unbalanced: size of an added holder; 0: a quarter of the pool"
-    )
+    grow_step: Size = Field(0, description="pool-small: size of an added holder; 0: a quarter of the pool")
     grow_holders: int = Field(
         4, ge=0, le=64, description="pool-small: maximum number of added holders per node"
     )
     grow_gain: Share = Field(
         0.02,
-        description="pool-small: minimum gain in hit rate per added holder, predicted before and measured after",
+        description="pool-small: minimum gain in hit rate per added holder, predicted before and measured after;"
+        " idle-memory: minimum predicted gain of a host's room",
     )
     futile: Duration = Field(
         21600.0,
@@ -109,11 +108,7 @@ class PolicySettings(Section):
     short_hold: Duration = Field(
         30.0, description="host-short: how long available memory must be below [pool] host_free"
     )
-    unbalanced: Share = Field(
-        0.4,
-        description="pool-unbalanced: difference in usage between the fullest and the emptiest node at which the rule"
-        " acts",
-    )
+    unbalanced: Share = Field(0.4, description="has no effect: MemCache uses the memory of all nodes alike")
     idle_room: Share = Field(
         0.25, description="idle-memory: unused share of a host's memory at which a larger pool is advised"
     )
@@ -121,7 +116,7 @@ class PolicySettings(Section):
     value_headroom: float = Field(
         4.0,
         gt=0,
-        description="thresholds: number of mean-sized values that must fit above evict_high in a segment",
+        description="thresholds: number of mean-sized values that must fit above evict_high in a segment of mean size",
     )
     failed_allocations: Share = Field(
         0.01, description="thresholds: share of failed allocations in the window at which the rule acts"

@@ -32,7 +32,6 @@ _POOL_RULES = frozenset(
         "thresholds",
         "pool-small",
         "pool-idle",
-        "pool-unbalanced",
         "meta-hung",
         "alloc-failing",
     }
