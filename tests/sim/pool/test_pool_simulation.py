@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.pool.gains import CLAIMS, measure
 from tests.sim.pool.mutants import MUTANTS, run_mutant
 from tests.sim.pool.run import play
 from tests.sim.pool.scenarios import SCENARIOS
@@ -19,6 +20,12 @@ def test_what_is_promised_holds(scenario):
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulation_catches(name):
     assert run_mutant(name), "nothing was noticed"
+
+
+@pytest.mark.parametrize("claim", CLAIMS, ids=lambda c: f"{c.rule}, {c.scenario}")
+def test_every_rule_gains(claim):
+    without, with_ = measure(claim, seeds=[1])
+    assert claim.holds(without, with_), (without, with_)
 
 
 def test_the_same_seed_plays_the_same_run():
