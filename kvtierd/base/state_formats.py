@@ -27,8 +27,8 @@ DISKS = StateFormat(
 )
 ADJUSTMENTS = StateFormat(
     "adjustments.json",
-    holds="thresholds and pool holders that actions have changed, and disks that are turned off",
-    when_lost="thresholds, pool holders and disks are as the settings say",
+    holds="thresholds, pool holders and engines' sizes that actions have changed, and disks that are turned off",
+    when_lost="all of these are as the settings say",
     numbered=False,
 )
 DECIDER = StateFormat(

@@ -36,6 +36,7 @@ from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node, PlanState
+from kvtierd.node.witness import is_witness
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.inventory import Inventory
@@ -137,6 +138,9 @@ class SettingsApplier:
             with self._shown_in_status():
                 node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
                 self._requested = await self._read_settings()
+                if node.witness and await asyncio.to_thread(is_witness, self._requested):
+                    node.settings = self._requested  # it has no plan, but follows the list of peers
+                    return pb.ReloadReply()
                 new = await self._new_plan(
                     self._requested, node.plugins, None, restart_changed=restart_changed
                 )

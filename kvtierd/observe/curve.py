@@ -58,6 +58,8 @@ class PoolCurve:
         )
         if rates and self.ssd:
             return f"{rates} from DRAM; now {self.measured_hit_rate or 0:.0%} with the SSD"
+        if rates and self.measured_hit_rate is not None:
+            return f"{rates} of the blocks; measured {self.measured_hit_rate:.0%}"
         return rates or REASONS.get(self.reason, self.reason)
 
     def report(self) -> dict[str, Any]:

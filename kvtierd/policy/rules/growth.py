@@ -34,6 +34,12 @@ def forecast_addition(snapshot: Snapshot, capacity_bytes: int, added_bytes: int)
     return None if found is None else _forecast(*found, capacity_bytes + added_bytes)
 
 
+def curve_of(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
+    """The hit-rate curve, if there is one for a pool of this size."""
+    found = _curve_and_rate(snapshot, capacity_bytes)
+    return None if found is None else found[0]
+
+
 def _curve_and_rate(snapshot: Snapshot, capacity_bytes: int) -> tuple[PoolCurve, float] | None:
     """The curve, if it is of a pool of this size, and the hit rate now."""
     curve = snapshot.curve
@@ -47,8 +53,11 @@ def _curve_and_rate(snapshot: Snapshot, capacity_bytes: int) -> tuple[PoolCurve,
 def _forecast(curve: PoolCurve, now: float, size_bytes: float, steps: int = 0) -> GrowthForecast:
     rate = max(now, known(curve.at(min(size_bytes / curve.capacity_bytes, FACTORS[-1]))) or 0.0)
     added = format_size(int(size_bytes - curve.capacity_bytes)) + (f" in {steps} steps" if steps > 1 else "")
-    text = f"adding {added} would take the blocks' hit rate from {now:.0%} to {rate:.0%}"
-    return GrowthForecast(steps, rate - now, text)
+    return GrowthForecast(steps, rate - now, prediction(added, now, rate))
+
+
+def prediction(added: str, now: float, rate: float) -> str:
+    return f"adding {added} would take the blocks' hit rate from {now:.0%} to {rate:.0%}"
 
 
 def forecast_growth(

@@ -21,11 +21,13 @@ from kvtierd.policy.proposals import (
     Advise,
     Proposal,
     Rebalance,
+    ResizeEngine,
     direction_of,
 )
-from kvtierd.policy.rules.growth import MIN_STEP, forecast_addition, forecast_growth
+from kvtierd.policy.rules.growth import MIN_STEP, curve_of, forecast_addition, forecast_growth
 from kvtierd.policy.rules.placement import holder_to_relieve, holders_of, place_for_holder, step_bytes
 from kvtierd.policy.rules.readings import hit_rate, hosts_of, known, pool_of, share, watched_pool
+from kvtierd.policy.rules.shares import grow_engines, shrink_engine
 from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 
@@ -33,6 +35,9 @@ CLEAR_HIT_RATE = 0.05  # pool-small clears this far above grow_hit_rate
 IDLE_TURNOVERS = 0.05  # per hour; less counts as no eviction
 IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
 SHORT_CLEAR = 1.25  # of the reserve
+UNFILLED = "the traffic has yet to fill a larger pool"
+
+Numbers = dict[str, float | int | str]
 
 
 def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
@@ -56,11 +61,17 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         return
     before = hit_rate(hour)
     drop = 0.0 if before is None else before - rate
-    text = f"the pool turns over {turnovers:.2f} times an hour at a hit rate of {rate:.0%}" + (
-        f" ({before:.0%} over the last hour)" if before is not None else ""
-    )
+    curve, hosts = curve_of(snapshot, int(capacity)), list(hosts_of(snapshot, policy))
+    text = f"the pool turns over {turnovers:.2f} times an hour"
+    if curve is not None and curve.measured_hit_rate is not None:  # in the unit of the predictions
+        text += f" at a hit rate of {curve.measured_hit_rate:.0%} of the blocks"
+    else:
+        text += f" at a hit rate of {rate:.0%} of the lookups"
+        text += f" ({before:.0%} over the last hour)" if before is not None else ""
     poor = rate < policy.grow_hit_rate or drop >= policy.grow_hit_rate_drop
     fine = rate >= policy.grow_hit_rate + CLEAR_HIT_RATE and drop < policy.grow_hit_rate_drop / 2
+    if curve is not None and isinstance(grow_engines(hosts, curve, policy, history).action, ResizeEngine):
+        poor, fine = True, False  # dram_max asks for any gain that is worth a restart
     if turnovers < policy.grow_turnovers / 2 or fine:
         yield Finding(rule, POOL, "clear", text)
     elif turnovers < policy.grow_turnovers or not poor:
@@ -73,46 +84,72 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             until_seconds=history.trial.at_seconds + history.trial.wait_seconds,
         )  # fmt: skip
     else:
-        step = step_bytes(int(capacity), policy)
-        numbers: dict[str, float | int | str] = {
+        numbers: Numbers = {
             "turnovers_per_hour": turnovers,
             "hit_rate": rate,
             "capacity_bytes": int(capacity),
             "query_keys": int(queries),
         }
-        yield _grow(snapshot, policy, history, text, step, numbers)
+        grow = _grow_engines if any(host.shares for host in hosts) else _add_holder
+        yield grow(snapshot, policy, history, text, numbers)
 
 
-def _grow(
-    snapshot: Snapshot,
-    policy: PolicySettings,
-    history: ActionHistory,
-    text: str,
-    step: int,
-    numbers: dict[str, float | int | str],
+def _why_not_grow(snapshot: Snapshot, history: ActionHistory) -> Advise | None:
+    verdicts = {engine.benefit.verdict for engine in snapshot.engines if engine.benefit is not None}
+    if "harms" in verdicts and "pays" not in verdicts:
+        return Advise("the pool is not grown: it slows this node's engines down; see kvtierctl status")
+    if history.futile_until_seconds > snapshot.now_seconds:
+        return Advise(
+            "more memory did not raise the hit rate lately: prefixes repeat too rarely for this pool, or too far apart; "
+            "see which engine asks for what never comes back"
+        )
+    return None
+
+
+def _grow_engines(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, text: str, numbers: Numbers
+) -> Finding:
+    curve = curve_of(snapshot, int(numbers["capacity_bytes"]))
+    if curve is None:
+        reason = snapshot.curve.reason if snapshot.curve is not None else ""
+        if reason in {"", "little-traffic"} and snapshot.curve is not None:
+            return Finding(
+                "pool-small", POOL, "holds", text, waiting="there is no prediction for this size yet"
+            )
+        advice = "a larger [pool] dram may help, but its gain cannot be predicted, so no engine is restarted for it"
+        return _finding("pool-small", Advise(advice), text, numbers=numbers)
+    growth = grow_engines(list(hosts_of(snapshot, policy)), curve, policy, history)
+    text = f"{text}; {growth.text}"
+    if growth.action is None:
+        return Finding("pool-small", POOL, "holds", text, waiting=UNFILLED)
+    numbers["predicted_gain"] = growth.gain
+    if growth.gain < policy.grow_gain:
+        del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
+    return _finding(
+        "pool-small", _why_not_grow(snapshot, history) or growth.action, text, numbers=numbers,
+        expected="a higher hit rate, fewer turnovers",
+        verified_by="the engine's new memory is in the pool; the hit rate is compared once it has filled",
+    )  # fmt: skip
+
+
+def _add_holder(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, text: str, numbers: Numbers
 ) -> Finding:
     action: Action
+    step = step_bytes(int(numbers["capacity_bytes"]), policy)
     forecast = forecast_growth(snapshot, policy, history, int(numbers["capacity_bytes"]))
     if forecast is not None:
         text = f"{text}; {forecast.text}"
         if not forecast.settled:
-            return Finding(
-                "pool-small", POOL, "holds", text, waiting="the traffic has yet to fill a larger pool"
-            )
+            return Finding("pool-small", POOL, "holds", text, waiting=UNFILLED)
         numbers["predicted_gain"] = forecast.gain
         if forecast.steps > 1:
             del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
-    verdicts = {engine.benefit.verdict for engine in snapshot.engines if engine.benefit is not None}
-    if "harms" in verdicts and "pays" not in verdicts:
-        action = Advise("the pool is not grown: it slows this node's engines down; see kvtierctl status")
+    if advice := _why_not_grow(snapshot, history):
+        action = advice
     elif forecast is not None and not forecast.steps:
         action = Advise(
             "the pool is not grown: the holders that the hosts have room for would each gain less than [policy] grow_gain"
-        )
-    elif history.futile_until_seconds > snapshot.now_seconds:
-        action = Advise(
-            "more memory did not raise the hit rate lately: prefixes repeat too rarely for this pool, or too far apart; "
-            "see which engine asks for what never comes back"
         )
     else:
         place = place_for_holder(snapshot, policy, history, step, min_bytes=int(step * MIN_STEP))
@@ -129,7 +166,7 @@ def _grow(
 
 
 def _why_not_grown(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
-    """Tells a lack of memory from a pool that cannot take another holder, as when the engines own it."""
+    """Tells a lack of memory from a pool that cannot take another holder."""
     spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
     if spare_bytes < step_bytes:
         return f"the pool is too small and no host has room for more: {obstacle}"
@@ -160,7 +197,7 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         return
     victims = (holder for host in hosts_of(snapshot, policy) for holder in holders_of(host, pool))
     victim = min((v for v in victims if v.bytes), key=lambda v: (v.used_bytes, v.unit), default=None)
-    numbers: dict[str, float | int | str] = {"use": use, "turnovers_per_hour": turnovers}
+    numbers: Numbers = {"use": use, "turnovers_per_hour": turnovers}
     if victim is None:
         advice = Advise("the pool is larger than its traffic needs: [pool] dram can be smaller")
         yield _finding(rule, advice, text, numbers=numbers, severity="info")
@@ -177,7 +214,7 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 
 
 def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Removes or moves an added holder from a host whose available memory is below its reserve."""
+    """Takes added memory back from a host whose available memory is below its reserve."""
     rule = "host-short"
     pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
@@ -201,7 +238,7 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
                 rule, _relieve(host, pool, snapshot, policy, history), text, key=host.node, severity="error", urgent=True,
                 numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
                 expected="the host has its reserve again",
-                verified_by="the holder's segment is gone and the host's available memory rises",
+                verified_by="the pool's memory there is smaller and the host's available memory rises",
             )  # fmt: skip
 
 
@@ -212,8 +249,9 @@ def _relieve(
         host, pool, host.headroom_bytes * SHORT_CLEAR - (known(host.available_bytes) or 0)
     )
     if victim is None:
-        return Advise(
-            f"{host.node} is short of memory and has no added pool holder: make [pool] dram smaller, or see what takes it"
+        return shrink_engine(host, list(hosts_of(snapshot, policy))) or Advise(
+            f"{host.node} is short of memory, and the policy has added none there: make [pool] dram smaller,"
+            " or see what takes it"
         )
     window = pool.windows.get(policy.window_seconds)
     turnovers = known(window.turnovers_per_hour) if window else None
@@ -266,15 +304,17 @@ def _finding(
     action: Action,
     text: str,
     *,
-    numbers: dict[str, float | int | str],
+    numbers: Numbers,
     key: str = "",
     severity: Severity = "warning",
     urgent: bool = False,
     expected: str = "",
     verified_by: str = "",
 ) -> Finding:
+    # An engine takes long to start, and must not hold up other actions on the pool, such as a MetaService's restart.
+    target = f"{action.unit} on {action.node}" if isinstance(action, ResizeEngine) else POOL
     proposal = Proposal(
-        rule, POOL, action, text, severity=severity, urgent=urgent, numbers=numbers,
+        rule, target, action, text, severity=severity, urgent=urgent, numbers=numbers,
         expected=expected, verified_by=verified_by, direction=direction_of(action),
     )  # fmt: skip
     return Finding(rule, POOL, "holds", text, proposal, key=key)

@@ -14,6 +14,7 @@ from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.shares import EngineShare
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, ResizeEngine
+from kvtierd.policy.rules.growth import prediction
 from kvtierd.quantities import align_down, format_size, size_setting
 from kvtierd.settings.policy import PolicySettings
 
@@ -33,11 +34,6 @@ class EngineGrowth:
     action: ResizeEngine | Advise | None
     text: str
     gain: float = 0.0
-
-
-def may_grow(hosts: Sequence[HostSnapshot]) -> bool:
-    """Whether ``[pool] dram_max`` leaves room for an engine to grow."""
-    return any(share.max_bytes > share.dram_bytes for host in hosts for share in host.shares)
 
 
 def grow_engines(
@@ -130,8 +126,7 @@ def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings)
 
 
 def _prediction(curve: PoolCurve, added_bytes: int) -> str:
-    rates = f"from {_rate(curve, 0):.0%} to {_rate(curve, added_bytes):.0%}"
-    return f"adding {format_size(added_bytes)} would take it {rates}"
+    return prediction(format_size(added_bytes), _rate(curve, 0), _rate(curve, added_bytes))
 
 
 def _part_bytes(host: HostSnapshot) -> int:

@@ -20,4 +20,8 @@ def test_every_setting_is_explained():
 
 def test_the_rules_name_no_setting_that_is_gone():
     named = set(re.findall(r"`([a-z0-9]+_\w+)`", SECTION))
-    assert named - set(PolicySettings.model_fields) == {"evict_high", "evict_low"}  # keys of [pool]
+    assert named - set(PolicySettings.model_fields) == {
+        "dram_max",
+        "evict_high",
+        "evict_low",
+    }  # keys of [pool]

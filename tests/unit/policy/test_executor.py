@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvtierd.errors import ClusterError
+from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.policy.executor import ActionOutcome, Executor
 from kvtierd.policy.holders import Holders
@@ -22,6 +23,7 @@ from kvtierd.policy.proposals import (
     Purge,
     Rebalance,
     RemoveHolder,
+    ResizeEngine,
     RestartUnit,
     SetThresholds,
 )
@@ -379,3 +381,15 @@ async def test_unknown_use_is_not_no_use(world: World) -> None:
     world.actions.show(used_bytes=None)
     await world.carry_out(DetachL3(ENGINE))
     assert world.record.begun[0][1] == InOrder("64 GiB", "unknown")
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+@pytest.mark.parametrize(("joined_gib", "state"), [(8, "done"), (0, "undone")])
+async def test_a_larger_engine_counts_once_its_memory_is_in_the_pool(world, node, joined_gib, state):
+    actions = world.actions
+    unit = "kvtier-engine-x"
+    actions.units[unit] = UnitCondition("ready", "1")
+    actions.show(segments=(SegmentSnapshot("s", "DRAM", 0, joined_gib * GIB, 0, node=node, unit=unit),))
+    outcome = await world.carry_out(ResizeEngine(node, unit, 4 * GIB, 8 * GIB))
+    restarts = [call for call in actions.calls if call[0] == ("restart" if node == "a" else "resize there")]
+    assert (outcome.state, len(restarts)) == (state, 1 if joined_gib else 2)

@@ -274,7 +274,7 @@ def test_pool_small_asks_the_curve(why, predicted, action, trial, words):
     assert isinstance(found.proposal.action, action), why
     assert ("hit_rate" in found.proposal.numbers) == trial
     assert ("predicted_gain" in found.proposal.numbers) == bool(words)
-    assert found.text == InOrder("40%", *words)
+    assert found.text == InOrder("turns over", *words)
 
 
 @pytest.mark.parametrize(
