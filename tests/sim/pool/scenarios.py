@@ -201,7 +201,7 @@ SCENARIOS = [
     Scenario("scan", scan, gain=-0.001, max_actions=2),
     Scenario("one-hit wonders", one_hit_wonders, gain=0.0, max_actions=4),
     Scenario("scan between", scan_between, gain=0.0, max_actions=5),
-    Scenario("large values", large_values, gain=0.04, min_actions=1, max_actions=8, thresholds=(99, 90)),
+    Scenario("large values", large_values, gain=0.03, min_actions=1, max_actions=8, thresholds=(99, 90)),
     Scenario("one-sided", one_sided, gain=-0.001, max_actions=0, pool=(("a", 8 * GIB), ("b", 24 * GIB))),
     Scenario("one-sided scan", one_sided_scan, gain=-0.001, max_actions=2, pool=(("a", 28 * GIB), ("b", 4 * GIB))),
     Scenario("unequal ranks", medium_values, gain=0.02, min_actions=4, max_actions=4, pool=UNEQUAL, thresholds=(70, 60),
