@@ -70,11 +70,9 @@ class Elector:
         self._eligible = True
         self._why_ineligible = ""
         self._epoch_recovery = EpochRecovery(config)
-        self._booted_at_seconds = booted_at_seconds
+        self._answered_at_seconds = math.inf  # when enough voters had first answered an epoch query
         self._first_number = self.candidate.number
         self._query_at_seconds = booted_at_seconds
-        if persisted is None:  # query only after all earlier requests have expired
-            self._query_at_seconds = self.voter.promise_until_seconds
         self._first_effects: list[Effect] = []
         if held is not None and not self.candidate.resume(held, booted_at_seconds):
             why = (
@@ -242,19 +240,22 @@ class Elector:
         effects += [Send(voter, query) for voter in config.others]
 
     def _on_epoch_answer(self, answer: EpochAnswer, now_seconds: float, effects: list[Effect]) -> None:
-        # Ignore replies to an earlier process: its queries predate the start-up wait.
+        # Ignore replies to queries from before the wait, and to those of an earlier process.
         if not self._first_number < answer.number <= self.candidate.number:
             return
         self._epoch_recovery.note(answer)
         if self.voter.state is not None:
             return
-        silent_until_seconds = self._booted_at_seconds + self._epoch_recovery.promise_seconds
-        if now_seconds < silent_until_seconds:  # an earlier lease was longer, so wait longer
+        epoch = self._epoch_recovery.epoch()
+        if epoch is None and self._answered_at_seconds == math.inf:
+            return
+        self._answered_at_seconds = min(self._answered_at_seconds, now_seconds)
+        silent_until_seconds = self._answered_at_seconds + self._epoch_recovery.promise_seconds
+        if now_seconds < silent_until_seconds:
             self._epoch_recovery.forget()
             self._first_number = self.candidate.number
             self._query_at_seconds = self.voter.promise_until_seconds = silent_until_seconds
             return
-        epoch = self._epoch_recovery.epoch()
         if epoch is None:
             return
         effects.append(Persist(self.voter.learn(epoch, int(next(self._random_source) * 2**53), now_seconds)))
@@ -266,7 +267,7 @@ class Elector:
         state = self.voter.state
         missing = ", ".join(self._epoch_recovery.waits_for())
         if state is None and now_seconds < self.voter.promise_until_seconds:
-            return "the epoch file is missing: silent after the start, then it asks the other voters"
+            return "the epoch file is missing: silent for one promise, then it asks the other voters"
         if state is None:
             return (
                 f"the epoch file is missing: waiting to learn the epoch; no answer that helps from {missing}"

@@ -1,14 +1,18 @@
 """Recovers the epoch of a voter that has no epoch file. Pure.
 
 A lost file looks the same as a first start. In both cases the voter neither votes nor campaigns until it has
-learned the epoch from the others. The start-up wait alone is not enough: it covers lost promises but not lost
-epochs, and an epoch used twice is no fencing token.
+learned the epoch from the others. Waiting alone is not enough: it covers lost promises but not lost epochs, and
+an epoch used twice is no fencing token.
+
+The voter asks twice, and waits for the longest promise in between. The wait begins with the first answers, not with
+its own start: a new voter takes the place of a former one, whose promises could become leases for as long as the
+others went by the former list. Only the second answers give the epoch.
 
 Recovery ends in one of two ways:
 
 - A quorum of *other* voters have their files. Every majority that granted an epoch together with this voter
   includes one of them, which persisted the epoch before replying, so their highest epoch is at least the highest
-  ever used. The query is sent after the start-up wait, when no earlier request can still become a lease.
+  ever used. They answer after the wait, when no earlier request can still become a lease.
 - *All* others have replied and none has ever granted an epoch: the cluster is new. Its first master is elected only
   when every voter has a file, so that no waiting voter can miss an epoch.
 

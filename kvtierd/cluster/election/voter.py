@@ -184,7 +184,7 @@ class Voter:
         self.promise_until_seconds = ended_at_seconds
 
     def learn(self, epoch: int, incarnation: int, now_seconds: float) -> EpochState:
-        """Adopts a recovered epoch. Earlier promises have expired during the start-up wait."""
+        """Adopts a recovered epoch. Earlier promises have expired during the wait for it."""
         self.state = EpochState(epoch, "", 0, self.config.promise_seconds, incarnation)
         self.promise_until_seconds = self.idle_since_seconds = now_seconds
         self._assumed = False
