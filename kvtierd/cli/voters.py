@@ -26,6 +26,7 @@ from kvtierd.settings import Settings
 CONNECT_SECONDS = 2.0
 MAX_EPOCH = 2**40
 _STOP_FIRST = "systemctl stop kvtierd on every voter, the master first; engines go on"
+_FORGOTTEN = "{} is none of them, and has forgotten its votes"
 _START = "when that is done on every voter, start kvtierd on them"
 
 voters_app = typer.Typer(
@@ -50,16 +51,15 @@ def accept(
     node, cluster = own_name(loaded), loaded.cluster
     former: tuple[str, ...] = ()
     with _all_stopped(loaded, node) as directory:
-        if node in cluster.voters and not (directory / VOTER_FILE).exists():
-            done = f"{node} is a new one, and will learn the epoch from the others"
-        elif node in cluster.voters:
+        if has_voted := (directory / VOTER_FILE).exists():
             names = [*(peer.name for peer in cluster.peers), *(removed or ())]
             former = _store(loaded, node, directory).accept_voters(names)
-            done = f"accepted, in place of {', '.join(former)}" if former else "they were accepted before"
-        else:
-            # Its votes would be out of date if it became a voter again; without a file it asks the others then.
-            (directory / VOTER_FILE).unlink(missing_ok=True)
-            done = f"{node} is none of them, and has forgotten its votes"
+    if node not in cluster.voters:
+        done = _FORGOTTEN.format(node)
+    elif not has_voted:
+        done = f"{node} is a new one, and will learn the epoch from the others"
+    else:
+        done = f"accepted, in place of {', '.join(former)}" if former else "they were accepted before"
     if as_json:
         print_json({"node": node, "voters": cluster.voters, "former": former})
     else:
@@ -77,9 +77,10 @@ def recover(
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Begin anew with the voters that the settings list, after a majority was lost. Run it on each, while all are stopped.
+    """Begin anew with the voters that the settings list, after a majority was lost.
 
-    Former voters that are not listed must be off for good, or have kvtierd's state directory removed.
+    Run it on every old and new voter, while all are stopped.
+    Former voters on which it cannot run must be off for good, or have kvtierd's state directory removed.
 
     JSON: node, voters, epoch, silent_seconds.
     """
@@ -98,14 +99,16 @@ def recover(
     if as_json:
         print_json({"node": node, "voters": cluster.voters, "epoch": epoch, "silent_seconds": silent_seconds})
     else:
+        done = f"{node} goes on from epoch {epoch}" if node in cluster.voters else _FORGOTTEN.format(node)
         print_text(
-            f"the voters are {', '.join(cluster.voters)}; {node} goes on from epoch {epoch}",
+            f"the voters are {', '.join(cluster.voters)}; {done}",
             f"{_START}; they elect a master after {silent_seconds:.0f} s, when every old lease has ended",
         )
 
 
 def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
-    return EpochStore(directory / VOTER_FILE, elector_config(settings.cluster, node))
+    cluster = settings.cluster
+    return EpochStore(directory / VOTER_FILE, elector_config(cluster, cluster.voters[0]), node)
 
 
 @contextlib.contextmanager
@@ -118,13 +121,14 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
     cluster = settings.cluster
     if cluster.mode != "lease":
         raise ClusterError(f"mode {cluster.mode} has no voters", code="cluster.no-voters")
-    if node not in {peer.name for peer in cluster.peers}:
+    state = Path(settings.paths.state)
+    # A voter that was removed is not listed, but has a file, which names its owner.
+    if node not in {peer.name for peer in cluster.peers} and not (state / "cluster" / VOTER_FILE).exists():
         raise ClusterError(
             f"this node ({node}) is not among the peers",
-            hint="write [node] name",
+            hint="write [node] name; a former voter that has forgotten its votes needs nothing more",
             code="cluster.no-such-node",
         )
-    state = Path(settings.paths.state)
     with contextlib.ExitStack() as stack:
         lock = DirectoryLock(state)
         stack.callback(lock.release)

@@ -38,10 +38,12 @@ class EpochStore:
     Args:
         path: The file; its directory is made when needed.
         config: Whose file it is: one of another node or cluster, or from a time with other voters, is refused.
+        node: The file's owner if that is a former voter, which has no config of its own.
     """
 
-    def __init__(self, path: Path, config: ElectorConfig) -> None:
+    def __init__(self, path: Path, config: ElectorConfig, node: str = "") -> None:
         self.path = path
+        self._node = node or config.node
         self._file = StateFile(path, VOTER_EPOCH)
         self._config = config
         self._epoch = 0
@@ -106,7 +108,7 @@ class EpochStore:
         state = EpochState(
             epoch, promise_seconds=MAX_LEASE_SECONDS * self._config.stretch, incarnation=secrets.randbits(53)
         )
-        self.save(state)
+        self._save_if_voter(state)
         return state
 
     def accept_voters(self, names: Collection[str] = ()) -> tuple[str, ...]:
@@ -130,7 +132,7 @@ class EpochStore:
             )
         if content["digest"] == self._config.digest:
             return ()
-        former = former_config(self._config, content["digest"], names)
+        former = former_config(self._config, self._node, content["digest"], names)
         if former is None:
             raise ClusterError(
                 "one of the former voters is not in the settings any more",
@@ -142,11 +144,19 @@ class EpochStore:
             raise ClusterError(
                 f"the voters cannot change from {', '.join(sorted(former.voters))} and keep their epochs",
                 why=why,
-                hint="run kvtierctl voters recover on each new voter instead; that costs the cached blocks",
+                hint="run kvtierctl voters recover on every old and new voter instead, which costs the cached blocks."
+                f" If this node has missed a change that the others have made, only remove {self.path}",
                 code="cluster.voters-unsafe",
             )
-        self.save(self._state(content))
+        self._save_if_voter(self._state(content))
         return tuple(sorted(former.voters))
+
+    def _save_if_voter(self, state: EpochState) -> None:
+        """A former voter forgets its votes: they would be out of date if it became a voter again."""
+        if self._node in self._config.voters:
+            self.save(state)
+        else:
+            self._file.remove()
 
     def _content(self) -> dict[str, Any] | None:
         content = read_verified(
@@ -158,9 +168,9 @@ class EpochStore:
         if content is None:
             return None
         whose = (content.get("cluster"), content.get("node"))
-        if whose != (self._config.cluster, self._config.node):
+        if whose != (self._config.cluster, self._node):
             raise ClusterError(
-                f"{self.path} belongs to node {whose[1]} of cluster {whose[0]}; this is {self._config.node} of "
+                f"{self.path} belongs to node {whose[1]} of cluster {whose[0]}; this is {self._node} of "
                 f"{self._config.cluster}",
                 why="two nodes with the same epoch file would be one voter that votes twice",
                 hint="if this host was copied from another one or renamed, move the file away: without it the voter asks "
@@ -172,7 +182,7 @@ class EpochStore:
 
     def _whose(self) -> dict[str, Any]:
         config = self._config
-        return {"cluster": config.cluster, "node": config.node, "digest": config.digest}
+        return {"cluster": config.cluster, "node": self._node, "digest": config.digest}
 
     @staticmethod
     def _state(content: dict[str, Any]) -> EpochState:

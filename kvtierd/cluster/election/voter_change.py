@@ -15,12 +15,14 @@ from collections.abc import Collection
 from kvtierd.cluster.election.config import ElectorConfig
 
 
-def former_config(config: ElectorConfig, digest: str, names: Collection[str]) -> ElectorConfig | None:
-    """Finds the list of voters, this node and some of ``names``, that has this digest. An epoch file holds no list."""
-    others = sorted({*config.others, *names} - {config.node})
+def former_config(
+    config: ElectorConfig, node: str, digest: str, names: Collection[str]
+) -> ElectorConfig | None:
+    """Finds the list of voters, ``node`` and some of ``names``, that has this digest. An epoch file holds no list."""
+    others = sorted({*config.voters, *names} - {node})
     for count in (2, 4):
         for chosen in itertools.combinations(others, count):
-            former = dataclasses.replace(config, voters=(config.node, *chosen))
+            former = dataclasses.replace(config, node=node, voters=(node, *chosen))
             if former.digest == digest:
                 return former
     return None
