@@ -144,14 +144,15 @@ def bundle(
     """Write NAME.bundle for each node: the settings, and a new certificate and key. Its mode is 0600.
 
     On a new host kvtierctl join installs it. On a node of the cluster kvtierctl certs install renews from it.
+    A drop-in with engines or [node], and without [cluster], goes only into the bundle of this machine.
 
-    JSON: bundles [{node, file, not_after, has_settings}].
+    JSON: bundles [{node, file, not_after, has_settings, left_out}].
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.cluster.certificates.bundle import NodeBundle
-    from kvtierd.settings.sources import drop_ins
+    from kvtierd.cluster.certificates.identity import own_name
 
     file, loaded = settings_path(settings)[0], load(settings)
     addresses = {peer.name: peer.address for peer in loaded.cluster.peers}
@@ -179,20 +180,20 @@ def bundle(
             certificate=made.certificate_pem.decode(),
             key=made.key_pem.decode(),
         )
-        if loaded.node.name in {None, "", node} and loaded.node.address in {None, "", addresses[node]}:
-            one.settings = file.read_text(encoding="utf-8-sig")
-            one.drop_ins = {each.name: each.read_text(encoding="utf-8-sig") for each in drop_ins(file)}
-            sources = {"": file} | {each.name: each for each in drop_ins(file)}
-            one.private = tuple(name for name, each in sources.items() if not each.stat().st_mode & 0o004)
+        left_out = one.add_settings(file, addresses[node], of_this_machine=node == own_name(loaded))
         path = (out or ca) / f"{node}.bundle"
         one.write(path)
         until = f"{made.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
-        written.append(
-            {"node": node, "file": str(path), "not_after": until, "has_settings": bool(one.settings)}
-        )
+        written.append({
+            "node": node, "file": str(path), "not_after": until, "has_settings": bool(one.settings),
+            "left_out": left_out,
+        })  # fmt: skip
         if not as_json:
             without = "" if one.settings else "; without the settings, whose [node] is another one"
-            print_text(f"{node}: {path}, valid until {until[:10]}{without}")
+            print_text(
+                f"{node}: {path}, valid until {until[:10]}{without}",
+                *(f"    without {name}, which has this machine's engines or [node]" for name in left_out),
+            )
     if as_json:
         print_json({"bundles": written})
     else:

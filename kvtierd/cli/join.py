@@ -77,17 +77,19 @@ def join(
             "trusted_by": trusted_by, "started": started,
         })  # fmt: skip
         return
+    if started:
+        next_step = "kvtierd is started; kvtierctl peers shows the cluster"
+    elif target == DEFAULT_SETTINGS:
+        next_step = "start it: systemctl enable --now kvtierd"
+    else:
+        next_step = f"start it: kvtierd --settings {target}"
     print_text(
         f"this host is {bundle.node} of cluster {bundle.cluster}; its settings are in {target}",
         *(f"what was there is kept in {kept}" for kept in saved),
         f"{', '.join(trusted_by)} would accept its certificate"
         if trusted_by
         else "no other node answers yet",
-        "kvtierd is started; kvtierctl peers shows the cluster"
-        if started
-        else f"start it: kvtierd --settings {target}"
-        if target != DEFAULT_SETTINGS
-        else "start it: systemctl enable --now kvtierd",
+        next_step,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import tempfile
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
@@ -17,6 +18,7 @@ from kvtierd.cluster.certificates.identity import check_identity, own_name, why_
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import TlsSettings
+from kvtierd.settings.sources import drop_ins
 
 _MAKE_ONE = "make one with kvtierctl certs bundle, where the CA is"
 NODE_BUNDLE = StateFormat("*.bundle", holds="a node's settings, certificate and key", when_lost=_MAKE_ONE)
@@ -40,6 +42,9 @@ class NodeBundle(BaseModel):
     @classmethod
     def read(cls, file: Path) -> NodeBundle:
         """Raises ``ClusterError`` (``bundle.unreadable``), or ``StateError`` if the file may not be read."""
+        if file.is_dir():
+            hint = "name this node's file, NAME.bundle, which kvtierctl certs bundle has written"
+            raise ClusterError(f"{file} is a directory", hint=hint, code="bundle.unreadable")
         try:
             bundle = StateFile(file, NODE_BUNDLE).read(cls.model_validate)
         except StateError as error:
@@ -55,6 +60,36 @@ class NodeBundle(BaseModel):
     def write(self, file: Path) -> None:
         """Writes it with mode 0600. Raises ``StateError``."""
         StateFile(file, NODE_BUNDLE).write(self.model_dump())
+
+    def add_settings(self, file: Path, address: str, *, of_this_machine: bool) -> list[str]:
+        """Adds valid settings and their drop-ins, unless they name another node or address.
+
+        A drop-in with engines or ``[node]``, and without ``[cluster]``, is meant for this machine only.
+
+        Returns:
+            The drop-ins that were left out for that reason.
+        """
+        sources = {"": file} | {each.name: each for each in drop_ins(file)}
+        texts = {name: each.read_text(encoding="utf-8-sig") for name, each in sources.items()}
+        left_out, node = [], {}
+        for name, text in texts.items():
+            tables = tomllib.loads(text)
+            if (
+                name
+                and not of_this_machine
+                and tables.keys() & {"engine", "node"}
+                and "cluster" not in tables
+            ):
+                left_out.append(name)
+            else:
+                node |= tables.get("node", {})
+        if node.get("name", self.node) != self.node or node.get("address", address) != address:
+            return []
+        texts = {name: text for name, text in texts.items() if name not in left_out}
+        self.private = tuple(name for name in texts if not sources[name].stat().st_mode & 0o004)
+        self.settings = texts.pop("")
+        self.drop_ins = texts
+        return left_out
 
     def check(self, settings: Settings, *, ask_peers: bool) -> list[str]:
         """Checks that it is for this node and valid, and that the peers that run would trust it. Changes nothing.

@@ -82,6 +82,27 @@ def test_settings_with_secrets_stay_private(hosts, tmp_path):
     assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600, 0o600, 0o644]
 
 
+def test_this_machines_engines_and_name_stay_out_of_the_other_bundles(hosts, tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    engine = '[[engine]]\nname = "{}"\nplugin = "refengine"\nport = {}\n'
+    for name, text in {
+        "all.toml": '[cluster]\nlease = "9s"\n' + engine.format("everywhere", 8101),
+        "imported.toml": engine.format("mine", 8102),
+        "me.toml": '[node]\nname = "b"\n',
+    }.items():
+        (tmp_path / "conf.d" / name).write_text(text)
+    a, b = hosts.run("certs", "bundle", "a", "b", "--ca", hosts.ca, "-s", hosts.source)["bundles"]
+    assert (a["left_out"], b["left_out"]) == (["imported.toml", "me.toml"], [])
+    hosts.run("join", a["file"], "-s", hosts.target)
+    settings = load_settings(hosts.target)
+    assert ([engine.name for engine in settings.engine], settings.cluster.lease) == (["everywhere"], 9)
+
+
+def test_a_directory_is_no_bundle(hosts):
+    error = hosts.refused("join", hosts.ca)
+    assert (error["code"], error["message"]) == ("bundle.unreadable", f"{hosts.ca} is a directory")
+
+
 def test_join_enables_and_starts_the_service(hosts, tmp_path, monkeypatch):
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
@@ -137,6 +158,20 @@ def test_a_damaged_bundle_is_refused_and_not_quoted(hosts, damage):
 def test_settings_that_name_another_node_stay_out_of_a_bundle(hosts):
     hosts.source.write_text(hosts.source.read_text() + '[node]\nname = "b"\n')
     assert hosts.refused("join", hosts.bundle())["code"] == "bundle.no-settings"
+
+
+@pytest.mark.parametrize("listed", [True, False])
+def test_a_former_voter_refuses_voters_that_are_all_new_and_tells_its_epoch(hosts, tmp_path, listed):
+    hosts.target.write_text(hosts.source.read_text())
+    hosts.run("voters", "recover", "--epoch", 7, "-s", hosts.target)
+    peers = [f'{{ name = "{n}", address = "127.0.77.{i}" }}' for i, n in enumerate("def", 4)]
+    peers += ['{ name = "a", address = "127.0.77.1", voter = false }'] * listed
+    (hosts.etc / "conf.d" / "peers.toml").write_text(f"[cluster]\npeers = [{', '.join(peers)}]\n")
+    error = hosts.refused("voters", "accept", "--removed", "b", "--removed", "c")
+    assert error["code"] == "cluster.voters-unsafe"
+    assert "epoch 7" in hosts.refused("voters", "recover")["message"]
+    assert hosts.run("voters", "recover", "--epoch", 1007, "-s", hosts.target)["voters"] == ["d", "e", "f"]
+    assert not (tmp_path / "state/cluster/epoch.json").exists()
 
 
 def test_a_former_voter_forgets_its_votes(hosts, tmp_path):
