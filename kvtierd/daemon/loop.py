@@ -19,6 +19,7 @@ import structlog
 from kvtierd import __version__
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Background, seconds_to_tick, sleep_to_tick
+from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
@@ -56,7 +57,6 @@ from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Constraints, RestartQueue
 from kvtierd.node.state import Node
-from kvtierd.node.witness import peer_name
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
@@ -411,7 +411,7 @@ class NodeDaemon:
             report_workers=self._gateway.local.accept_from_peer,
             report_accesses=self._curve.accept,
         )
-        name, meta = node.name or peer_name(node.settings), node.view(META_ID)
+        name, meta = node.name or own_name(node.settings), node.view(META_ID)
         meta_runs = meta is not None and meta.pid is not None
         node.membership.join(
             make_coordination(
