@@ -61,8 +61,8 @@ class PeerTls:
 
     @property
     def own(self) -> OwnCertificate | None:
-        """The certificate in use; ``None`` without TLS, or while there is no usable one."""
-        return self._files.own if self.generation and self._files is not None else None
+        """The certificate in use; ``None`` without TLS or peers, or while there is no usable one."""
+        return self._files.own if self.cluster.peers and self.generation and self._files is not None else None
 
     def validity_problems(self) -> list[IdentityProblem]:
         """Says whether the certificate in use or its CA is not valid now, or expires soon."""
