@@ -18,12 +18,13 @@ by everything launched with the same DIR:
 level are private to it. The host is not touched, apart from DIR and ``shm_dir_for(DIR)``; ``cleanup`` removes
 the latter when no unit of DIR runs any more.
 
-Several emulated hosts of one pool: each has a DIR of its own, and in it a link ``memory-of`` to the DIR whose
-/dev/shm they share. The MetaService's lock stays each host's own, as it is between real ones.
+Several emulated hosts of one pool: each has a DIR of its own, and in it a link ``memory-of`` that names the memory
+they share (``share_memory``). The MetaService's lock stays each host's own, as it is between real ones.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import stat
@@ -44,27 +45,49 @@ LOG_DIR_NAMES = ("memfabric_hybrid", "memcache_hybrid", "ubsio")
 _SHM = Path("/dev/shm")  # noqa: S108 - where MemCache looks
 _TMP = Path("/tmp")  # noqa: S108 - where MemCache looks
 _HUGEPAGES = Path("/dev/hugepages")
+_CLUSTERS = Path("/kvtierd-emulated-clusters")  # only a name: nothing is ever there
+_USED_BY = ".used-by-"
 
 
 def shm_dir_for(root: Path) -> Path:
     """The directory on the host that units launched with this root see as /dev/shm."""
     link = root / MEMORY_OF
-    memory = link if link.is_symlink() else root
-    digest = hashlib.sha256(os.fsencode(memory.resolve())).hexdigest()[:16]
-    return _SHM / f"kvtierd-emulation-{digest}"
+    return _SHM / f"kvtierd-emulation-{_digest(link if link.is_symlink() else root)}"
+
+
+def share_memory(root: Path, cluster: str) -> None:
+    """Gives ``root`` the memory that this user's hosts of that cluster share, unless it has a link already."""
+    with contextlib.suppress(OSError):  # ``prepare`` reports a root that cannot be used
+        root.mkdir(parents=True, exist_ok=True)
+        (root / MEMORY_OF).symlink_to(_CLUSTERS / str(os.geteuid()) / cluster)
+
+
+def _user_mark(root: Path) -> Path | None:
+    """The entry in a cluster's memory that says that ``root`` uses it; ``None`` if its memory is not a cluster's."""
+    if not (root / MEMORY_OF).resolve().is_relative_to(_CLUSTERS):
+        return None
+    return shm_dir_for(root) / f"{_USED_BY}{_digest(root)}"
+
+
+def _digest(path: Path) -> str:
+    return hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:16]
 
 
 def cleanup(root: Path) -> None:
     """Removes ``shm_dir_for(root)`` with the pool's memory in it. Nothing else; missing is fine.
 
     Call it when no unit of this root runs any more: a running pool keeps its memory but new units would not
-    find it.
+    find it. The memory of a cluster goes with its last host.
     """
     import shutil  # here, since it would slow every launch down
 
-    if (root / MEMORY_OF).is_symlink():
-        return  # it is another root's
     directory = shm_dir_for(root)
+    if mark := _user_mark(root):
+        shutil.rmtree(mark, ignore_errors=True)
+        if any(directory.glob(f"{_USED_BY}*")):
+            return
+    elif (root / MEMORY_OF).is_symlink():
+        return  # it is another root's
     if directory.is_symlink() or not directory.is_dir():
         return
     shutil.rmtree(directory, ignore_errors=True)
@@ -124,6 +147,8 @@ def prepare(root: Path, ascend_home: Path) -> tuple[Path, Path, Path, Path]:
         # Units of one root may run as different users, as they share /tmp, /dev/shm and /var/log on a real host.
         for directory in (shm, *(root / "log" / name for name in LOG_DIR_NAMES)):
             _make_shared(directory, 0o1777)
+        if mark := _user_mark(root):
+            mark.mkdir(exist_ok=True)
         lock.touch(exist_ok=True)
         _chmod_if_owned(lock, 0o666)
         _write_install_info(install_info, ascend_home)

@@ -51,9 +51,11 @@ def addresses(context: CheckContext) -> Outcome:
     if cluster is None:
         return absent("one host: there is no cluster")
     found, seen = [], dict[str, str]()
+    emulated = context.settings is not None and context.settings.node.series == "emulated"
+    on_one_machine = emulated and all(_reach(peer.address) == "loopback" for peer in cluster.peers)
     for peer in cluster.peers:
         reach = _reach(peer.address)
-        if reach:
+        if reach and not on_one_machine:
             found.append(fail(f"{peer.name}: {peer.address} is {reach}"))
         elif peer.address in seen:
             found.append(fail(f"{peer.name} and {seen[peer.address]} have the same address {peer.address}"))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvtierd
-from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, cleanup, prepare, shm_dir_for
+from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, cleanup, prepare, share_memory, shm_dir_for
 from tests.support.mentions import Mentions
 
 REPOSITORY = Path(kvtierd.__file__).parent.parent
@@ -256,6 +256,21 @@ def test_a_strangers_shared_memory_is_refused(tmp_path: Path, ascend_home: Path)
 
 def test_cleanup_of_nothing_is_fine(tmp_path: Path) -> None:
     cleanup(tmp_path / "never used")
+
+
+def test_the_memory_of_a_cluster_goes_with_its_last_host(tmp_path):
+    (tmp_path / "driver").mkdir()
+    (tmp_path / "driver" / "version.info").touch()
+    a, b, stranger = roots = [tmp_path / name for name in ("a", "b", "stranger")]
+    for root, cluster in zip(roots, ("one", "one", "another"), strict=True):
+        share_memory(root, f"{cluster}-{os.getpid()}")
+        prepare(root, tmp_path)
+    assert shm_dir_for(a) == shm_dir_for(b) != shm_dir_for(stranger)
+    cleanup(a)
+    cleanup(stranger)
+    assert shm_dir_for(b).exists()
+    cleanup(b)
+    assert not any(shm_dir_for(root).exists() for root in roots)
 
 
 def test_roots_of_one_pool_share_memory_and_nothing_else(tmp_path):
