@@ -18,7 +18,7 @@ from kvtierd.base.accounts import find_account
 from kvtierd.base.extras import is_packaged
 from kvtierd.base.text_files import TextFileError, read_json
 from kvtierd.emulator.build import ensure_driver, locate_driver
-from kvtierd.emulator.launch import prepare, shm_dir_for
+from kvtierd.emulator.launch import prepare, share_memory, shm_dir_for
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
@@ -134,7 +134,10 @@ def prepare_emulation(settings: Settings) -> None:
     Raises:
         EmulatorError: no compiler, or it failed; or the emulation's directory cannot be used.
     """
-    prepare(emulation_root(settings), ensure_driver(cache_directory()).home)
+    root, cluster = emulation_root(settings), settings.cluster
+    if any(peer.address.startswith("127.") for peer in cluster.peers):  # its nodes are all on this machine
+        share_memory(root, f"{cluster.name}-{cluster.port}")
+    prepare(root, ensure_driver(cache_directory()).home)
 
 
 def interpreter_users(settings: Settings) -> dict[str, str]:
