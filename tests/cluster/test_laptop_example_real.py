@@ -1,0 +1,69 @@
+"""The commands of examples/laptop-cluster/README.md, as they are written there."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvtierd.emulator.launch import cleanup, shm_dir_for
+
+EXAMPLE = Path(__file__).parents[2] / "examples/laptop-cluster"
+DIRECTORY = Path("/tmp/kvtierd-laptop")
+MARK = "LAPTOP_EXAMPLE_TEST"
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+
+
+def left_running():
+    """The daemons, by the test's variable, and their units, by the example's directory."""
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            env = process.environ()
+            if MARK in env or any(w.startswith(f"{DIRECTORY}/") for w in (*process.cmdline(), *env.values())):
+                found.append(process)
+    return found
+
+
+@pytest.fixture
+def _nothing_stays():
+    if DIRECTORY.exists():
+        pytest.skip(f"{DIRECTORY} exists: somebody is trying the example")
+    yield
+    for process in left_running():
+        with contextlib.suppress(psutil.Error):
+            process.kill()
+    for root in DIRECTORY.glob("*/run/emulation"):
+        cleanup(root)
+    shutil.rmtree(DIRECTORY, ignore_errors=True)
+
+
+@pytest.mark.usefixtures("_nothing_stays")
+def test_it_runs_as_written(tmp_path):
+    commands = re.findall(r"(?m)^\$ (.*)", (EXAMPLE / "README.md").read_text())
+    # Two looks of the test's own, before the three commands that end it all.
+    commands[-3:-3] = [
+        f"kvtierctl -s a.toml doctor --only cluster >{tmp_path}/doctor",
+        f"cp -P {DIRECTORY}/a/run/emulation/memory-of {tmp_path}",
+    ]
+    env = {name: value for name, value in os.environ.items() if not name.startswith("KVTIERD_")}
+    env |= {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", MARK: "1"}
+    with (tmp_path / "output").open("w") as file:
+        done = subprocess.run(
+            ["timeout", "200", "bash", "-exc", "\n".join(commands)],
+            cwd=EXAMPLE, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file, check=False,
+        )  # fmt: skip
+    output = (tmp_path / "output").read_text()
+    print(output, *(file.read_text() for file in (*tmp_path.glob("doctor"), *DIRECTORY.glob("*.log"))))
+    assert done.returncode == 0
+    assert [int(count) > 0 for count in re.findall(r'"l3_tokens": ?(\d+)', output)] == [False, True, True]
+    assert left_running() == []
+    assert not shm_dir_for(tmp_path).exists()
