@@ -1,0 +1,125 @@
+"""examples/ansible/cluster.yml with the real ansible-core, on real daemons with loopback addresses."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvtierd.cluster.certificates.authority import make_authority
+from tests.support.cluster_lab import Cluster, hits
+from tests.support.waiting import wait_until
+
+PLAYBOOK = Path(__file__).parents[2] / "examples/ansible/cluster.yml"
+ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK", "")
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not ANSIBLE, reason="needs ANSIBLE_PLAYBOOK, which make test-gateway sets"),
+]
+
+
+@pytest.fixture
+def lab():
+    """Four hosts without settings or certificates. A drop-in has the paths and ports that differ on one machine."""
+    made = Cluster(3, net=33, observers=1, tls=True)
+    try:
+        for node in made.nodes.values():
+            own, _, cluster = node.settings.read_text().partition("[cluster]")
+            tls = re.search(r"tls = .*", cluster)[0].replace(f"{made.memory}/ca", str(node.directory))
+            (node.directory / "conf.d").mkdir()
+            (node.directory / "conf.d/own.toml").write_text(f"{own}[cluster]\n{tls}\n")
+            for name in ("kvtierd.toml", "node.pem", "node.key"):
+                (node.directory / name).unlink()
+        yield made
+    finally:
+        made.close()
+
+
+def play(lab, directory, names, *options):
+    """Runs the playbook for a cluster of these hosts; returns its exit code and output."""
+    peers = ", ".join(
+        f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n != "d")} }}' for n in names
+    )
+    (directory / "cluster.toml").write_text(
+        '[pool]\ndram = "64MiB"\nworld_size = 64\n'
+        f'[cluster]\nmode = "lease"\nname = "lab"\nlease = "15s"\npeers = [{peers}]\n'
+    )
+    hosts = {f"{name}.example.com": {"kvtierd_settings": str(lab[name].settings)} for name in names}
+    shared = {
+        "ansible_connection": "local",
+        "ansible_python_interpreter": sys.executable,
+        "ansible_pipelining": True,
+        "ansible_remote_tmp": str(directory / "remote"),
+        "kvtierd_source": str(directory / "cluster.toml"),
+        "kvtierd_ca": str(lab.memory / "ca"),
+    }
+    (directory / "hosts.json").write_text(json.dumps({"kvtierd": {"hosts": hosts, "vars": shared}}))
+    (directory / "tmp").mkdir(exist_ok=True)
+    env = {
+        "ANSIBLE_HOME": str(directory), "LC_ALL": "C.UTF-8", "TMPDIR": str(directory / "tmp"),
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }  # fmt: skip
+    with (directory / "output").open("w") as output:
+        playbook = subprocess.Popen(
+            [ANSIBLE, "-vv", "--diff", "-i", directory / "hosts.json", PLAYBOOK, *options],
+            env=os.environ | env, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+        )  # fmt: skip
+
+    def has_ended():
+        for (
+            node
+        ) in lab.nodes.values():  # in place of systemd, which join asks only for the default settings file
+            if node.settings.exists() and not node.alive:
+                node.start_daemon()
+        return playbook.poll() is not None
+
+    try:
+        wait_until(has_ended, 400)
+    finally:
+        playbook.kill()
+    said = (directory / "output").read_text()
+    print(said)
+    assert "PRIVATE KEY" not in said
+    assert not list(directory.rglob("*.bundle"))
+    return playbook.wait(), said
+
+
+def files(lab, name):
+    return {node.name: (node.directory / name).read_text() for node in lab.living()}
+
+
+def pids(lab, names):
+    return {name: (lab[name].daemon_pid, [unit.pid for unit in lab[name].status().units]) for name in names}
+
+
+def test_it_sets_up_a_cluster_adds_a_host_and_renews_without_a_restart(lab, tmp_path):
+    assert play(lab, tmp_path, "abc")[0] == 0
+    lab.wait_well(180)
+    running = pids(lab, "abc")
+
+    assert play(lab, tmp_path, "abcd")[0] == 0
+    lab.wait_well(180)
+    assert all(len(node.peers().peers) == 4 for node in lab.nodes.values())
+    assert hits(lab, "a", "d")
+
+    lab["b"].settings.write_text(lab["b"].settings.read_text() + "# an edit on the host\n")
+    certificates, settings = files(lab, "node.pem"), files(lab, "kvtierd.toml")
+    assert play(lab, tmp_path, "abcd", "--tags", "renew")[0] == 0
+    assert not certificates.items() & files(lab, "node.pem").items()
+    assert files(lab, "kvtierd.toml") == settings
+
+    certificates = files(lab, "node.pem")
+    make_authority(tmp_path / "wrong-ca")
+    code, said = play(lab, tmp_path, "abcd", "-e", f"kvtierd_ca={tmp_path}/wrong-ca")
+    assert (code, "would be cut off" in said) == (2, True)
+    assert (files(lab, "node.pem"), files(lab, "kvtierd.toml")) == (certificates, settings)
+
+    lab.wait_well()
+    assert pids(lab, "abc") == running
