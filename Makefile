@@ -93,10 +93,11 @@ sim-mutants: setup  ## takes one rule of the election out at a time; a line for 
 
 sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs each: hit rate without and with, actions; then each safeguard taken out; then whether the pool pays
 	@nice $(BIN)/python -m tests.sim.pool.run --seeds $(or $(SEEDS),3) $(if $(SEED),--seed $(SEED))
+	@nice $(BIN)/python -m tests.sim.pool.gains --seeds $(or $(SEEDS),3)
 	@nice $(BIN)/python -m tests.sim.pool.mutants
 	@nice $(BIN)/python -m tests.sim.benefit.run --seeds $(or $(SEEDS),3) $(if $(SEED),--seed $(SEED))
 
-test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (half an hour; with root in network namespaces too)
+test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (an hour; with root in network namespaces too)
 	$(BIN)/pytest -rs $(BETWEEN_NODES) tests/etcd tests/cluster $(PYTEST_ARGS)
 
 test-endurance: setup  ## a simulated week of load and faults on three nodes; MINUTES=N, SEED=S, FAULTS=N, ONLY="KIND ..." (root, an hour)

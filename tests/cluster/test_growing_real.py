@@ -236,6 +236,7 @@ def two_hosts():
         for name, node in made.nodes.items():
             edit_settings(node, "[[engine]]\n", f'{gateway}\n[[engine]]\nhost = "{made.addresses[name]}"\n')
             edit_settings(node, "[pool]\n", '[pool]\nplacement = "engine"\n')
+            edit_settings(node, "relay_processes = 2", "")
             edit_settings(node, f"{made.memory}/ca/ca.pem", f"{node.directory}/ca.pem")
             (node.directory / "node.key").unlink()
         edit_settings(made["d"], 'dram = "64MiB"', 'dram = "32MiB"')
