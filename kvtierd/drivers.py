@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
 from typing import Any, TypeVar
 
@@ -102,6 +102,12 @@ class BoundedDriver:
         if getattr(self._driver, "import_command", None) is None:
             return None
         return self._call("import_command", command)  # type: ignore[no-any-return]
+
+    def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
+        """Empty for a driver without this optional method."""
+        if not hasattr(self._driver, "served_names"):
+            return ()
+        return tuple(self._call("served_names", model, args))
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         return self._call("launch", context)  # type: ignore[no-any-return]

@@ -70,6 +70,7 @@ from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     SECRET_MARK,
     FileSpec,
+    Handover,
     HttpProbe,
     LogProbe,
     Note,
@@ -108,6 +109,7 @@ __all__ = [
     "GatewayLaunch",
     "GatewayObservation",
     "Group",
+    "Handover",
     "HttpCall",
     "HttpProbe",
     "ImportedEngine",

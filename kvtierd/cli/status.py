@@ -249,20 +249,28 @@ def _units(reply: pb.StatusReply) -> Any:
 
 
 def _gateway_line(gateway: pb.Gateway) -> str:
-    routed = sum(worker.state == "in" for worker in gateway.workers)
+    groups: dict[str, list[bool]] = {}
+    for worker in gateway.workers:
+        name = " ".join(filter(None, (worker.model, worker.role.replace("both", ""))))
+        groups.setdefault(name, []).append(worker.state == "in")
+    routed = sum(map(sum, groups.values()))
     where = f"on {', '.join(gateway.nodes)}  {gateway.url}".strip()
-    return f"gateway {gateway.name} {where}  {routed} of {len(gateway.workers)} engines in"
+    counts = [f"{name} {sum(group)} of {len(group)}" for name, group in sorted(groups.items()) if name]
+    by_model = f": {', '.join(counts)}" if len(counts) > 1 else ""
+    return f"gateway {gateway.name} {where}  {routed} of {len(gateway.workers)} engines in{by_model}"
 
 
 def _workers(gateway: pb.Gateway) -> Any:
     table = _table(
-        "WORKER", "NODE", "STATE", "ROLE", "URL", "REQUESTS", "WHY", right=("REQUESTS",), movable=("WHY", "URL")
+        "WORKER", "NODE", "STATE", "MODEL", "ROLE", "URL", "REQUESTS", "WHY", right=("REQUESTS",),
+        movable=("WHY", "URL", "MODEL"),
     )  # fmt: skip
     for worker in gateway.workers:
         table.add_row(
             worker.unit.removeprefix("kvtier-"),
             worker.node,
             _state(worker.state),
+            worker.model or "-",
             worker.role or "-",
             worker.url or "-",
             str(worker.requests) if worker.HasField("requests") else "-",

@@ -117,10 +117,10 @@ class NodeDaemon:
         self._engines = engines = EngineMonitor(node, pool)
         l3 = L3Control(node, pool, engines.scraper, identities)
         self._whole = WholeEngines(node)
-        self._gateway = gateway = GatewayMembership(node, self._why_unfit)
+        self._gateway = gateway = GatewayMembership(node, self._why_unfit, engines.hangs.suspicion)
         self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self._fit)
 
-        self._sources = NodeSources(node, pool, engines, self._curve)
+        self._sources = NodeSources(node, pool, engines, self._curve, gateway.local)
         self._observer = observer = Observer(self._sources.sources(), state_dir=node.state)
         self._ssd = SsdMonitor(node, self._applier, pool, observer.current)
         self._actions = NodeActions(node, self._applier, pool, l3, lambda: observer.snapshot)

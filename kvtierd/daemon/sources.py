@@ -11,6 +11,7 @@ from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnR
 from kvtierd.cluster.peers.wire import MAX_TEXT_CHARS
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.output import merged
+from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.host.view import HostView
 from kvtierd.node.state import Node
@@ -35,7 +36,10 @@ DISK_SECONDS = 10.0
 class NodeSources:
     """Gives the observer the state of the node's components."""
 
-    def __init__(self, node: Node, pool: PoolLink, engines: EngineMonitor, curve: CurveFeed) -> None:
+    def __init__(
+        self, node: Node, pool: PoolLink, engines: EngineMonitor, curve: CurveFeed, gateway: LocalGateway
+    ) -> None:
+        self._local_gateway = gateway
         self._node, self._link, self._monitor, self._curve = node, pool, engines, curve
         self._gateway_scraper = GatewayScraper()
         self._disk_watch = DiskWatch(HostView())
@@ -153,7 +157,11 @@ class NodeSources:
             await self._gateway_scraper.poll(target, boottime_seconds)
 
     def _gateway_snapshot(self) -> GatewaySnapshot | None:
-        return None if (target := self._gateway()) is None else self._gateway_scraper.snapshot(target)
+        if (target := self._gateway()) is None:
+            return None
+        seen, local = self._gateway_scraper.snapshot(target), self._local_gateway
+        healthy = seen.healthy_workers and max(0, seen.healthy_workers - local.placeholders.routed)
+        return dataclasses.replace(seen, healthy_workers=healthy, models=local.by_model())
 
     def _disks(self) -> tuple[SsdDisk, ...]:
         plan = self._node.plan
@@ -197,7 +205,9 @@ class NodeSources:
         if spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or "")):
             return ""
         worker = plan.gateway.workers.get(spec.id) if plan.gateway is not None else None
-        return spec.group or (f"{worker.role} {worker.model}"[:MAX_TEXT_CHARS] if worker else "")
+        return spec.group or (
+            f"{worker.role} {worker.served_name or worker.model}"[:MAX_TEXT_CHARS] if worker else ""
+        )
 
     def _room_bytes(self, host: HostSnapshot) -> int | None:
         plan, pool = self._node.plan, self._node.settings.pool

@@ -47,7 +47,7 @@ async def drain(
     clock: Callable[[], float] = time.monotonic,
     ended: Callable[[], bool] = lambda: False,
 ) -> Drained:
-    """Waits until the engine has been without requests for a moment.
+    """Waits until the engine has been without requests for a moment, and nothing has moved in it.
 
     Args:
         observe: one fresh observation of the engine, ``None`` when it does not answer.
@@ -58,14 +58,17 @@ async def drain(
     started = clock()
     quiet_since: float | None = None
     left: int | None = None
+    progress: int | None = None
     while True:
         sample = await observe()
         now = clock()
         if sample is None or (sample.running is None and sample.waiting is None):
             left, quiet_since = None, None
         else:
-            left = (sample.running or 0) + (sample.waiting or 0)
-            quiet_since = (quiet_since if quiet_since is not None else now) if left == 0 else None
+            left = max((sample.running or 0) + (sample.waiting or 0), sample.unfinished or 0)
+            if quiet_since is None or sample.progress != progress:
+                quiet_since = now
+            quiet_since, progress = None if left else quiet_since, sample.progress
         if quiet_since is not None and now - quiet_since >= QUIET_SECONDS:
             return Drained(now - started, 0)
         if now - started >= deadline_seconds or ended():

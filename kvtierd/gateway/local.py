@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import dataclasses
 import functools
 import itertools
@@ -21,11 +22,14 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
+from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
 from kvtierd.node.state import Node
+from kvtierd.observe.snapshot import ModelWorkers
 from kvtierd.plan.addresses import engine_hosts
 from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, WorkerState
+from kvtierd.settings import GatewaySettings
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
 ASK_SECONDS = 1.5
@@ -43,6 +47,7 @@ class LocalGateway:
 
     Attributes:
         save_problem: Why the reports could not be saved for the next daemon.
+        placeholders: They stand in for models without an engine.
     """
 
     def __init__(self, node: Node) -> None:
@@ -62,6 +67,7 @@ class LocalGateway:
         self._calls = DeadlineCalls()
         self._asking = Job("gateway workers")
         self._seen = Confirmation(running=False)
+        self.placeholders = Placeholders()
 
     @property
     def name(self) -> str:
@@ -78,6 +84,27 @@ class LocalGateway:
     def reports(self) -> dict[str, WorkerReport]:
         """The latest report of each node's engines. The saved ones are restored on first use."""
         return self._file.load(lambda content: _stored().validate_python(content["nodes"]), {})
+
+    def by_model(self) -> tuple[ModelWorkers, ...]:
+        """How many engines of each model and role the gateway routes to; empty while that is not known."""
+        plan = self._plan
+        if plan is None or not self._seen.running or self._seen.problem:
+            return ()
+        routed: collections.Counter[tuple[str, str]] = collections.Counter()
+        for entry in (entry for report in self.reports.values() for entry in report.engines):
+            if (worker := entry.worker) is not None and worker.id in self._seen.routed:
+                name = worker.served_name or next(
+                    (n for n, m in plan.models.items() if m == worker.model), worker.model
+                )
+                routed[name, worker.role] += 1
+        roles = ("prefill", "decode") if plan.disaggregated else ("both",)
+        expected = {(name, role) for name in self._known_names(plan) for role in roles}
+        return tuple(ModelWorkers(*key, routed[key]) for key in sorted(expected | routed.keys()))
+
+    def _known_names(self, plan: GatewayPlan) -> set[str]:
+        """The served names of the engines that nodes have reported and that fit the gateway, running or not."""
+        entries = (entry for report in self.reports.values() for entry in report.engines)
+        return {e.served_name for e in entries if e.served_name and (e.role != "both") == plan.disaggregated}
 
     def why_not_start(self) -> str | None:
         """Returns why the gateway may not start yet."""
@@ -150,14 +177,21 @@ class LocalGateway:
 
     async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:
         """Writes the gateway's list of workers. This also repairs a file that somebody else has changed or removed."""
+        settings = self._node.settings.gateway or GatewaySettings()
         choose = functools.partial(
-            worker_list, reports, self.name, plan.model, engine_hosts(self._node.settings)
-        )
+            worker_list, reports, self.name, plan.model, engine_hosts(self._node.settings),
+            models=plan.models if settings.model is None else None, mixed_weights=settings.mixed_weights,
+        )  # fmt: skip
         workers, self._excluded = choose(disaggregated=plan.disaggregated)
         view = self._node.view(plan.unit or "")
+        known = self._known_names(plan)
         if not workers and view is not None and view.stale:
-            # The roles have changed, and nothing was restarted yet.
-            workers, self._excluded = choose(disaggregated=not plan.disaggregated)
+            # The roles may have changed, and nothing was restarted yet.
+            (workers, self._excluded), known = choose(disaggregated=not plan.disaggregated), set()
+        workers = [
+            *workers,
+            *await self.placeholders.beside(workers, known, disaggregated=plan.disaggregated),
+        ]
         self._note_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
             data = await self._calls.ask(
@@ -190,10 +224,13 @@ class LocalGateway:
             return
         try:
             states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
-            self._seen = Confirmation({i: max(0, s.in_flight or 0) for i, s in states.items() if s.routable})
+            routed = self.placeholders.observe({name for name, state in states.items() if state.routable})
+            self._seen = Confirmation({name: max(0, states[name].in_flight or 0) for name in routed})
         except KvtierError as error:
             self._seen = Confirmation(problem=error.message_with_reason())
         else:
+            if self.placeholders.outdated:
+                await self._write()
             await self._remove_unlisted(plan, states)
 
     async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:

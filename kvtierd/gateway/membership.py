@@ -56,15 +56,18 @@ class GatewayMembership:
 
     Args:
         unfit: Returns why a running engine cannot serve, else "".
+        suspect: Returns why it may be hung, else "".
 
     Attributes:
         local: The gateway's side on this node.
     """
 
-    def __init__(self, node: Node, unfit: Callable[[str], str]) -> None:
+    def __init__(
+        self, node: Node, unfit: Callable[[str], str], suspect: Callable[[str], str] = lambda _: ""
+    ) -> None:
         self._node = node
         self.local = LocalGateway(node)
-        self._unfit = unfit
+        self._unfit, self._suspect = unfit, suspect
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self._claim: RestartClaim = ""
@@ -120,6 +123,7 @@ class GatewayMembership:
                 now_unix_seconds=time.time(),
                 draining=(view.id, view.instance) in self._withdrawn,
                 unfit=self._unfit(view.id),
+                suspect=self._suspect(view.id),
             )
             for view in self._node.supervisor.views()
             if view.kind == "engine"
@@ -186,6 +190,7 @@ class GatewayMembership:
         Engines that were being drained are listed again in it, since their drain ends with this daemon.
         """
         self._withdrawn = []
+        self.local.placeholders.close()
         self.round()
         self._closed = True
         tasks = [*self._stops.values(), *(r.task for r in self._recipients.values() if r.task is not None)]
@@ -220,6 +225,10 @@ class GatewayMembership:
 
     def is_worker(self, unit: str) -> bool:
         return self._plan is not None and unit in self._plan.workers
+
+    def are_alike(self, unit: str, other: str) -> bool:
+        first, second = (self._entries.get(name, EngineEntry(name)) for name in (unit, other))
+        return (first.served_name, first.role) == (second.served_name, second.role)
 
     def is_listed(self, unit: str) -> bool:
         entry = self._entries.get(unit)
@@ -351,8 +360,11 @@ class GatewayMembership:
 def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
     """Describes one engine as the gateways see it. ``answers`` holds the gateways' confirmations by node."""
     state, reason = worker_state(entry, answers)
-    message = pb.GatewayWorker(node=node, unit=entry.unit, state=state, reason=reason)
+    message = pb.GatewayWorker(
+        node=node, unit=entry.unit, state=state, reason=reason, model=entry.served_name, role=entry.role
+    )
     if (worker := entry.worker) is not None:
         requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
         message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))
+        message.handover = worker.handover
     return message

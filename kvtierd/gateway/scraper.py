@@ -54,5 +54,8 @@ class GatewayScraper:
             problem=self._problem if scraped else "",
             healthy_workers=self._latest.healthy_workers if up else None,
             in_flight=self._latest.in_flight if up else None,
-            **{name: self._counters.total(name) for name in COUNTERS},
+            requests=self._counters.total("requests"),
+            failed=self._counters.total("failed"),
+            rejected=self._counters.total("rejected"),
+            retries=self._counters.total("retries"),
         )

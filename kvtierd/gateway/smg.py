@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -77,7 +77,7 @@ class SmgDriver:
             raise ValueError("no metrics of SMG")
         # SMG creates a series at its first use, so a missing one is zero.
         responses = [
-            (sample.labels.get("status_code", ""), int(sample.value))
+            (_status(sample.labels), int(sample.value))
             for sample in samples.get(_RESPONSES, ())
             if not sample.labels.get("path", "").startswith(_CONTROL_PATHS)
         ]
@@ -91,6 +91,11 @@ class SmgDriver:
         )
 
 
+def _status(labels: Mapping[str, str]) -> str:
+    """A request that waited in the queue for too long gets 503, and counts as one that found it full."""
+    return "429" if labels.get("error_code") == "admission_queue_timeout" else labels.get("status_code", "")
+
+
 def _entry(worker: Worker) -> dict[str, Any]:
     """Returns a worker's entry in SMG's list. It names no model, since SMG asks the engine for the name that it serves."""
     entry: dict[str, Any] = {"id": worker.id, "url": worker.url}
@@ -98,6 +103,10 @@ def _entry(worker: Worker) -> dict[str, Any]:
         entry["worker_type"] = worker.role
     if worker.role == "prefill" and worker.bootstrap_port:
         entry["bootstrap_port"] = worker.bootstrap_port
+    if worker.handover == "transfer-params":
+        entry["kv_connector"] = (
+            "NixlConnector"  # SMG knows the protocol by this name, whichever connector speaks it
+        )
     return entry
 
 
@@ -123,6 +132,15 @@ def _options(context: GatewayContext) -> dict[str, Any]:
         "health_check_interval_secs": 5,
         "health_success_threshold": 1,
         "cb_timeout_duration_secs": 5,
+        "cb_failure_threshold": 10,
+        # SGLang's /health waits for up to 20 s in a long step. kvtierd takes dead and hung engines out itself.
+        "health_check_timeout_secs": 30,
+        "health_failure_threshold": 3,
+        "retry_max_retries": 2,  # attempts: a prompt that crashes an engine must not reach all of them
+        # It would move prefixes and sessions off an engine with 8 waiting requests or 80 % of its KV cache in use.
+        "worker_overload_protection": False,
+        "idle_connection_timeout_secs": 90,
+        "model_aliases": context.aliases,
         "max_concurrent_requests": settings.max_requests,
         "queue_size": settings.queue_size,
         "queue_timeout_secs": math.ceil(settings.queue_timeout),

@@ -16,18 +16,24 @@ from kvtierd.gateway.workers import (
     is_well_formed,
 )
 from kvtierd.plan.gateway import Worker
+from kvtierd.plan.model import Handover
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
     request = pb.ReportWorkersRequest(restart=report.restart)
     for entry in report.engines[:MAX_ENGINES]:
         wire = request.engines.add(
-            unit=entry.unit, instance=entry.instance, listing=entry.listing, reason=one_line(entry.reason)
+            unit=entry.unit,
+            instance=entry.instance,
+            listing=entry.listing,
+            reason=one_line(entry.reason),
+            served_name=entry.served_name,
+            role=entry.role,
         )
         if (worker := entry.worker) is not None:
             wire.id, wire.url, wire.model, wire.role = worker.id, worker.url, worker.model, worker.role
             wire.bootstrap_port = worker.bootstrap_port or 0
-            wire.local_only = worker.local_only
+            wire.local_only, wire.handover = worker.local_only, worker.handover
     return request
 
 
@@ -46,6 +52,8 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
             _worker(wire, request.sender) if wire.id else None,
             _one_of("listing", wire.listing, Listing),
             text("reason", wire.reason),
+            text("served_name", wire.served_name),
+            text("role", wire.role),
         )
         for wire in bounded("engines", request.engines, MAX_ENGINES)
     )
@@ -78,6 +86,9 @@ def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:
         role=_one_of("role", wire.role, Worker.model_fields["role"].annotation),
         bootstrap_port=wire.bootstrap_port or None,
         local_only=wire.local_only,
+        served_name=text("served_name", wire.served_name),
+        # A later release may know more kinds.
+        handover=next((known for known in get_args(Handover) if known == wire.handover), ""),
     )
     if not is_well_formed(worker, sender):
         raise malformed(f"the id or the address of worker {wire.id[:80]!r}")

@@ -5,13 +5,15 @@ Each node reports its own engines; a gateway's list is made from the last report
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
 from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
+from kvtierd.plan.gateway_unit import other_weights
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -28,8 +30,9 @@ class EngineEntry:
 
     Attributes:
         worker: Set once this instance has been listed, and kept: a new plan does not move a running engine.
-        listing: "fallback": it may still answer, and is listed only while no healthy engine has its role.
+        listing: "fallback": it may still answer, and is listed only while no healthy engine has its model and role.
         reason: Why it is not "in".
+        served_name, role: Those of its worker, also while it has none; "" if it is to have none.
     """
 
     unit: str
@@ -37,6 +40,8 @@ class EngineEntry:
     worker: Worker | None = None
     listing: Listing = "out"
     reason: str = ""
+    served_name: str = ""
+    role: str = ""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -86,6 +91,7 @@ def engine_entry(
     now_unix_seconds: float,
     draining: bool = False,
     unfit: str = "",
+    suspect: str = "",
 ) -> EngineEntry:
     """An engine's next entry.
 
@@ -93,29 +99,39 @@ def engine_entry(
         planned: The worker that it would become now, or why it is none.
         before: Its last entry, which an earlier daemon may have saved.
         unfit: Why it cannot serve although it runs, such as a hang.
+        suspect: Why it may be hung.
     """
     if view.pid is None or before is None or before.instance != view.instance:
         before = EngineEntry(view.id, view.instance or "")
-
-    def entry(listing: Listing, reason: str) -> EngineEntry:
-        return dataclasses.replace(before, listing=listing, reason=reason)
-
     worker = before.worker or planned
     if isinstance(worker, str):
-        return entry("out", worker)
+        return EngineEntry(view.id, before.instance, reason=worker)
+    if isinstance(planned, Worker) and not worker.served_name and planned.model == worker.model:
+        worker = worker.model_copy(
+            update={"served_name": planned.served_name}
+        )  # listed by an earlier release
+    known = dataclasses.replace(
+        before, worker=before.worker and worker, served_name=worker.served_name, role=worker.role
+    )
+
+    def entry(listing: Listing, reason: str) -> EngineEntry:
+        return dataclasses.replace(known, listing=listing, reason=reason)
+
     if view.pid is None or view.state is UnitState.STOPPING:
         return entry("out", f"it is {_STATES.get(view.state, view.state)}")
     if draining or unfit:
         return entry("out", unfit or "it is being drained")
-    if view.serving:
-        return EngineEntry(view.id, before.instance, worker, "in")
+    if view.serving and not suspect:
+        return dataclasses.replace(entry("in", ""), worker=worker)
     if view.started:
-        return entry("out" if before.listing == "out" else "fallback", "it fails its health checks")
+        return entry(
+            "out" if before.listing == "out" else "fallback", suspect or "it fails its health checks"
+        )
     if before.listing == "out":
         return entry("out", "it has not generated a token yet")
     if view.state is UnitState.STARTING and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
         return entry("fallback", "it has not generated a token since kvtierd started")
-    return before
+    return known
 
 
 _STATES: Mapping[str, str] = {
@@ -145,12 +161,17 @@ def worker_list(
     peer_hosts: Mapping[str, Collection[str]],
     *,
     disaggregated: bool = False,
+    models: Mapping[str, str] | None = None,
+    mixed_weights: bool = False,
 ) -> tuple[list[Worker], dict[str, str]]:
     """The workers of the gateway on node ``here``, and by id why other offered ones are left out.
 
-    While no engine has ``model``, as when it is being changed in the settings, one other model is served.
+    Each served name stands for one model: that of the settings, or, while no engine has it, one other.
 
     Args:
+        model: The one that is preferred where names are not known.
+        models: Served name -> its model by the settings. ``None``: only one model is served, under any name.
+        mixed_weights: A name may stand for several models.
         peer_hosts: For each other node that may run engines, the addresses that its workers may have.
     """
     offered, excluded = [], {}
@@ -165,18 +186,47 @@ def worker_list(
             excluded[worker.id] = f"the gateway on {here} takes no engine of role {worker.role}"
         else:
             offered.append((entry, worker))
-    models = {worker.model for _, worker in offered}
-    served = model if model in models else min(models, default="")
-    healthy_roles = {w.role for e, w in offered if e.listing == "in" and w.model == served}
+    workers = [worker for _, worker in offered]
+    names = _names(workers) if models is not None else {worker.id: "" for worker in workers}
+    if models is None or not mixed_weights:
+        excluded |= _with_other_weights(workers, names, {"": model or "", **(models or {})})
+    offered = [(entry, worker) for entry, worker in offered if worker.id not in excluded]
+    healthy = {(names[w.id], w.role) for e, w in offered if e.listing == "in"}
     by_address: dict[tuple[str, int], Worker] = {}
     for entry, worker in sorted(offered, key=lambda pair: (pair[0].listing != "in", pair[1].id)):
-        if worker.model != served:
-            excluded[worker.id] = f"its model is {worker.model!r}, and the gateway serves {served!r}"
-        elif entry.listing == "fallback" and worker.role in healthy_roles:
+        if entry.listing == "fallback" and (names[worker.id], worker.role) in healthy:
             excluded[worker.id] = entry.reason
         elif by_address.setdefault(_host_and_port(worker), worker) is not worker:
             excluded[worker.id] = f"another worker has the address {worker.url}"
     return sorted(by_address.values(), key=lambda w: w.id), excluded
+
+
+def _names(workers: Sequence[Worker]) -> dict[str, str]:
+    """Each worker's served name by id. A node before 0.3 reports none: it is taken to be that of the same model here."""
+    by_model = {worker.model: worker.served_name for worker in workers if worker.served_name}
+    return {worker.id: worker.served_name or by_model.get(worker.model, "") for worker in workers}
+
+
+def _with_other_weights(
+    workers: Sequence[Worker], names: Mapping[str, str], wanted: Mapping[str, str]
+) -> dict[str, str]:
+    """By id, why a worker must stay out so that each name stands for one model."""
+    offered: dict[str, set[str]] = collections.defaultdict(set)
+    for worker in workers:
+        offered[names[worker.id]].add(worker.model)
+    excluded = {}
+    for worker in workers:
+        name = names[worker.id]
+        served = wanted[name] if wanted.get(name) in offered[name] else min(offered[name])
+        if not name and len(offered) > 1:
+            excluded[worker.id] = (
+                "it is not known under which name it serves, and the gateway has other models"
+            )
+        elif worker.model != served and name:
+            excluded[worker.id] = other_weights(worker.model, name, served)
+        elif worker.model != served:
+            excluded[worker.id] = f"its model is {worker.model!r}, and the gateway serves {served!r}"
+    return excluded
 
 
 def _why_not_from_peer(

@@ -83,6 +83,9 @@ class Routing(Protocol):
     def is_worker(self, unit: str) -> bool:
         """Whether the engine belongs behind the gateway, listed or not."""
 
+    def are_alike(self, unit: str, other: str) -> bool:
+        """Whether two workers have the same model and role."""
+
     def is_listed(self, unit: str) -> bool:
         """Whether it may be serving requests of a gateway."""
 
@@ -246,18 +249,22 @@ class RestartQueue:
     def _gateway_needs(self, unit: str, units: Units) -> str:
         """Holds a restart back while the gateway needs the engine.
 
-        Its engines restart one at a time whatever their groups, and the last one waits for one that is starting.
+        Its engines restart one at a time whatever their groups, and the last of a model and role waits for one
+        that is starting.
         """
         routing = self._routing
         if routing is None or not routing.is_listed(unit):
             return ""
         others = [u for u in units.values() if u.id != unit and routing.is_worker(u.id)]
-        last = not any(routing.is_listed(u.id) and not routing.is_joining(u.id) for u in others)
+        alike = [u for u in others if routing.are_alike(unit, u.id)]
+        last = not any(routing.is_listed(u.id) and not routing.is_joining(u.id) for u in alike)
         for other in others:
             if any(r.state == "running" and r.unit == other.id for r in self.requests):
                 return f"{other.id}, behind the same gateway, is being restarted"
-            if last and (
-                other.state in {UnitState.STARTING, UnitState.BACKOFF} or routing.is_joining(other.id)
+            if (
+                last
+                and other in alike
+                and (other.state in {UnitState.STARTING, UnitState.BACKOFF} or routing.is_joining(other.id))
             ):
                 return f"{other.id}, behind the same gateway, is starting"
         return ""

@@ -296,6 +296,15 @@ class HostSnapshot:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class ModelWorkers:
+    """How many engines of a model and role the gateway routes to. ``model`` is the name for clients."""
+
+    model: str
+    role: str
+    routed: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class GatewaySnapshot:
     """The gateway on this node.
 
@@ -316,6 +325,7 @@ class GatewaySnapshot:
     failed: int | None = None
     rejected: int | None = None
     retries: int | None = None
+    models: tuple[ModelWorkers, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

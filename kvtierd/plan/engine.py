@@ -17,6 +17,7 @@ from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     IDENTITY_MARK,
     FileSpec,
+    Handover,
     HttpCall,
     Note,
     PoolPlan,
@@ -154,6 +155,9 @@ class EngineLaunch(Record):
     files: tuple[FileSpec, ...] = ()
     extra_ports: dict[str, int] = Field(default_factory=dict)  # purpose -> port
     bootstrap_port: int | None = None  # role prefill: the port that a gateway passes on to decode engines
+    handover: Handover = (
+        ""  # roles prefill and decode: how a gateway must pass a request from one to the other
+    )
     serves_http: bool = True  # False: a part without an API of its own, e.g. a headless follower
     clients: int | None = (
         None  # MemCache ranks it opens (init_bm=False has no rank); None: one a device, at least one
@@ -190,7 +194,8 @@ class EngineObservation(Record):
 
     Whether the pool pays is judged from ``ttft_count``, ``ttft_sum_seconds`` and the prompt tokens by source
     (``prefill_*``; local is L1 and L2), counted with the first token or shortly before. ``queued`` are the waiting
-    requests that do not wait for a load.
+    requests that do not wait for a load. ``unfinished`` are all requests in the engine, if some can be neither
+    ``running`` nor ``waiting``; a drain waits for them.
     """
 
     l1_query_tokens: int | None = None
@@ -227,6 +232,7 @@ class EngineObservation(Record):
     prefill_computed_tokens: int | None = None
     prefill_local_tokens: int | None = None
     prefill_l3_tokens: int | None = None
+    unfinished: int | None = None
     queued: int | None = None
     rank_progress: dict[str, int] | None = None
 

@@ -32,6 +32,7 @@ class GatewayContext(Record):
         workers_file: Replaced atomically with the text of ``render_workers``. It may not exist at the start.
         admin_key_file: Holds a generated key that must guard the control plane.
         disaggregated: The workers have the roles prefill and decode; otherwise all have the role both.
+        aliases: Further names of models -> their ``Worker.served_name``.
     """
 
     settings: GatewaySettings
@@ -41,6 +42,7 @@ class GatewayContext(Record):
     workers_file: str
     admin_key_file: str
     disaggregated: bool = False
+    aliases: dict[str, str] = Field(default_factory=dict)
 
 
 class GatewayLaunch(Record):
@@ -83,7 +85,8 @@ class WorkerState(Record):
 class GatewayObservation(Record):
     """A gateway's metrics. Counters cover clients' requests since its start. ``None`` is unknown.
 
-    ``failed`` were answered with a 5xx status, ``rejected`` with 429; both are included in ``requests``.
+    ``rejected`` found the queue full or waited in it too long, ``failed`` got any other 5xx status; both
+    are included in ``requests``.
     """
 
     requests: int | None = None

@@ -9,6 +9,7 @@ from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.addresses import LOOPBACK, WILDCARDS, bracketed, is_loopback, local_address, node_address
 from kvtierd.plan.engines import PlannedEngine
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch
+from kvtierd.plan.gateway_models import ServedModels, served_models
 from kvtierd.plan.model import (
     LOCAL_TLS,
     SECRET_MARK,
@@ -35,7 +36,8 @@ def plan_gateway(
     settings = node.settings.gateway
     if settings is None:
         return None, [], []
-    plan = _plan_workers(node, settings, engines)
+    served = served_models(node, settings, engines)
+    plan = _plan_workers(node, settings, engines, served)
     if node.name not in plan.nodes:
         if node.standalone:
             node.remarks.note("gateway.elsewhere", f"no gateway runs here: [gateway] nodes lacks {node.name}")
@@ -52,6 +54,7 @@ def plan_gateway(
         workers_file=f"{directory}/workers.json",
         admin_key_file=admin_key_file(node.settings),
         disaggregated=plan.disaggregated,
+        aliases=served.aliases,
     )
     launch = _launch(node, context)
     if launch is None:
@@ -142,11 +145,11 @@ def _launch(node: NodeContext, context: GatewayContext) -> GatewayLaunch | None:
 
 
 def _plan_workers(
-    node: NodeContext, settings: GatewaySettings, engines: Sequence[PlannedEngine]
+    node: NodeContext, settings: GatewaySettings, engines: Sequence[PlannedEngine], served: ServedModels
 ) -> GatewayPlan:
     nodes = settings.nodes or tuple(p.name for p in node.settings.cluster.nodes) or (node.name,)
-    model = _model(node, settings)
-    roles = {e.role for e in node.settings.engine if e.model == model}
+    model = _model(node, settings, served)
+    roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
     disaggregated = bool(roles - {"both"})
     if disaggregated and (missing := {"prefill", "decode"} - roles):
         disaggregated = "both" not in roles
@@ -158,7 +161,11 @@ def _plan_workers(
     for planned in engines:
         engine, unit_id = planned.settings, engine_id(planned.settings.name)
         local_only = bool(remote) and is_loopback(engine.host)
-        why = _why_no_worker(planned, model, disaggregated=disaggregated)
+        name = served.names.get(engine.name, "")
+        why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
+        if not why and name and served.models[name] != engine.model and not settings.mixed_weights:
+            why = other_weights(engine.model, name, served.models[name])
+            node.remarks.note("gateway.model", f"engine {engine.name} stays out of the gateway: {why}")
         if local_only and not why:
             problem = (
                 f"it listens on {engine.host}, which the gateway on {', '.join(remote)} cannot reach;"
@@ -176,6 +183,12 @@ def _plan_workers(
                 f"engine {engine.name} requires an API key, and the gateway has none",
                 "set [gateway] api_key_file to a file with the same key",
             )
+        if engine.role != "both" and not planned.launch.handover and planned.launch.bootstrap_port is None:
+            node.remarks.note(
+                "gateway.no-handover",
+                f"engine {engine.name} hands KV over in no way that a gateway knows, so decode engines compute each"
+                " prompt again unless they find it in the pool",
+            )
         by_node_address = engine.host in WILDCARDS and not node.standalone
         workers[unit_id] = Worker(
             id=f"{node.name}/{engine.name}",
@@ -186,20 +199,28 @@ def _plan_workers(
             role=engine.role,
             bootstrap_port=planned.launch.bootstrap_port,
             local_only=local_only,
+            served_name=name,
+            handover=planned.launch.handover,
         )
     return GatewayPlan(
         driver=settings.plugin,
         nodes=nodes,
         model=model,
+        models=served.models,
         disaggregated=disaggregated,
         workers=workers,
         excluded=excluded,
     )
 
 
+def other_weights(model: str, name: str, served_model: str) -> str:
+    """Why an engine stays out whose model is not the one that its name stands for."""
+    return f"its model is {model!r}, and {name!r} is {served_model!r}; [gateway] mixed_weights allows both"
+
+
 def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: bool) -> str:
     engine = planned.settings
-    if engine.model != model:
+    if model not in {None, engine.model}:
         return f"its model is {engine.model!r}, and the gateway serves {model!r}"
     if not planned.launch.serves_http:
         return "it is a part of an engine whose HTTP API is on another node"
@@ -210,16 +231,16 @@ def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: 
     return ""
 
 
-def _model(node: NodeContext, settings: GatewaySettings) -> str | None:
+def _model(node: NodeContext, settings: GatewaySettings, served: ServedModels) -> str | None:
     models = sorted({engine.model for engine in node.settings.engine})
     listed = ", ".join(map(repr, models))
     hint = "set [gateway] model to the model of the engines that it should serve"
     if settings.model is None:
-        if len(models) > 1:
-            node.remarks.refuse(
-                "gateway.model", f"the gateway serves one model, and the engines have {listed}", hint
-            )
-        return models[0] if models else None
+        unnamed = [e.name for e in node.engines if e.plugin in node.drivers and e.name not in served.names]
+        if len(models) > 1 and unnamed and not settings.mixed_weights:
+            message = f"the engines have {listed}, and the driver of {unnamed[0]} does not say under which name it serves"
+            node.remarks.refuse("gateway.model", message, hint)
+        return models[0] if len(models) == 1 else None
     if models and settings.model not in models:
         message = f"no engine has the gateway's model {settings.model!r}; they have {listed}"
         if node.standalone:

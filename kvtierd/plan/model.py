@@ -462,6 +462,14 @@ class MemcacheTls(Record):
     http: HttpTls | None = None  # for kvtierd's own requests; None: its HTTP service has no TLS
 
 
+Handover = Literal["", "transfer-params", "bootstrap"]
+"""How a prefill engine's KV reaches a decode engine.
+
+"transfer-params": the gateway marks the prefill request and passes its ``kv_transfer_params`` on, as vLLM's proxies do.
+"bootstrap": both engines get the request with the prefill engine's ``bootstrap_port``, as in SGLang. "": neither.
+"""
+
+
 class Worker(Record):
     """An engine in a gateway's list.
 
@@ -470,6 +478,7 @@ class Worker(Record):
         model: ``[[engine]] model``, which need not be the name that clients use.
         bootstrap_port: Where decode engines contact this prefill engine.
         local_only: Only the gateway of its own node can reach ``url``.
+        served_name: The model's name in clients' requests; "" if that is not known.
     """
 
     id: str
@@ -478,6 +487,8 @@ class Worker(Record):
     role: Literal["both", "prefill", "decode"] = "both"
     bootstrap_port: int | None = None
     local_only: bool = False
+    served_name: str = Field(default="", exclude_if=lambda value: not value)
+    handover: Handover = Field(default="", exclude_if=lambda value: not value)
 
 
 class GatewayPlan(Record):
@@ -485,7 +496,8 @@ class GatewayPlan(Record):
 
     Attributes:
         nodes: The nodes that run a gateway.
-        model: ``Worker.model`` of its workers; ``None`` if the settings name no model and no engine.
+        model: ``[gateway] model``, else the only model of the settings; ``None`` if there are none or several.
+        models: For each served name of the settings, the ``Worker.model`` that it stands for.
         disaggregated: It takes only prefill and decode workers; otherwise only those of role both.
         workers: This node's engines that may be listed, by unit id.
         excluded: Why each of its other engines may not, by unit id.
@@ -495,6 +507,7 @@ class GatewayPlan(Record):
     driver: str
     nodes: tuple[str, ...]
     model: str | None = None
+    models: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
     disaggregated: bool = False
     workers: dict[str, Worker] = Field(default_factory=dict)
     excluded: dict[str, str] = Field(default_factory=dict)
@@ -508,6 +521,7 @@ class GatewayPlan(Record):
 _NEW_POOL_FIELDS: Final = frozenset({"pending_restart", "max_rank_bytes", "next_ceilings", "shares"})
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
+    "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
     "units": {"__all__": {"earlier_digest", "kv_keys"}},
 }
 

@@ -11,7 +11,7 @@ from kvtierd.settings.section import AbsolutePath, Duration, Port, Section, Size
 
 
 class GatewaySettings(Section):
-    """[gateway]: one address for clients in front of all engines of a model. Without the table there is no gateway."""
+    """[gateway]: one address for clients in front of all engines. Without the table there is no gateway."""
 
     name: UnitName = Field("main", description="name of the gateway; its unit is kvtier-gateway-NAME")
     plugin: str = Field("smg", description="name of the gateway driver")
@@ -35,8 +35,12 @@ class GatewaySettings(Section):
     )
     model: str | None = Field(
         None,
-        description="the engines with this model are the workers; default: the only model of the settings",
+        description="only the engines with this model are workers; default: all engines",
         examples=["/data/weights/Qwen3-32B"],
+    )
+    mixed_weights: bool = Field(
+        False,
+        description="let engines whose model differs serve under one name, as during a rollout of new weights",
     )
     engine_addresses: dict[UnitName, tuple[str, ...]] = Field(
         default_factory=dict,
@@ -66,7 +70,10 @@ class GatewaySettings(Section):
         60.0, gt=0, description="how long a request may wait in the queue", examples=["60s"]
     )
     request_timeout: Duration = Field(
-        1800.0, gt=0, description="how long a request may take, including its stream", examples=["30min"]
+        1800.0,
+        gt=0,
+        description="how long each attempt of a request may take, including its stream",
+        examples=["30min"],
     )
     max_body: Size = Field(
         32 * 1024**2, gt=0, description="largest request body; larger ones get status 413", examples=["32MiB"]

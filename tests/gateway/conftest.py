@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
+
+from tests.support.smg_lab import Gateway
+
+
+@pytest.fixture
+def gateway(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Gateway(tmp_path, stack)
+    if (tmp_path / "log").exists():
+        print((tmp_path / "log").read_text()[-8000:])  # shown if the test has failed
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

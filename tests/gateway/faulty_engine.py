@@ -2,6 +2,9 @@
 
 ``PUT /mode/NAME`` sets how streams go: ok; hold (after the first token, until the mode changes);
 cut; error (an error event under status 200); 503. kvtierd's token proof always succeeds.
+
+Without a stream it hands KV over as vllm-ascend's MooncakeConnectorV1 does: only for a request that is marked for it and
+ends at its length limit. A prompt that comes with the result of that counts as received, any other as computed.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ class Engine:
         self.token = f"{port} "
         self.mode = "ok"
         self.mode_changed = asyncio.Event()
-        self.running = self.generated = 0
+        self.running = self.generated = self.computed = self.received = 0
 
     async def set_mode(self, request: web.Request) -> web.Response:
         self.mode = request.match_info["mode"]
@@ -37,13 +40,15 @@ class Engine:
             "num_requests_running": self.running,
             "num_requests_waiting": 0,
             "generation_tokens_total": self.generated,
+            'prompt_tokens_by_source_total{source="local_compute"}': self.computed,
+            'prompt_tokens_by_source_total{source="external_kv_transfer"}': self.received,
         }
         return web.Response(text="".join(f"vllm:{name} {value}\n" for name, value in values.items()))
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
         self.generated += 1
-        if not (await request.json()).get("stream"):
-            return web.json_response({"choices": [{"text": self.token}]})
+        if not (body := await request.json()).get("stream"):
+            return web.json_response(self._answer(body))
         if self.mode == "503":
             return web.Response(status=503)
         self.running += 1
@@ -51,6 +56,22 @@ class Engine:
             return await self._stream(request)
         finally:
             self.running -= 1
+
+    def _answer(self, body: dict) -> dict:
+        tokens, asked = len(body["prompt"].split()), body.get("kv_transfer_params") or {}
+        needed = ("remote_block_ids", "remote_engine_id", "remote_host", "remote_port", "remote_request_id")
+        if asked.get("do_remote_prefill") and all(asked.get(key) for key in needed):
+            self.received, self.computed = self.received + tokens - 1, self.computed + 1
+        else:
+            self.computed += tokens
+        answer = {
+            "choices": [{"text": self.token, "finish_reason": "length"}],
+            "usage": {"prompt_tokens": tokens},
+        }
+        if asked.get("do_remote_decode") and body.get("max_tokens") == 1:
+            values = ([[1, 2]], "engine", "127.0.0.1", 20001, "request")
+            answer["kv_transfer_params"] = dict(zip(needed, values, strict=True), do_remote_prefill=True)
+        return answer
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})

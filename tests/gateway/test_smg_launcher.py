@@ -1,20 +1,15 @@
-"""The real SMG as the driver launches it, without a daemon. The worker is a mock whose streams the test can hold."""
+"""The real SMG as the driver launches it, without a daemon."""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
 import contextlib
-import http.client
-import http.server
 import json
-import os
 import re
-import signal
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
@@ -22,125 +17,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtierd.base.files import write_atomic
-from kvtierd.base.secrets.files import new_secret
 from kvtierd.errors import UnitError
 from kvtierd.gateway import client
-from kvtierd.gateway.smg import SmgDriver
-from kvtierd.node.carry_out import sync_files
-from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
-from kvtierd.plan.model import UnitSpec
-from kvtierd.settings import GatewaySettings
-from kvtierd.units.in_place import restart_in_place
 from kvtierd.workload.demo import free_ports
+from tests.support.smg_lab import DRIVER, END
 from tests.support.waiting import wait_until
-
-DRIVER = SmgDriver()
-END = b'data: {"choices":[{"text":"b","finish_reason":"stop"}]}\n\ndata: [DONE]\n\n'
-
-
-class Engine(http.server.BaseHTTPRequestHandler):
-    def log_message(self, *_) -> None:
-        pass
-
-    def do_GET(self) -> None:
-        self.send_response(200 if self.path in {"/health", "/v1/models"} else 404)
-        self.end_headers()
-        self.wfile.write(b'{"data":[{"id":"m","owned_by":"vllm"}]}')
-
-    def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.keys.append(self.headers["Authorization"])
-        self.send_response(200)
-        self.send_header("Content-Type", "text/event-stream")
-        self.end_headers()
-        self.wfile.write(b'data: {"choices":[{"text":"a"}]}\n\n')
-        if body["prompt"] == "hold":
-            self.server.release.wait(100)
-        self.wfile.write(END)
-
-
-class Gateway:
-    def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
-        self.root, self.stack, self.tls = root, stack, None
-        self.engine, self.worker = self.add_engine("first")
-        self.write(DRIVER.render_workers([self.worker]))
-        self.admin_key = self.new_key("admin.key")
-
-    def add_engine(self, name: str, **fields):
-        engine = self.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Engine))
-        engine.keys, engine.release = [], threading.Event()
-        threading.Thread(target=engine.serve_forever, args=(0.02,), daemon=True).start()
-        self.stack.callback(engine.shutdown)
-        self.stack.callback(engine.release.set)
-        return engine, Worker(id=name, url=f"http://127.0.0.1:{engine.server_port}", **fields)
-
-    def new_key(self, name: str) -> str:
-        key = new_secret()
-        write_atomic(str(self.root / name), key.encode(), mode=0o600)
-        return key
-
-    def write(self, text: str) -> None:
-        write_atomic(str(self.root / "workers.json"), text.encode(), mode=0o644)
-
-    def start(self, *, disaggregated: bool = False, **settings) -> None:
-        self.port, metrics_port = free_ports(2)
-        context = GatewayContext(
-            settings=GatewaySettings(port=self.port, **settings), python=sys.executable, metrics_port=metrics_port,
-            conf_dir=str(self.root), workers_file=f"{self.root}/workers.json",
-            admin_key_file=f"{self.root}/admin.key", disaggregated=disaggregated,
-        )  # fmt: skip
-        launch = DRIVER.launch(context)
-        sync_files(launch.files)
-        self.spec = UnitSpec(id="kvtier-gateway-main", kind="gateway", name="main", argv=launch.argv)
-        self.plan = GatewayPlan(
-            driver="smg", nodes=(), url=f"{'https' if self.tls else 'http'}://127.0.0.1:{self.port}",
-            metrics_url=f"http://127.0.0.1:{metrics_port}/metrics", workers_call=launch.workers_call,
-        )  # fmt: skip
-        with (self.root / "log").open("w") as log:
-            self.process = psutil.Popen(launch.argv, env={}, stdout=log, stderr=log, start_new_session=True)
-        self.stack.callback(self.process.communicate)
-        self.stack.callback(os.killpg, self.process.pid, signal.SIGKILL)
-        wait_until(lambda: self.workers() is not None, 30, "the gateway answers")
-
-    def workers(self) -> set[str] | None:
-        with contextlib.suppress(client.GatewayError):
-            states = asyncio.run(client.list_workers(self.plan, DRIVER))
-            return {name for name, state in states.items() if state.routable}
-        return None
-
-    def connect(self) -> http.client.HTTPConnection:
-        if self.tls:
-            return http.client.HTTPSConnection("localhost", self.port, timeout=60, context=self.tls)
-        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
-
-    def post(self, connection, prompt: str = "hi", *, key: str = "", path: str = "/v1/completions"):
-        headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {})
-        connection.request(
-            "POST", path, json.dumps({"model": "m", "prompt": prompt, "stream": True}), headers
-        )
-        return connection.getresponse()
-
-    def status(self, prompt: str = "hi", **options) -> int:
-        with contextlib.closing(self.connect()) as connection:
-            response = self.post(connection, prompt, **options)
-            response.read()
-            return response.status
-
-    def hold(self):
-        return self.post(self.stack.enter_context(contextlib.closing(self.connect())), "hold")
-
-    def restart(self) -> None:
-        assert asyncio.run(restart_in_place(self.spec, self.process.pid))
-
-    def log(self) -> str:
-        return (self.root / "log").read_text()
-
-
-@pytest.fixture
-def gateway(tmp_path):
-    with contextlib.ExitStack() as stack:
-        yield Gateway(tmp_path, stack)
 
 
 def test_restarts_cut_no_stream_and_fail_no_request(gateway, record_property) -> None:

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import demo_node
 from tests.support.gateway_clients import Answer, ask, errors, session, stream
-from tests.support.gateway_lab import GatewayNode, kvtierctl, smg_process, wait_for_workers
+from tests.support.gateway_lab import GatewayNode, edit_settings, kvtierctl, smg_process, wait_for_workers
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
@@ -34,7 +35,8 @@ PLUGIN = f"""
 
         def launch(self, context):
             argv = (context.python, {str(Path(__file__).with_name("faulty_engine.py"))!r}, str(context.port))
-            return super().launch(context).model_copy(update={{"argv": argv}})
+            launch = super().launch(context.model_copy(update={{"role": "both", "env": {{}}}}))
+            return launch.model_copy(update={{"argv": argv, "handover": context.env.get("HANDOVER", "")}})
 
     @hookimpl
     def kvtierd_engine_drivers():
@@ -155,3 +157,31 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     record_property("1,000 open streams", f"{len(failed)} failed, SMG {resident_bytes >> 20} MiB resident")
     assert failed == []
+
+
+@pytest.mark.parametrize(("handover", "code"), [("transfer-params", 0), ("", 1)])
+def test_verify_tells_whether_kv_is_handed_over(handover: str, code: int) -> None:
+    node = GatewayNode(f'{ENGINE}env.HANDOVER = "{handover}"\n')
+    edit_settings(node, 'name = "ref"\n', 'name = "ref"\nrole = "prefill"\n')
+    edit_settings(node, 'name = "ref2"\n', 'name = "ref2"\nrole = "decode"\n')
+    with node:
+        proof = json.loads(demo_node.kvtierctl(node, "verify", "--handover", "--json", code=code))
+        assert proof["computed_tokens"] == (1 if handover else proof["prompt_tokens"])
+        assert ("no way that a gateway knows" in kvtierctl(node, "reload")) == (not handover)
+        kvtierctl(node, "stop", "ref2")
+        assert ask(node.url, "hello").status == 503
+
+
+def test_an_engine_that_stalls_leaves_the_list_while_another_serves() -> None:
+    node = FaultyNode('policy = "round_robin"\n[policy]\nengine_hung = "3s"')
+    edit_settings(node, 'model = "refengine"\n', 'model = "refengine"\nidle_probe = "off"\n')
+    with node, ThreadPoolExecutor() as threads:
+        node.set_mode("hold")
+        held = [threads.submit(ask, node.engines["ref"], "hello")]
+        wait_for_workers(node, 1)
+        assert "nothing has moved" in kvtierctl(node, "why", "ref")
+        node.set_mode("ok", "ref2")
+        assert {node.served_by(ask(node.url, "hello")) for _ in range(4)} == {"ref2"}
+        node.set_mode("ok")
+        wait_for_workers(node, 2)
+        assert not held[0].result().error

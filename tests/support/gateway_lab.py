@@ -48,6 +48,12 @@ def wait_for_workers(node: DemoNode, count: int, seconds: float = 60) -> None:
     wait_until(reached, seconds, f"the gateway routes to {count} engines")
 
 
+def print_gateway_log(node: DemoNode) -> None:
+    """Pytest shows it if the test has failed."""
+    for log in node.directory.glob(f"logs/units/{GATEWAY}*"):
+        print(log.read_text(errors="replace")[-8000:])
+
+
 def smg_process(node: DemoNode) -> psutil.Process:
     """The unit's own process is the launcher; SMG is its newest child."""
     launcher = next(unit.pid for unit in node.status().units if unit.id == GATEWAY)
@@ -79,8 +85,17 @@ class GatewayNode(DemoNode):
         }
 
     def wait_ready(self) -> None:
-        super().wait_ready()
-        wait_for_workers(self, len(self.engines))
+        try:
+            super().wait_ready()
+            wait_for_workers(self, len(self.engines))
+        except BaseException:
+            print_gateway_log(self)
+            raise
+
+    def __exit__(self, kind: Any, *rest: Any) -> None:
+        if kind is not None:
+            print_gateway_log(self)
+        super().__exit__(kind, *rest)
 
     def pid(self, unit_id: str) -> int:
         return next(unit.pid for unit in self.status().units if unit.id == unit_id)

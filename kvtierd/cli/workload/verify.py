@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
+from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, load, print_json, print_text
 from kvtierd.cli.completion import engine_names
 from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
-    from kvtierd.workload.verify.proof import Proof
+    from kvtierd.workload.verify.proof import Proof, ProofOptions
     from kvtierd.workload.verify.subject import EngineUnderTest
 
 PLANNING_SECONDS = 300.0
@@ -79,6 +79,12 @@ def verify(
     wait: Annotated[
         float, typer.Option(metavar="SECONDS", min=0, help="How long to wait for an engine that is starting.")
     ] = 0.0,
+    handover: Annotated[
+        bool,
+        typer.Option(
+            "--handover", help="Prove that KV passes from prefill to decode through this node's gateway."
+        ),
+    ] = False,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
@@ -86,11 +92,16 @@ def verify(
     """Verify the tiers: send a prompt, repeat it (L1), empty L1 and L2, repeat it (L3, then L1); outputs must match.
 
     Without L3 only L1 is verified. Exit 1 when a step fails. JSON: engine, seed, ok, l1_only, reason
-    {code, message, hint}, steps [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks.
+    {code, message, hint}, steps [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks. With --handover: ok, model,
+    prompt_tokens, computed_tokens.
     """
     from kvtierd.workload.verify.proof import ProofOptions, prove
 
-    if bool(engine_name) == bool(url):
+    if handover and (engine_name or url):
+        raise UsageError(
+            "--handover goes through this node's gateway, and takes no engine", hint="--model names the model"
+        )
+    if not handover and bool(engine_name) == bool(url):
         raise UsageError("name an engine of this node, or give --url with --engine-kind")
     if bool(url) != bool(engine):
         raise UsageError(
@@ -101,6 +112,9 @@ def verify(
         length=length, max_tokens=max_tokens, model=model, deadline_seconds=deadline, settle_seconds=settle,
         yes=yes, restart=restart,
     )  # fmt: skip
+    if handover:
+        _verify_handover(options, api_key_file, settings, socket, as_json=as_json)
+        return
     if wait and engine_name:
         _wait_for_start(engine_name, settings, socket, wait)
     subject = (
@@ -126,6 +140,45 @@ def verify(
     else:
         _show(proof)
     if proof.fault is not None:
+        raise typer.Exit(1)
+
+
+def _verify_handover(
+    options: ProofOptions, key_file: Path | None, settings: Path | None, socket: Path | None, *, as_json: bool
+) -> None:
+    from kvtierd.plan.model import NodePlan
+    from kvtierd.plugins import load_plugins
+    from kvtierd.workload.verify.handover import prove_handover
+
+    with connect(settings, socket) as client:
+        plan = NodePlan.from_stored(json.loads(client.get_plan().plan_json))
+        workers = client.status().gateway.workers
+    if plan.gateway is None or not plan.gateway.url:
+        raise WorkloadError(
+            "this node runs no gateway", hint="run it on a node of [gateway] nodes", code="gateway.not-here"
+        )
+    written = load(settings)
+    plugin = next((engine.plugin for engine in written.engine if engine.role == "decode"), "")
+    if (driver := load_plugins().drivers.get(plugin)) is None:
+        raise WorkloadError(
+            "the settings have no decode engine whose plugin is installed here", code="verify.no-decode"
+        )
+    written_key = written.gateway.api_key_file if written.gateway else None
+    key = str(key_file.absolute()) if key_file else written_key
+    proof = asyncio.run(prove_handover(plan.gateway, workers, driver, options, key))
+    computed = (
+        f"the decode engine computed {proof.computed_tokens or 0:,} of {proof.prompt_tokens:,} prompt tokens"
+    )
+    if as_json:
+        print_json({"ok": proof.ok, **dataclasses.asdict(proof)})
+    elif proof.ok:
+        print_text(f"{proof.model}: KV is handed over: {computed}")
+    else:
+        print_text(
+            f"{proof.model}: NOT PROVED (no-handover): {computed}",
+            "  do: kvtierctl plan notes a connector that the gateway cannot drive; else see both engines' logs",
+        )
+    if not proof.ok:
         raise typer.Exit(1)
 
 

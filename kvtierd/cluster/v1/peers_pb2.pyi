@@ -499,7 +499,7 @@ class ReportWorkersRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., restart: _Optional[str] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
-    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only")
+    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LISTING_FIELD_NUMBER: _ClassVar[int]
@@ -510,6 +510,8 @@ class ReportedEngine(_message.Message):
     ROLE_FIELD_NUMBER: _ClassVar[int]
     BOOTSTRAP_PORT_FIELD_NUMBER: _ClassVar[int]
     LOCAL_ONLY_FIELD_NUMBER: _ClassVar[int]
+    SERVED_NAME_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     listing: str
@@ -520,7 +522,9 @@ class ReportedEngine(_message.Message):
     role: str
     bootstrap_port: int
     local_only: bool
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ...) -> None: ...
+    served_name: str
+    handover: str
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
     __slots__ = ("routed", "excluded", "running", "problem", "turn")

@@ -507,7 +507,7 @@ class Gateway(_message.Message):
     def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., nodes: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ...) -> None: ...
 
 class GatewayWorker(_message.Message):
-    __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests")
+    __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests", "model", "handover")
     NODE_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
@@ -515,6 +515,8 @@ class GatewayWorker(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_FIELD_NUMBER: _ClassVar[int]
     node: str
     unit: str
     url: str
@@ -522,7 +524,9 @@ class GatewayWorker(_message.Message):
     state: str
     reason: str
     requests: int
-    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ...) -> None: ...
+    model: str
+    handover: str
+    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., model: _Optional[str] = ..., handover: _Optional[str] = ...) -> None: ...
 
 class GetPlanRequest(_message.Message):
     __slots__ = ("all_fields",)

@@ -59,6 +59,16 @@ class HangDetector:
         """Whether requests wait while no counter moves. Only then does ``check`` need the processes' activity."""
         return self._stalled_since is not None
 
+    def suspicion(self, now_seconds: float, limits: HangLimits) -> str:
+        """Why the engine may be hung although there is no verdict yet; else ""."""
+        if self._stalled_since is None:
+            return ""
+        if self._activity and (stopped := self._activity[-1][1].stopped):
+            return f"{stopped} is stopped by a signal"
+        if now_seconds - self._stalled_since >= limits.short_seconds:
+            return f"nothing has moved in it for over {format_duration(limits.short_seconds)}"
+        return ""
+
     def probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
         """Whether to send a probe now. In a stall it goes out early enough to be answered within the short limit."""
         if not limits.probe_seconds or self._probe_waits or self._paused:

@@ -62,6 +62,11 @@ class HangWatch:
         watch = self._current(unit_id)
         return watch.reason if watch is not None else ""
 
+    def suspicion(self, unit_id: str) -> str:
+        """Why the engine's current instance may be hung; else ""."""
+        watch = self._current(unit_id)
+        return watch.suspicion if watch is not None else ""
+
     def without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
         """A new observation of an engine, without what the probes have added to its counters."""
         watch = self._current(unit_id)
@@ -81,7 +86,7 @@ class _InstanceWatch:
     def __init__(
         self, node: Node, scraper: EngineScraper, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]
     ) -> None:
-        self.reason = ""
+        self.reason = self.suspicion = ""
         self.filter = ProbeFilter()
         self._node, self._scraper = node, scraper
         self._spec = spec
@@ -105,12 +110,15 @@ class _InstanceWatch:
         while True:
             await sleep_to_tick(CHECK_SECONDS)
             try:
-                reason = "" if "engine-hung" in self._node.settings.policy.off else await self._check()
+                if "engine-hung" in self._node.settings.policy.off:
+                    reason = self.suspicion = ""
+                else:
+                    reason = await self._check()
                 await self._report(reason)
             except Exception:  # a bug here must neither end the watch nor restart an engine
                 if not failed:
                     log.exception("hang-watch.failed", unit=self._spec.id)
-                failed = True
+                failed, self.suspicion = True, ""
                 await self._report("")
 
     async def _check(self) -> str:
@@ -132,6 +140,7 @@ class _InstanceWatch:
         now = boottime_seconds()
         pool_away = spec.uses_pool and self._pool_away()
         reason = detector.check(now, seen, activity, limits, pool_away=pool_away)
+        self.suspicion = detector.suspicion(now, limits)
         if spec.talk is not None and spec.talk.generation is not None and detector.probe_due(now, limits):
             self._cancel_probe()  # one that other requests have overtaken
             detector.probe_sent()

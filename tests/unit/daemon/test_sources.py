@@ -14,6 +14,7 @@ from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnR
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.scraper import TimedObservation
+from kvtierd.gateway.local import LocalGateway
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
@@ -79,7 +80,7 @@ def engines(node, link):
 
 @pytest.fixture
 def whole(node, link, engines):
-    return NodeSources(node, link, engines, CurveFeed(node, link))
+    return NodeSources(node, link, engines, CurveFeed(node, link), LocalGateway(node))
 
 
 @pytest.fixture

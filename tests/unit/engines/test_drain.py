@@ -54,3 +54,16 @@ async def test_an_engine_that_does_not_say_is_not_called_drained():
         assert outcome.left is None
         assert not outcome.complete
         assert "does not say" in outcome.describe()
+
+
+@pytest.mark.parametrize(
+    "hidden", [lambda now: {"progress": min(int(2 * now), 8)}, lambda now: {"unfinished": int(now < 4)}]
+)
+async def test_work_that_the_gauges_miss_is_waited_for(hidden):
+    script = Script((0, 0))
+
+    async def look():
+        return (await script.look()).model_copy(update=hidden(script.now))
+
+    outcome = await drain(look, deadline_seconds=10, clock=lambda: script.now)
+    assert (outcome.complete, outcome.seconds) == (True, 4 + module.QUIET_SECONDS)

@@ -27,7 +27,7 @@ def worker(name, **fields):
 
 
 def listed(name, **fields):
-    return EngineEntry(name, "1", worker(name, **fields), "in")
+    return EngineEntry(name, "1", worker(name, **fields), "in", role=fields.get("role", "both"))
 
 
 def view(state, instance="1", *, serving=False):
@@ -152,6 +152,48 @@ def test_the_addresses_that_the_settings_allow_each_node():
 
 def test_a_changed_model_neither_empties_the_list_nor_mixes_models():
     assert ids(listed("a", model="x", local_only=True), listed("b", model="y")) == ["a"]
+
+
+def named(name, served_name, model, listing="in"):
+    return dataclasses.replace(listed(name, served_name=served_name, model=model), listing=listing)
+
+
+def test_each_name_stands_for_one_model():
+    engines = [named("a", "chat", "old"), named("b", "chat", "new"), named("c", "code", "other")]
+    assert ids(*engines, models={"chat": "new"}) == ["b", "c"]
+    assert ids(engines[0], engines[2], models={"chat": "new"}) == ["a", "c"]
+    assert ids(*engines, models={"chat": "new"}, mixed_weights=True) == ["a", "b", "c"]
+
+
+def test_a_fallback_is_judged_among_the_engines_of_its_model():
+    engines = [
+        named("a", "chat", "x"),
+        named("b", "chat", "x", "fallback"),
+        named("c", "code", "y", "fallback"),
+    ]
+    assert ids(*engines, models={}) == ["a", "c"]
+
+
+def test_an_engine_of_an_earlier_release_is_listed_only_where_its_name_is_safe():
+    twin, stranger = named("old", "", "x"), named("older", "", "z")
+    assert ids(named("a", "chat", "x"), named("c", "code", "y"), twin, stranger, models={}) == [
+        "a",
+        "c",
+        "old",
+    ]
+    assert ids(stranger, models={}) == ["older"]
+    adopted = engine_entry(
+        view("ready", serving=True), worker("a", served_name="chat"), listed("a"), now_unix_seconds=0
+    )
+    assert adopted.worker.served_name == "chat"
+
+
+def test_an_engine_that_may_be_hung_is_only_a_fallback():
+    entry = engine_entry(
+        view("ready", serving=True), worker("a"), listed("a"), now_unix_seconds=0, suspect="it stalls"
+    )
+    assert (entry.listing, entry.reason) == ("fallback", "it stalls")
+    assert engine_entry(view("ready", serving=True), worker("a"), entry, now_unix_seconds=0).listing == "in"
 
 
 def test_the_turn():

@@ -1,10 +1,13 @@
 """The gateway in a plan: its unit, and which engines are workers."""
 
+import json
+
 import pytest
 from pydantic import ValidationError
 
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.inventory import PortOwner
+from kvtierd.plan.model import HttpCall
 from kvtierd.units.in_place import can_restart_in_place
 from tests.support.plan_lab import FakeDriver, configured, engine, host, plan
 
@@ -14,12 +17,12 @@ PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.
 CLUSTER = {"mode": "static", "master": "a", "peers": PEERS, "insecure": True}
 
 
-def planned(gateway, *engines, launch=None, driver=None, inventory=None, **sections):
+def planned(gateway, *engines, launch=None, driver=None, inventory=None, kind=FakeDriver, **sections):
     listed = [engine(name=f"e{n}", port=8113 + n, devices=[n], **e) for n, e in enumerate(engines or [{}])]
     return plan(
         configured(engine=listed, gateway=gateway, **sections),
         inventory or host(HOST),
-        {"fake": FakeDriver(**launch or {})},
+        {"fake": kind(**launch or {})},
         node="a",
         gateways={"smg": driver or SmgDriver()},
     )
@@ -47,12 +50,63 @@ def test_only_its_own_settings_restart_it():
     assert not can_restart_in_place(unit, planned({"user": "nobody"}).unit(GATEWAY))
 
 
-def test_two_models_under_one_name_are_never_mixed():
-    engines = [{"model": model, "args": {"served-model-name": "chat"}} for model in ("/x", "/y")]
-    assert codes(planned({}, *engines).refusals) == ["gateway.model"]
-    assert codes(planned({"model": "chat"}, *engines).refusals) == ["gateway.model"]
-    chosen = planned({"model": "/y"}, *engines).gateway
-    assert (list(chosen.workers), list(chosen.excluded)) == ([SECOND], [FIRST])
+class NamingDriver(FakeDriver):
+    def served_names(self, model, args):
+        return args.get("names", [model])
+
+
+def serving(model, *names):
+    return {"model": model, "args": {"names": list(names)}}
+
+
+def aliases(made):
+    return json.loads(next(f.content for f in made.files if f.path.endswith("smg.json")))["options"][
+        "model_aliases"
+    ]
+
+
+def test_all_models_are_served_with_their_further_names():
+    made = planned(
+        {}, serving("/x", "chat", "gpt", "any"), serving("/y", "code", "any", "chat"), kind=NamingDriver
+    )
+    assert [worker.served_name for worker in made.gateway.workers.values()] == ["chat", "code"]
+    assert (aliases(made), codes(made.refusals), set(codes(made.notes))) == (
+        {"gpt": "chat"},
+        [],
+        {"gateway.alias"},
+    )
+
+
+def test_a_gateway_knows_the_aliases_of_engines_on_other_nodes():
+    made = planned(
+        {}, {}, {**serving("/y", "code", "dev"), "nodes": ["b"]}, kind=NamingDriver, cluster=CLUSTER
+    )
+    assert aliases(made) == {"dev": "code"}
+
+
+def test_two_models_under_one_name_are_mixed_only_if_the_settings_allow_it():
+    engines = [serving(model, "chat") for model in ("/x", "/y", "/y")]
+    apart = planned({}, *engines, kind=NamingDriver)
+    assert (list(apart.gateway.excluded), codes(apart.notes)) == ([FIRST], ["gateway.model"])
+    assert not planned({"mixed_weights": True}, *engines, kind=NamingDriver).gateway.excluded
+    assert list(planned({"model": "/x"}, *engines, kind=NamingDriver).gateway.workers) == [FIRST]
+    assert codes(planned({"model": "chat"}, *engines, kind=NamingDriver).refusals) == ["gateway.model"]
+
+
+def test_models_whose_names_are_not_known_are_refused():
+    class Silent(FakeDriver):
+        def generation(self, context):
+            return HttpCall(path="/generate", body={})
+
+    engines = [{"model": "/x"}, {"model": "/y"}]
+    assert codes(planned({}, *engines, kind=Silent).refusals) == ["gateway.model"]
+    assert len(planned({}, *engines).gateway.workers) == 2, "the request for a token has the name"
+
+
+@pytest.mark.parametrize(("launch", "notes"), [({}, 2), ({"handover": "transfer-params"}, 0)])
+def test_engines_that_hand_nothing_over_are_named(launch, notes):
+    made = planned({}, {"role": "prefill"}, {"role": "decode"}, launch=launch)
+    assert codes(made.notes) == ["gateway.no-handover"] * notes
 
 
 def test_a_headless_part_is_no_worker():

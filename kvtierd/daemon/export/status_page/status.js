@@ -82,9 +82,12 @@ function showGateway(g) {
   $("gateway-box").hidden = !g;
   if (!g) return;
   $("gateway-url").textContent = g.url;
-  $("gateway-problem").textContent = !g.up ? g.problem || "is not up" : g.healthy_workers === 0 ? "has no healthy worker" : "";
-  fill("gateway", [["Healthy workers", g.healthy_workers], ["In flight", g.in_flight], ["Requests", g.requests],
-    ["Failed (5xx)", g.failed], ["Rejected (429)", g.rejected], ["Retries", g.retries]].map(([k, v]) => card([k, number(v)])));
+  const models = (g.models || []).map(m => [m.role === "both" ? m.model : `${m.model} ${m.role}`, m.routed]);
+  const empty = models.filter(([, routed]) => !routed).map(([name]) => name).join(", ");
+  const lack = g.healthy_workers === 0 ? "has no healthy worker" : empty && `has no engine for ${empty}`;
+  $("gateway-problem").textContent = g.up ? lack : g.problem || "is not up";
+  fill("gateway", [["Healthy workers", g.healthy_workers], ...(models.length > 1 ? models : []), ["In flight", g.in_flight], ["Requests", g.requests],
+    ["Failed (5xx)", g.failed], ["Rejected (queue)", g.rejected], ["Retries", g.retries]].map(([k, v]) => card([k, number(v)])));
 }
 function showCurve(c) {
   $("curve-box").hidden = !c;

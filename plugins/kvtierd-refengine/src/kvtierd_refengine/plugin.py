@@ -167,6 +167,10 @@ class RefengineDriver:
             l3_window_rate=_share(rates.get("External prefix cache hit rate")),
         )
 
+    def served_names(self, model: str, _args: object) -> tuple[str, ...]:
+        """The one name of its model."""
+        return (model or self.name,)
+
     def generation(self, context: EngineContext) -> HttpCall:
         """One token of a short prompt."""
         body = {"model": context.model or "refengine", "prompt": "kvtierd", "max_tokens": 1, "temperature": 0}

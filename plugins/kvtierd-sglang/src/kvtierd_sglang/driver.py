@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import ipaddress
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from packaging.specifiers import SpecifierSet
 
@@ -143,6 +143,7 @@ class SglangDriver:
             files=tuple(files),
             extra_ports=ports,
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),
+            handover="" if context.role == "both" else "bootstrap",
             serves_http=serves_http,
             clients=ranks_here if tiers.l3 and self.uses_memcache else 0,
             kv_inputs=kv_inputs(context, options),
@@ -447,6 +448,14 @@ class SglangDriver:
 
     def read_line(self, line: str) -> EngineObservation | None:
         return lines.read_line(line)
+
+    def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
+        """SGLang has one name for its model."""
+        name = next(
+            (value for key, value in args.items() if key.strip("-").replace("_", "-") == "served-model-name"),
+            "",
+        )
+        return (str(name or model),)
 
     def generation(self, context: EngineContext) -> HttpCall:
         return http_api.generation(context)

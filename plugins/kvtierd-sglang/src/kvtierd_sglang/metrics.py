@@ -21,6 +21,19 @@ _CAPACITY: Final = "sglang:max_total_num_tokens"
 _USED: Final = "sglang:token_usage"
 _RUNNING: Final = "sglang:num_running_reqs"
 _WAITING: Final = "sglang:num_queue_reqs"
+# Requests in these are neither running nor waiting.
+_QUEUES: Final = tuple(
+    f"sglang:num_{name}_queue_reqs"
+    for name in (
+        "grammar",
+        "prefill_bootstrap",
+        "prefill_inflight",
+        "decode_prealloc",
+        "decode_transfer",
+        "decode_host_receive",
+    )
+)
+_OPEN_CALLS: Final = "sglang:http_requests_active"
 _HIT_RATE: Final = "sglang:cache_hit_rate"
 _HOST_CAPACITY: Final = "sglang:hicache_host_total_tokens"
 _KV_MEMORY: Final = "sglang:kv_cache_memory_usage_gb"
@@ -49,6 +62,8 @@ NAMES: Final = frozenset(
         _TTFT_COUNT,
         _TTFT_SUM,
         _RESPONSES,
+        _OPEN_CALLS,
+        *_QUEUES,
         *_STORAGE,
         *_PROGRESS,
     }
@@ -92,6 +107,7 @@ def observe(text: str) -> EngineObservation:
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
         running=_over_replicas(samples.get(_RUNNING, ())),
         waiting=_over_replicas(samples.get(_WAITING, ())),
+        unfinished=_unfinished(samples),
         # Over all tiers: L1's own only where there is no other.
         l1_window_rate=None
         if has_l2 or has_l3
@@ -107,6 +123,15 @@ def observe(text: str) -> EngineObservation:
         prefill_local_tokens=None if device is None else device + (_scheduled(samples, "host_hit") or 0),
         prefill_l3_tokens=_scheduled(samples, "storage_hit"),
     )
+
+
+def _unfinished(samples: Mapping[str, list[Sample]]) -> int | None:
+    """The running gauge misses a request until it decodes, but its HTTP call is open all the time."""
+    queued = sum(_over_replicas(samples.get(name, ())) or 0 for name in (_RUNNING, _WAITING, *_QUEUES))
+    calls = sum(
+        sample.value for sample in samples.get(_OPEN_CALLS, ()) if sample.labels.get("method") == "POST"
+    )
+    return max(queued, int(calls)) if _RUNNING in samples or _OPEN_CALLS in samples else None
 
 
 def _failed_requests(responses: Iterable[Sample]) -> int:

@@ -88,6 +88,10 @@ class VllmServer:
         line = line.partition(_QUOTES_A_PROMPT)[0]
         return read_text(lines.cleaned(line))
 
+    def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
+        """The model's names in requests. Adapters are not among them."""
+        return _served_names(model, args)
+
     def generation(self, context: EngineContext) -> HttpCall:
         """One token after a short prompt."""
         body = {
@@ -259,12 +263,14 @@ def _has_option(context: EngineContext, name: str) -> bool:
     return known and bool(profile.has(name))
 
 
+def _served_names(model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
+    names = by_name(args).get("served-model-name") or model
+    return tuple(map(str, names)) if isinstance(names, list | tuple) else (str(names),)
+
+
 def served_name(context: EngineContext) -> str:
     """The name under which the engine knows its model."""
-    name = by_name(context.args).get("served-model-name")
-    if isinstance(name, list | tuple):
-        name = name[0] if name else None
-    return str(name) if name else context.model
+    return _served_names(context.model, context.args)[0]
 
 
 def program_beside(python: str, name: str) -> str:

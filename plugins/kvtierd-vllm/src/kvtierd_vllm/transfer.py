@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from kvtierd.plugin_api import EngineContext, EngineProfile, Record, Remarks
+from kvtierd.plugin_api import EngineContext, EngineProfile, Handover, Record, Remarks
 from kvtierd_vllm.arguments import compact_json
 from kvtierd_vllm.forms import Form
 
@@ -26,6 +26,10 @@ DEFAULT_KV_PORT: Final = 20001  # vllm-ascend's guide; ranks count up from it
 _KV_PORTS_PER_ENGINE: Final = 100
 
 DEFAULT_CONNECTOR: Final = "MooncakeConnectorV1"  # between prefill and decode
+# The decode engine gets the request first and calls the proxy back, which only vllm-ascend's own proxy does.
+_DECODE_FIRST: Final = frozenset(
+    {"MooncakeLayerwiseConnector", "MooncakePushConnector", "SfaRemoteD2HConnector"}
+)
 SIDES: Final = ("prefill", "decode")
 DIRECT_FIELDS: Final = (
     *("kv_connector_module_path", "engine_id", "kv_buffer_device", "kv_buffer_size"),
@@ -239,6 +243,11 @@ def _direct_connector(
         kv_connector_extra_config=sides | (options.kv_connector_extra_config or {}),
         **options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True),
     )
+
+
+def handover(context: EngineContext, options: TransferOptions) -> Handover:
+    """How a gateway passes a request from a prefill engine to a decode engine."""
+    return "" if context.role == "both" or options.kv_connector in _DECODE_FIRST else "transfer-params"
 
 
 def without_store(rendered: str) -> str | None:

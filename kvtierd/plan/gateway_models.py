@@ -1,0 +1,68 @@
+"""The models that a gateway serves: their names, their aliases, and the weights that each name stands for."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+from collections.abc import Sequence
+
+from kvtierd.base.foreign import describe_exception
+from kvtierd.plan.engines import PlannedEngine
+from kvtierd.plan.node_context import NodeContext
+from kvtierd.settings import EngineSettings, GatewaySettings
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ServedModels:
+    """What the settings say of the engines behind the gateway, on all nodes.
+
+    Attributes:
+        names: Engine's name -> its served name, if its driver tells it.
+        models: Served name -> the ``[[engine]] model`` of most engines under it.
+        aliases: Further served name -> the first one.
+    """
+
+    names: dict[str, str]
+    models: dict[str, str]
+    aliases: dict[str, str]
+
+
+def served_models(
+    node: NodeContext, gateway: GatewaySettings, local: Sequence[PlannedEngine]
+) -> ServedModels:
+    """Asks the drivers for the names. An alias that two models claim, or that is a model's own name, is left out."""
+    engines = [e for e in node.settings.engine if gateway.model in {None, e.model}]
+    all_names = {e.name: names for e in engines if (names := _names(node, e, local))}
+    counts: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
+    meanings: dict[str, set[str]] = collections.defaultdict(set)
+    for engine in (e for e in engines if e.name in all_names):
+        first = all_names[engine.name][0]
+        counts[first][engine.model] += 1
+        for name in all_names[engine.name]:
+            meanings[name].add(first)
+    for name in (name for name, meant in meanings.items() if len(meant) > 1):
+        node.remarks.note(
+            "gateway.alias",
+            f"the name {name!r} is served by engines of several models, so it is no alias at the gateway",
+        )
+    return ServedModels(
+        names={engine: names[0] for engine, names in all_names.items()},
+        models={name: count.most_common(1)[0][0] for name, count in counts.items()},
+        aliases={
+            name: min(meant) for name, meant in meanings.items() if len(meant) == 1 and name not in counts
+        },
+    )
+
+
+def _names(node: NodeContext, engine: EngineSettings, local: Sequence[PlannedEngine]) -> tuple[str, ...]:
+    """By the driver's optional ``served_names``, else the name in its request for a token."""
+    names: Sequence[object] = ()
+    if tell := getattr(node.drivers.get(engine.plugin), "served_names", None):
+        try:
+            names = tuple(tell(engine.model, engine.args))
+        except Exception as error:  # noqa: BLE001 - a plugin may raise anything
+            problem = f"its driver's served_names() failed: {describe_exception(error)}"
+            node.remarks.note("gateway.names", f"engine {engine.name}: {problem}")
+    call = next((planned.talk.generation for planned in local if planned.settings.name == engine.name), None)
+    names = names or [(call.body or {}).get("model") if call else None]
+    return tuple(name for name in names if name and isinstance(name, str))

@@ -1,0 +1,101 @@
+"""Proves that KV passes from a prefill engine to a decode engine, for a request through the gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import time
+from collections.abc import Sequence
+
+from kvtierd.base.http import fetch_text
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import WorkloadError
+from kvtierd.gateway import client
+from kvtierd.plan.engine import EngineDriver, EngineObservation
+from kvtierd.plan.gateway import GatewayPlan
+from kvtierd.plan.model import HttpCall
+from kvtierd.workload.verify.proof import COUNTED_SECONDS, SCRAPE_SECONDS, ProofOptions, prompt_of
+
+MAX_COMPUTED_SHARE = (
+    0.5  # of the prompt; after a hand-over a decode engine computes a token or a partial block
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HandoverProof:
+    """``computed_tokens``: the prompt tokens that decode engines computed meanwhile; ``None`` if they cannot."""
+
+    model: str
+    prompt_tokens: int
+    computed_tokens: int | None
+
+    @property
+    def ok(self) -> bool:
+        return (self.computed_tokens or 0) < MAX_COMPUTED_SHARE * self.prompt_tokens
+
+
+async def prove_handover(
+    gateway: GatewayPlan,
+    workers: Sequence[pb.GatewayWorker],
+    driver: EngineDriver,
+    options: ProofOptions,
+    key_file: str | None,
+) -> HandoverProof:
+    """Sends a new prompt, and compares the decode engines' counters before and after.
+
+    Raises:
+        KvtierError: there is no decode engine of the model, or the gateway or an engine does not answer.
+    """
+    decoders = [
+        w for w in workers if w.role == "decode" and w.state == "in" and options.model in {"", w.model}
+    ]
+    if not decoders:
+        raise WorkloadError(
+            f"the gateway routes to no decode engine{f' of {options.model}' if options.model else ''}",
+            hint="kvtierctl status lists its workers", code="verify.no-decode",
+        )  # fmt: skip
+    model = decoders[0].model
+    decoders = [worker for worker in decoders if worker.model == model]
+    # With a bootstrap room, a decode engine never computes a prompt: it fails without the hand-over.
+    counted = [worker.url for worker in decoders if worker.handover != "bootstrap"]
+    before = await _counters(counted, driver)
+    body = {
+        "model": model,
+        "prompt": prompt_of(options.seed, options.length),
+        "max_tokens": options.max_tokens,
+    }
+    call = HttpCall(path="/v1/completions", body=body, bearer_file=key_file)
+    prompt_tokens = await client.ask(gateway.url, call, _prompt_tokens, options.deadline_seconds)
+    if not counted:
+        return HandoverProof(model, prompt_tokens, None)
+    deadline = time.monotonic() + COUNTED_SECONDS
+    while sum(after := await _counters(counted, driver)) - sum(before) < MAX_COMPUTED_SHARE * prompt_tokens:
+        if time.monotonic() > deadline:
+            raise WorkloadError("the decode engines' metrics do not show the request", code="verify.answer")
+        await asyncio.sleep(0.1)
+    return HandoverProof(model, prompt_tokens, after[0] - before[0])
+
+
+def _prompt_tokens(body: bytes) -> int:
+    return int(json.loads(body)["usage"]["prompt_tokens"])
+
+
+async def _counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int]:
+    """The prompt tokens that these engines have computed, and those that they have received."""
+    pairs = []
+    for url in urls:
+        text = await fetch_text(f"{url}/metrics", timeout_seconds=SCRAPE_SECONDS)
+        try:
+            pairs.append(_computed_and_received(driver.observe(text)))
+        except ValueError as error:
+            raise WorkloadError(
+                f"the metrics of {url} cannot be read", why=str(error), code="verify.answer"
+            ) from None
+    return sum(computed for computed, _ in pairs), sum(received for _, received in pairs)
+
+
+def _computed_and_received(seen: EngineObservation) -> tuple[int, int]:
+    if seen.prefill_computed_tokens is not None:
+        return seen.prefill_computed_tokens, seen.prefill_l3_tokens or 0
+    return (seen.l3_query_tokens or 0) - (seen.l3_hit_tokens or 0), seen.l3_hit_tokens or 0
