@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
-import math
+import functools
 import multiprocessing
 import os
 import sys
@@ -17,13 +17,17 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
 
+from kvtierd.cli import voters as verbs
+from kvtierd.cluster.election import epoch_store
 from kvtierd.cluster.election.candidate import Candidate
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_recovery import EpochRecovery
+from kvtierd.cluster.election.epoch_store import EpochStore
 from kvtierd.cluster.election.messages import EpochState, LeaseLost, Persist, Send
 from kvtierd.cluster.election.voter import Voter
 from tests.sim.scenario import Scenario
+from tests.sim.voter_changes import VoterChanges
 from tests.sim.world import Node, make_config
 
 MAX_ELECTIONS = 50_000
@@ -38,7 +42,7 @@ def mutant(function: Patch) -> Patch:
     return function
 
 
-def replace(stack: contextlib.ExitStack, owner: type, name: str, make: Callable[[Any], Any]) -> None:
+def replace(stack: contextlib.ExitStack, owner: object, name: str, make: Callable[[Any], Any]) -> None:
     stack.enter_context(mock.patch.object(owner, name, make(getattr(owner, name))))
 
 
@@ -353,6 +357,19 @@ def releases_of_any_epoch_count(stack, _):
 # -- lost files
 
 
+def count_the_wait_from(stack, moment):
+    """Makes a voter without a file wait from ``moment(its start)``, and not from the first answers."""
+
+    def make(real):
+        def init(self, config, persisted, **options):
+            real(self, config, persisted, **options)
+            self._answered_at_seconds = moment(options["booted_at_seconds"])
+
+        return init
+
+    replace(stack, Elector, "__init__", make)
+
+
 @mutant
 def a_lost_file_counts_as_new(stack, _):
     """A voter without a file starts from epoch 0 and votes."""
@@ -383,17 +400,8 @@ def one_answer_is_enough(stack, _):
 
 @mutant
 def asks_before_the_silence_is_over(stack, _):
-    """A voter without a file asks as soon as it starts, while what it promised may still become a lease."""
-
-    def make(real):
-        def init(self, config, persisted, **options):
-            real(self, config, persisted, **options)
-            self._query_at_seconds = options["booted_at_seconds"]
-            self._booted_at_seconds = -math.inf
-
-        return init
-
-    replace(stack, Elector, "__init__", make)
+    """A voter without a file believes the first answers, while what it promised may still become a lease."""
+    count_the_wait_from(stack, lambda booted_at_seconds: booted_at_seconds - 1000.0)
 
 
 @mutant
@@ -465,6 +473,146 @@ def a_renewal_shortens_the_saved_promise(stack, options):
     replace(stack, Voter, "_record_promise", lambda _: lambda self, seconds, now: seconds)
 
 
+# -- changes of the voters
+
+
+def mutant_of_a_change(function: Patch) -> Patch:
+    @functools.wraps(function)
+    def patch(stack, options):
+        options["scenario"] = VoterChanges
+        function(stack, options)
+
+    return mutant(patch)
+
+
+def change_what_is_saved(stack, verb, **values):
+    """Makes a method of ``EpochStore`` write other values."""
+
+    def make(real):
+        def method(self, *arguments):
+            self.save = lambda state: self._file.write(
+                {"kind": "voter", **self._whose(), **dataclasses.asdict(state), **values}
+            )
+            return real(self, *arguments)
+
+        return method
+
+    replace(stack, EpochStore, verb, make)
+
+
+@mutant_of_a_change
+def a_new_voter_waits_from_its_own_start(stack, _):
+    """That may be long before the old voters have made their last promise."""
+    count_the_wait_from(stack, lambda booted_at_seconds: booted_at_seconds)
+
+
+@mutant_of_a_change
+def a_file_of_other_voters_is_used(stack, _):
+    """A restart is enough to change the voters."""
+    replace(stack, EpochStore, "load", lambda _: lambda self: self._state(self._content()))
+
+
+@mutant_of_a_change
+def five_voters_become_three(stack, _):
+    """Two of them are then a majority, and may have missed an election."""
+    replace(
+        stack,
+        epoch_store,
+        "why_epochs_are_lost",
+        lambda real: lambda old, new: "" if set(new.voters) < set(old.voters) else real(old, new),
+    )
+
+
+@mutant_of_a_change
+def most_voters_may_be_new(stack, _):
+    """If all are, they take themselves for a new cluster."""
+    replace(
+        stack,
+        epoch_store,
+        "why_epochs_are_lost",
+        lambda real: lambda old, new: real(old, new) if len(old.voters) > len(new.voters) else "",
+    )
+
+
+@mutant_of_a_change
+def a_former_voter_accepts_any_change(stack, _):
+    """Only the voters that stay check a change, and there may be none."""
+
+    def make(real):
+        def accept_voters(self, names):
+            if self._node in self._config.voters:
+                return real(self, names)
+            self.path.unlink()
+            return ()
+
+        return accept_voters
+
+    replace(stack, EpochStore, "accept_voters", make)
+
+
+@mutant_of_a_change
+def a_former_voter_keeps_its_votes(stack, _):
+    """They are out of date when it becomes a voter again."""
+    replace(
+        stack,
+        EpochStore,
+        "_save_if_voter",
+        lambda real: lambda self, state: self._node in self._config.voters and real(self, state),
+    )
+
+
+@mutant_of_a_change
+def accepting_forgets_the_epoch(stack, _):
+    change_what_is_saved(stack, "accept_voters", epoch=1)
+
+
+@mutant_of_a_change
+def accepting_forgets_the_long_promise(stack, _):
+    change_what_is_saved(stack, "accept_voters", promise_seconds=0.0)
+
+
+@mutant_of_a_change
+def recovering_waits_for_one_usual_promise(stack, _):
+    change_what_is_saved(stack, "recover", promise_seconds=0.0)
+
+
+@mutant_of_a_change
+def recovering_takes_any_epoch(stack, _):
+    """The verb does not compare it with the one in the file."""
+    replace(stack, EpochStore, "granted_epoch", lambda _: lambda self: 0)
+
+
+@mutant_of_a_change
+def the_verbs_overlook_running_voters(stack, _):
+    """The voters are changed one by one, so that the old list and the new one each have a majority."""
+
+    def make(real):
+        def all_stopped(settings, node):
+            verbs._listens = lambda *_: False  # until the simulation takes its own stand-in away
+            return real(settings, node)
+
+        return all_stopped
+
+    replace(stack, verbs, "_all_stopped", make)
+
+
+@mutant_of_a_change
+def the_operator_adds_nothing_to_the_epoch(_, options):
+    """The voters that still have their files may have missed the last election."""
+    options["neglects"] = "add-1000"
+
+
+@mutant_of_a_change
+def the_operator_leaves_former_voters_running(_, options):
+    options["neglects"] = "stop-former-voters"
+
+
+@mutant_of_a_change
+def the_operator_brings_back_an_old_file(_, options):
+    """A voter that missed a change becomes a voter again with the file that it had."""
+    options["neglects"] = "wipe-who-missed-a-change"
+
+
 # -- the driver's side
 
 
@@ -499,8 +647,9 @@ def hunt(name: str, seed: int, max_elections: int = MAX_ELECTIONS, first_run: in
     """Elections until the mutant was caught, and how; ("", when it was not)."""
     elections = 0
     with mutated(name) as options:
+        scenario = options.pop("scenario", Scenario)
         for index in range(first_run, first_run + max_elections // ELECTIONS_A_RUN):
-            result = Scenario(seed, index, **options).run(ELECTIONS_A_RUN)
+            result = scenario(seed, index, **options).run(ELECTIONS_A_RUN)
             elections += result.counts["elections"]
             if result.violations:
                 return elections, result.violations[0]

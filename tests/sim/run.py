@@ -10,6 +10,7 @@ import sys
 import time
 
 from tests.sim.scenario import Result, Scenario
+from tests.sim.voter_changes import VoterChanges
 
 ELECTIONS_A_RUN = 400
 KEYS = (
@@ -28,27 +29,32 @@ KEYS = (
     "switchovers",
     "planned_stops",
     "raised",
+    "accepted",
+    "recovered",
+    "lost_majorities",
 )
 
 
-def play(job: tuple[int, int, int]) -> Result:
-    seed, index, elections = job
-    return Scenario(seed, index).run(elections)
+def play(job: tuple[type[Scenario], int, int, int]) -> Result:
+    scenario, seed, index, elections = job
+    return scenario(seed, index).run(elections)
 
 
-def simulate(elections: int, seed: int, processes: int = 1, first: int = 0) -> Result:
+def simulate(
+    elections: int, seed: int, processes: int = 1, first: int = 0, scenario: type[Scenario] = Scenario
+) -> Result:
     """So many elections in runs of ``ELECTIONS_A_RUN``; the same for the same seed, however many processes."""
     full, rest = divmod(elections, ELECTIONS_A_RUN)
-    jobs = [(seed, first + i, ELECTIONS_A_RUN) for i in range(full)]
+    jobs = [(scenario, seed, first + i, ELECTIONS_A_RUN) for i in range(full)]
     if rest:
-        jobs.append((seed, first + full, rest))
+        jobs.append((scenario, seed, first + full, rest))
     total = Result()
     if processes == 1:
         for job in jobs:
             total.add(play(job))
         return total
     with multiprocessing.get_context("spawn").Pool(processes) as pool:
-        for result in pool.imap_unordered(play, jobs, chunksize=4):
+        for result in pool.imap_unordered(play, jobs, chunksize=1):
             total.add(result)
     total.takeovers.sort()
     return total
@@ -75,6 +81,8 @@ def main() -> int:
     seed = arguments.seed if arguments.seed is not None else int.from_bytes(os.urandom(4))
     begun = time.monotonic()
     total = simulate(arguments.elections, seed, arguments.processes)
+    # A hundredth more with changes of the voters, which take much longer.
+    total.add(simulate(arguments.elections // 100, seed, arguments.processes, scenario=VoterChanges))
     print(f"{time.monotonic() - begun:.0f} s on {arguments.processes} processes", file=sys.stderr)
     for violation in itertools.islice(total.violations, 20):
         print(violation)

@@ -50,6 +50,7 @@ class Scenario:
         profile: Profile | None = None,
         leases_change: bool = False,
         planned_stops: bool = False,
+        same_lists: bool = False,
         config: ConfigMaker = make_config,
         prepare: Callable[[World], None] = lambda _: None,
     ) -> None:
@@ -66,7 +67,7 @@ class Scenario:
         count = voters or (3 if draw() < 0.7 else 5)
         names = NAMES[:count]
         # One voter with an older, shorter list: the mistake that the digest is for.
-        strange = count == 5 and draw() < 0.25 and self.profile == "rough"
+        strange = count == 5 and draw() < 0.25 and self.profile == "rough" and not same_lists
         drift = make_config("a", ("a", "b", "c")).drift
         extreme = draw() < 0.5
         fresh = draw() < 0.3 and not strange

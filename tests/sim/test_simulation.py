@@ -8,7 +8,8 @@ import os
 import pytest
 
 from tests.sim.run import line, simulate
-from tests.sim.scenario import Scenario
+from tests.sim.scenario import Result, Scenario
+from tests.sim.voter_changes import VoterChanges
 from tests.support.mentions import Mentions
 
 A_TEST = 2200
@@ -26,6 +27,17 @@ def test_nor_with_a_seed_that_nobody_has_tried():
     result = simulate(A_TEST, DRAWN_SEED)
     print(line(result, DRAWN_SEED))
     assert result.violations == [], f"repeat it with: make sim ELECTIONS={A_TEST} SEED={DRAWN_SEED}"
+
+
+def test_nor_while_the_voters_change():
+    total = Result()
+    for index in range(5):
+        total.add(VoterChanges(11, index).run(50))
+    assert total.violations == []
+    for seen in ("accepted", "recovered", "lost_majorities", "unseen_voters"):
+        assert total.counts[seen] > 3, seen
+    for refusal in ("cluster.voters-unsafe", "cluster.voters-changed", "cluster.voter-runs"):
+        assert total.counts[refusal] > 3, refusal
 
 
 def test_a_lost_master_is_replaced_within_the_lease_and_three_seconds():

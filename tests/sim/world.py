@@ -122,6 +122,8 @@ class Node:
         self.disk = disk
         self.elector: Elector | None = None
         self.powered = True
+        self.may_start: Callable[[Node], bool] = lambda _: True
+        self.stopped = False  # by the operator; a boot ends it
         self.frozen = False
         self.fit = True
         self.mail: list[AnyMessage] = []
@@ -160,7 +162,7 @@ class Node:
     # -- the daemon
 
     def start(self, *, with_held: bool = True) -> None:
-        if self.elector is not None or not self.powered:
+        if self.elector is not None or not self.powered or self.stopped or not self.may_start(self):
             return
         local = self.local()
         held = None
@@ -199,7 +201,7 @@ class Node:
     def reboot(self) -> None:
         if self.powered:
             return
-        self.powered = True
+        self.powered, self.stopped = True, False
         self.set_clock(self.rate, local=self.world.draw())
         self.start()
 
