@@ -71,7 +71,7 @@ class NodeBundle(BaseModel):
         """
         sources = {"": file} | {each.name: each for each in drop_ins(file)}
         texts = {name: each.read_text(encoding="utf-8-sig") for name, each in sources.items()}
-        left_out, node = [], {}
+        left_out, node = [], dict[str, str]()
         for name, text in texts.items():
             tables = tomllib.loads(text)
             if (
