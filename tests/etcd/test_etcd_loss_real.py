@@ -175,6 +175,34 @@ async def test_an_etcd_that_was_restored_from_a_backup(one):
     cluster.check()
 
 
+async def test_a_member_that_was_set_up_as_an_etcd_of_its_own_elects_nobody(three):
+    """One node runs through the change and reaches only that member; then it starts anew, and asks that member first."""
+    cluster, master = await serving(three)
+    node = next(name for name in NODES if name != master)
+    stray, *others = three.wires[node]
+    for wire in others:
+        wire.cut()
+    three.etcd.members[0].start_alone()
+
+    def problem():
+        return next(peer.problem for peer in cluster.nodes[node].peers() if peer.name == stray.endpoint)
+
+    await cluster.until(lambda: "belongs to another etcd" in problem(), 60.0)
+    cluster.tasks.pop(node).cancel()
+    await cluster.nodes[node].close()
+    cluster.nodes[node] = three.coordinator(node)
+    cluster.begin(node)
+    await cluster.until(lambda: "more than half" in problem(), 60.0)
+    await three.restore(node)
+    await cluster.until(cluster.agreed, 60.0)
+    assert "belongs to another etcd" in problem()
+    client = EtcdClient(three.etcd.endpoints[:1], None, attempt_seconds=20.0)
+    assert (await client.read(Keys("/kvtierd", "prod").read())).header.revision == 1, "nothing was written"
+    await client.close()
+    await cluster.close()
+    cluster.check()
+
+
 async def test_a_node_that_knows_better_than_etcd_from_the_others(one):
     """Another epoch was followed already, as a peer says: the master gives up its own and takes a later one."""
     cluster, master = await serving(one)

@@ -81,6 +81,14 @@ class Member:
     def wipe(self):
         shutil.rmtree(self.data)
 
+    def start_alone(self):
+        """Starts it without data, as the only member of a new etcd at the same address."""
+        self.kill()
+        self.wipe()
+        at = self._argv.index("--initial-cluster") + 1
+        self._argv[at] = next(one for one in self._argv[at].split(",") if one.startswith(f"{self.name}="))
+        self.start()
+
 
 class Etcd:
     """An etcd of some members; its data is in memory, so that a slow disk does not decide how a test ends."""

@@ -2,6 +2,9 @@
 
 Requests are not retried here, because a failed request may still have been applied. A timeout also closes the
 connection: after a partition, TCP's retransmission back-off can last as long as the partition did.
+
+A member that was set up anew on its own looks like an emptied etcd, in which a second master could be elected. So an
+answer counts only if it has the cluster id that most endpoints last gave.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ _REFUSALS = frozenset({
     grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED,
 })  # fmt: skip
 _ERRORS = (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, OSError, ValueError)
+_UNCONFIRMED = "is not used until more than half of the endpoints answer with its cluster id"
 
 
 class EtcdError(Exception):
@@ -52,12 +56,17 @@ class EtcdError(Exception):
         self.refused = refused
 
 
+class _ClusterIdError(EtcdError):
+    """The member has answered, but with a cluster id that is not the accepted one."""
+
+
 @dataclasses.dataclass(slots=True)
 class Contact:
     """The last contact with a member. ``at_seconds`` is ``None`` if it has never answered."""
 
     at_seconds: float | None = None
     problem: str = ""
+    cluster_id: int | None = None
 
 
 class EtcdClient:
@@ -77,6 +86,7 @@ class EtcdClient:
         self._attempt_seconds = attempt_seconds
         self._clock = clock
         self._current = 0
+        self._cluster_id: int | None = None
         self._channel: grpc.aio.Channel | None = None
 
     @property
@@ -85,9 +95,11 @@ class EtcdClient:
         return self._endpoints[self._current]
 
     async def read(self, request: pb.RangeRequest) -> pb.RangeResponse:
-        """Raises ``EtcdError``."""
-        answer: pb.RangeResponse = await self._ask(lambda channel: stubs.KVStub(channel).Range, request)
-        return answer
+        """Goes on to the next member while the cluster id is not accepted. Raises ``EtcdError``."""
+        for _ in self._endpoints[1:]:
+            with contextlib.suppress(_ClusterIdError):
+                return await self._read(request)
+        return await self._read(request)
 
     async def change(self, request: pb.TxnRequest) -> pb.TxnResponse:
         """Raises ``EtcdError``; it may have been carried out all the same, even later."""
@@ -118,7 +130,7 @@ class EtcdClient:
             answer: pb.LeaseKeepAliveResponse
             async for answer in keeping:
                 keeping.cancel()
-                self._answered(endpoint)
+                await self._answered(endpoint, answer.header.cluster_id)
                 return answer
         except _ERRORS as error:
             raise await self._failed(endpoint, error) from None
@@ -164,6 +176,10 @@ class EtcdClient:
                 self._channel = grpc.aio.secure_channel(self.endpoint, credentials, options=_OPTIONS)
         return self._channel
 
+    async def _read(self, request: pb.RangeRequest) -> pb.RangeResponse:
+        answer: pb.RangeResponse = await self._ask(lambda channel: stubs.KVStub(channel).Range, request)
+        return answer
+
     async def _ask(self, method: Callable[[grpc.aio.Channel], Any], request: Any) -> Any:
         endpoint = self.endpoint
         try:
@@ -172,22 +188,58 @@ class EtcdClient:
             )  # fmt: skip
         except _ERRORS as error:
             raise await self._failed(endpoint, error) from None
-        self._answered(endpoint)
+        await self._answered(endpoint, answer.header.cluster_id)
         return answer
 
-    def _answered(self, endpoint: str) -> None:
+    async def _answered(self, endpoint: str, cluster_id: int) -> None:
+        """Raises ``_ClusterIdError`` if the answer must not be used."""
         contact = self.contacts[endpoint]
-        contact.at_seconds, contact.problem = self._clock(), ""
+        contact.at_seconds, contact.cluster_id = self._clock(), cluster_id
+        if cluster_id != self._cluster_id and self._has_majority(cluster_id):
+            unused = {
+                n: c for n, c in self.contacts.items() if c.problem and c.problem == self._id_problem(c)
+            }
+            self._cluster_id = cluster_id
+            for name, other in unused.items():
+                self._record(name, self._id_problem(other))
+        self._record(endpoint, self._id_problem(contact))
+        if problem := contact.problem:
+            await self._leave(endpoint)
+            raise _ClusterIdError(f"etcd {endpoint}: {problem}")
+
+    def _has_majority(self, cluster_id: int) -> bool:
+        """For the first id, half of the endpoints are enough if the other half fails to answer."""
+        others = [c for c in self.contacts.values() if c.cluster_id != cluster_id]
+        if 2 * len(others) == len(self.contacts) and self._cluster_id is None:
+            return all(c.problem not in {"", _UNCONFIRMED} for c in others)
+        return 2 * len(others) < len(self.contacts)
+
+    def _id_problem(self, contact: Contact) -> str:
+        if contact.cluster_id in {None, self._cluster_id}:
+            return ""
+        if self._cluster_id is None:
+            return _UNCONFIRMED
+        return (
+            f"belongs to another etcd (cluster id {contact.cluster_id:x}, not {self._cluster_id:x});"
+            " add it to this one again with etcdctl member add, or remove it from [cluster.etcd] endpoints"
+        )
+
+    def _record(self, endpoint: str, problem: str) -> None:
+        if problem not in {"", _UNCONFIRMED, self.contacts[endpoint].problem}:
+            _log.info("etcd.member", endpoint=endpoint, state=problem)
+        self.contacts[endpoint].problem = problem
+
+    async def _leave(self, endpoint: str) -> None:
+        if endpoint == self.endpoint:
+            self._current = (self._current + 1) % len(self._endpoints)
+            await self.close()
 
     async def _failed(self, endpoint: str, error: Exception) -> EtcdError:
         words = _describe_error(endpoint, error)
-        if words != self.contacts[endpoint].problem:
-            _log.info("etcd.member", endpoint=endpoint, state=words)
-        self.contacts[endpoint].problem = words
+        self._record(endpoint, words)
         other_member = not _is_refusal(error)
-        if other_member and endpoint == self.endpoint:
-            self._current = (self._current + 1) % len(self._endpoints)
-            await self.close()
+        if other_member:
+            await self._leave(endpoint)
         return EtcdError(f"etcd {endpoint}: {words}", refused=not other_member)
 
 
