@@ -119,6 +119,7 @@ class NodeSources:
                 l2_capacity_bytes=unit.l2_bytes,
                 hung=self._monitor.hangs.reason(unit.id),
                 benefit=self._monitor.benefits.of(unit),
+                has_metrics=bool(unit.metrics_url),
             )
             samples.append(EngineSample(engine, observation))
         return samples

@@ -192,6 +192,7 @@ class EngineSnapshot:
         hung: Why it is considered hung, or "".
         since_start: Token counts since this instance started, which may be before kvtierd did.
         benefit: Whether the pool shortens its TTFT; ``None`` without recent requests.
+        has_metrics: It has an address to scrape. The followers of a multi-host engine have none.
     """
 
     unit: str
@@ -228,6 +229,7 @@ class EngineSnapshot:
     l2_capacity_tokens: int | None = None
     since_start: Mapping[Tier, TierWindow] = dataclasses.field(default_factory=dict)
     benefit: Benefit | None = None
+    has_metrics: bool = True
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

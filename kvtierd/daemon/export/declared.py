@@ -195,8 +195,8 @@ _UNITS: Final[MetricGroup[UnitView]] = MetricGroup(("unit", "kind"), _units, (
 ), max_items=128)  # fmt: skip
 
 _ENGINES: Final[MetricGroup[EngineSnapshot]] = MetricGroup(("engine",), _engines, (
-    Metric("kvtierd_engine_up", "1 while an engine's metrics can be read.",
-           lambda e: e.at_seconds is not None and not e.problem),
+    Metric("kvtierd_engine_up", "1 while an engine's metrics can be read; absent for a part that serves none.",
+           lambda e: e.at_seconds is not None and not e.problem if e.has_metrics else None),
     Metric("kvtierd_engine_ready", "1 while an engine is ready.", lambda e: e.ready),
     Age("kvtierd_engine_metrics_age_seconds", "Age of an engine's newest figures.", lambda e: e.at_seconds),
     Metric("kvtierd_engine_uses_pool", "1 when the plan has the engine use the pool (L3).", lambda e: e.uses_pool),

@@ -11,6 +11,7 @@ import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.scraper import TimedObservation
@@ -25,6 +26,7 @@ from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.machine import TierView
+from tests.support.full_snapshot import full
 from tests.support.node_lab import (
     META_ADDRESS,
     change_plan,
@@ -111,6 +113,14 @@ async def test_alone_this_node_is_the_master(node: Node, sources: Sources) -> No
     assert (sources.peers(), sources.engines_elsewhere()) == ([], [])
     join(node, is_master=False)
     assert sources.cluster() == ("b", False)
+
+
+@pytest.mark.parametrize(("url", "up"), [("http://127.0.0.1:8000/metrics", [0.0]), (None, [])])
+async def test_only_an_engine_with_a_metrics_address_can_be_unread(node, sources, url, up) -> None:
+    change_plan(node, units=(unit_spec(ENGINE, metrics_url=url),))
+    state = full(snapshot=snapshot(engines=tuple(sample.engine for sample in sources.engines())))
+    values = {family.name: [s.value for s in family.samples] for family in metric_families(state)}
+    assert (len(values["kvtierd_engine_ready"]), values.get("kvtierd_engine_up", [])) == (1, up)
 
 
 # -- ranks
