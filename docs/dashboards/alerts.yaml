@@ -141,6 +141,21 @@ groups:
         annotations:
           summary: "{{ $labels.device }} on {{ $labels.instance }} fails its SMART check"
           runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunhealthy
+      - alert: KvtierdSsdTemperature
+        expr: kvtierd_ssd_temperature_ok == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.device }} on {{ $labels.instance }} is outside its temperature limits"
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdtemperature
+      - alert: KvtierdSsdUnread
+        # It looks back, because a restarted kvtierd cannot tell such a disk from one that never had SMART.
+        expr: kvtierd_ssd_on == 1 and last_over_time(kvtierd_ssd_smart_up[7d]) unless kvtierd_ssd_smart_up == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.device }} on {{ $labels.instance }} no longer answers smartctl"
+          runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunread
       - alert: KvtierdSsdWearsOut
         expr: kvtierd_ssd_life_left_seconds < 90 * 86400
         for: 30m

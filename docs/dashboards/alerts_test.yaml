@@ -548,6 +548,46 @@ tests:
             exp_annotations:
               summary: '/dev/x on a:9476 fails its SMART check'
               runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunhealthy
+  - name: 'KvtierdSsdTemperature'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_ssd_temperature_ok{instance="a:9476",device="/dev/x"}', values: '0x12' }
+      - { series: 'kvtierd_ssd_temperature_ok{instance="b:9476",device="/dev/x"}', values: '0x4 1x7' }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: KvtierdSsdTemperature, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: KvtierdSsdTemperature
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
+            exp_annotations:
+              summary: '/dev/x on a:9476 is outside its temperature limits'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdtemperature
+  - name: 'KvtierdSsdUnread'
+    interval: 1m
+    # On b, kvtierd was restarted too. The disk of c answers, that of d never has, and that of e was turned off.
+    input_series:
+      - { series: 'kvtierd_ssd_on{instance="a:9476",device="/dev/x"}', values: '1x20' }
+      - { series: 'kvtierd_ssd_on{instance="b:9476",device="/dev/x"}', values: '1x20' }
+      - { series: 'kvtierd_ssd_on{instance="c:9476",device="/dev/x"}', values: '1x20' }
+      - { series: 'kvtierd_ssd_on{instance="d:9476",device="/dev/x"}', values: '1x20' }
+      - { series: 'kvtierd_ssd_on{instance="e:9476",device="/dev/x"}', values: '1x2 0x17' }
+      - { series: 'kvtierd_ssd_smart_up{instance="a:9476",device="/dev/x"}', values: '1x2 0x17' }
+      - { series: 'kvtierd_ssd_smart_up{instance="b:9476",device="/dev/x"}', values: '1x2 stale' }
+      - { series: 'kvtierd_ssd_smart_up{instance="c:9476",device="/dev/x"}', values: '1x20' }
+      - { series: 'kvtierd_ssd_smart_up{instance="e:9476",device="/dev/x"}', values: '1x2 stale' }
+    alert_rule_test:
+      - { eval_time: 12m, alertname: KvtierdSsdUnread, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: KvtierdSsdUnread
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
+            exp_annotations:
+              summary: '/dev/x on a:9476 no longer answers smartctl'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunread
+          - exp_labels: { instance: 'b:9476', device: '/dev/x', severity: 'warning' }
+            exp_annotations:
+              summary: '/dev/x on b:9476 no longer answers smartctl'
+              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunread
   - name: 'KvtierdSsdWearsOut'
     interval: 1m
     input_series:

@@ -105,7 +105,14 @@ class SsdSnapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiskSnapshot:
-    """A disk of this node's ``[pool] ssd``; the message ``SsdDevice`` in control.proto describes the fields."""
+    """A disk of this node's ``[pool] ssd``; the message ``SsdDevice`` in control.proto describes most fields.
+
+    Attributes:
+        smart_up: The last SMART reading worked; ``None`` if none has since kvtierd started.
+        temperature_ok: It is within the limits that the disk itself sets.
+        media_errors: Since it was made; NVMe only.
+        complaints: Everything that the disk reports as wrong, or "".
+    """
 
     name: str
     unit: str = ""
@@ -118,6 +125,10 @@ class DiskSnapshot:
     wear_used_percent: int | None = None
     life_left_days: float | None = None
     health_problem: str = ""
+    smart_up: bool | None = None
+    temperature_ok: bool | None = None
+    media_errors: int | None = None
+    complaints: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -91,7 +91,7 @@ def snapshot(**more):
         "peers": (host(node="host-1", at_seconds=NOW - 3, room_bytes=8 * GIB),),
         "tiers": dict.fromkeys(WINDOWS_SECONDS, tiers), "saved_tokens": 123_456,
         "disks": (DiskSnapshot("/dev/nvme1n1", "kvtier-pool-p0", 2048 * GIB, "", 9000 * GIB,
-                               3072.0 * GIB, 86400.0, True, 7, 412.0),),
+                               3072.0 * GIB, 86400.0, True, 7, 412.0, "", True, True, 0),),
         "curve": PoolCurve("", 64 * 1024**3, tuple(n / (n + 10) for n in range(33)), 2.5),
         "gateway": GatewaySnapshot("kvtier-gateway-main", "http://127.0.0.1:8080", True, "", 2, 5, 9876, 3, 4, 6),
     }  # fmt: skip

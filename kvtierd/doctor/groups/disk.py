@@ -223,7 +223,7 @@ async def _ssd_usable(context: CheckContext, name: str) -> Outcome:
     fix="smartctl -x DISK shows the details; replace the disk, and run kvtierctl ssd prepare for the new one",
 )
 async def ssd_health(context: CheckContext) -> Outcome:
-    """Each disk of the SSD tier passes its SMART check and has used less than 90% of its rated endurance."""
+    """Each disk of the SSD tier passes its SMART check without a warning and has used less than 90% of its endurance."""
     names = _ssd_names(context)
     if not names:
         return absent("no SSD tier is set up")
@@ -232,18 +232,25 @@ async def ssd_health(context: CheckContext) -> Outcome:
 
 
 async def _ssd_health(context: CheckContext, name: str) -> Outcome:
+    from kvtierd.pool.ssd.health import complaints
     from kvtierd.pool.ssd.smart import read_health
 
     health = await read_health(context.view, resolved(context.view, name), COMMAND_SECONDS)
     if health.problem:
         advice = "install smartmontools 7 or newer and run this as root; virtual disks report no wear"
         return note(f"the wear of {name} is not known: {health.problem}", advice)
+    used, wrong = health.wear_used_percent, complaints(health)
     if health.passed is False:
-        return fail(f"{name} fails its SMART check")
-    if health.wear_used_percent is None:
-        return ok(f"{name} does not report its wear")
-    detail = f"{name} has used {health.wear_used_percent}% of its endurance"
-    return warn(detail) if health.wear_used_percent >= WORN_PERCENT else ok(detail)
+        return fail(f"{name} fails its SMART check: {wrong or 'it gives no reason'}")
+    wear = "does not report its wear" if used is None else f"has used {used}% of its endurance"
+    detail = f"{name} {wear}; {wrong}".removesuffix("; ")
+    if used is not None and used >= WORN_PERCENT:
+        return warn(detail)
+    if health.temperature_ok is False:
+        return warn(detail, f"check the host's fans and airflow; smartctl -x {name} shows the temperature")
+    if wrong:
+        return warn(detail, f"smartctl -x {name} shows the details; replace the disk if its errors grow")
+    return ok(detail)
 
 
 def _ssd_names(context: CheckContext) -> list[str]:

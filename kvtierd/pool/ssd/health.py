@@ -7,12 +7,31 @@ import dataclasses
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiskHealth:
-    """``None`` stands for a figure that the disk does not report; ``problem`` says why there is none at all."""
+    """``None`` stands for a figure that the disk does not report; ``problem`` says why there is none at all.
+
+    Attributes:
+        passed: The disk does not report that it fails. A temperature or another warning alone is no failure.
+        temperature_ok: It is within the limits that the disk itself sets.
+        warnings: What else the disk complains of, which is also the reason if it fails.
+    """
 
     passed: bool | None = None
     wear_used_percent: int | None = None  # of the rated endurance; may exceed 100
     written_bytes: int | None = None  # since the disk was made
     problem: str | None = None
+    temperature_ok: bool | None = None
+    warnings: tuple[str, ...] = ()
+    media_errors: int | None = None  # NVMe only, since the disk was made
+
+
+def complaints(health: DiskHealth) -> str:
+    """Everything that the disk reports as wrong, or ""."""
+    found = list(health.warnings)
+    if health.temperature_ok is False:
+        found.append("its temperature is outside its limits")
+    if health.media_errors:
+        found.append(f"it has had {health.media_errors} media error(s)")
+    return "; ".join(found)
 
 
 def life_left_days(health: DiskHealth, written_bytes_per_day: float) -> float | None:

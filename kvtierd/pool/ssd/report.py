@@ -8,6 +8,8 @@ from typing import Any
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, SsdSnapshot
 from kvtierd.quantities import format_duration, format_size
 
+_IN_SUMMARY_ONLY = {"smart_up", "temperature_ok", "media_errors", "complaints"}
+
 
 def tier_report(snapshot: Snapshot) -> dict[str, Any]:
     """The fields of L4's ``Tier`` message. Only the master has the pool's figures."""
@@ -26,17 +28,13 @@ def tier_report(snapshot: Snapshot) -> dict[str, Any]:
         "hit_rate_5m": ssd.hit_rates.get(300),
         "read_share": ssd.read_share,
         "age_seconds": None if at_seconds is None else snapshot.now_seconds - at_seconds,
-        "disks": [dataclasses.asdict(disk) | {"summary": _summary(disk)} for disk in snapshot.disks],
+        "disks": [_disk_report(disk) for disk in snapshot.disks],
     }
 
 
 def ssd_problems(snapshot: Snapshot) -> list[str]:
-    """Describes failed and failing disks. Disks that are switched off are reported by the plan instead."""
-    found = [
-        f"the SSD {disk.name} fails its SMART check; replace it"
-        for disk in snapshot.disks
-        if disk.healthy is False
-    ]
+    """Describes failed, failing, hot and unreadable disks. Disks that are switched off are reported by the plan instead."""
+    found = [f"the SSD {disk.name} {problem}" for disk in snapshot.disks if (problem := _problem(disk))]
     pool = snapshot.pool
     if pool is None or pool.ssd is None:
         return found
@@ -49,6 +47,21 @@ def ssd_problems(snapshot: Snapshot) -> list[str]:
             f"MemCache stopped using {count} SSD(s) of rank {rank} after I/O errors; check dmesg, then {remedy}"
         )
     return found
+
+
+def _problem(disk: DiskSnapshot) -> str:
+    if disk.healthy is False:
+        return f"fails its SMART check{f' ({disk.complaints})' if disk.complaints else ''}; replace it"
+    if disk.smart_up is False:
+        return f"no longer answers smartctl ({disk.health_problem}); check dmesg and smartctl -x {disk.name}"
+    if disk.temperature_ok is False:
+        return "is outside its temperature limits; check the host's fans and airflow"
+    return ""
+
+
+def _disk_report(disk: DiskSnapshot) -> dict[str, Any]:
+    fields = {name: value for name, value in dataclasses.asdict(disk).items() if name not in _IN_SUMMARY_ONLY}
+    return fields | {"summary": "; ".join(filter(None, (_summary(disk), disk.complaints)))}
 
 
 def _state(snapshot: Snapshot, ssd: SsdSnapshot) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from typing import Any
 
@@ -13,6 +14,20 @@ from kvtierd.pool.ssd.health import DiskHealth
 SMARTCTL_SECONDS = 10.0
 SMARTCTL_OPTIONS = ("--json", "--info", "--health", "--attributes", "--log=devstat")
 _NVME_UNIT_BYTES = 512_000
+# The bits of NVMe's critical warning.
+_NVME_TEMPERATURE = 0x02
+_NVME_FAILURES = {
+    0x01: "its spare blocks are nearly used up",
+    0x04: "its reliability is degraded",
+    0x08: "it has become read-only",
+    0x10: "its power-loss protection has failed",
+    0xE0: "it has another critical warning",
+}
+# SCSI's informational exceptions, as (ASC, ASCQ). Of the warnings (0x0B), only a failed self-test and a cache that has
+# lost its protection are failures; the others are about the surroundings or single blocks. (0x5D, 0xFF) is a drill.
+_SCSI_TEMPERATURE = {(0x0B, ascq) for ascq in (0x01, 0x0A, 0x0B, 0x0C, 0x0D)}
+_SCSI_NO_FAILURE = {(0x0B, ascq) for ascq in range(256) if ascq not in {0x03, 0x06}} | {(0x5D, 0xFF)}
+_WEAROUT_ID = 233  # with another id, Media_Wearout_Indicator may count up
 # For SATA disks without the standard statistics: the vendors' attributes that hold the percentage left, best first.
 _LIFE_LEFT = (
     ("SSD_Life_Left", "raw"),
@@ -49,26 +64,63 @@ async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECON
 
 def parse_health(report: dict[str, Any]) -> DiskHealth:
     """The figures of an NVMe, SATA or SAS disk. A SAS disk's count of bytes written may have been reset: it is not used."""
-    if nvme := report.get("nvme_smart_health_information_log"):
+    nvme = report.get("nvme_smart_health_information_log", {})
+    if nvme:
         wear, written = nvme.get("percentage_used"), _scaled(nvme.get("data_units_written"), _NVME_UNIT_BYTES)
     else:
         wear, written = _ata_figures(report)
         wear = report.get("scsi_percentage_used_endurance_indicator", wear)
-    if wear is None:  # smartctl 7.5 and later
+    # smartctl 7.5 and later. For a SATA disk it is a guess from the attributes' names.
+    if wear is None and "ata_smart_attributes" not in report:
         wear = report.get("endurance_used", {}).get("current_percent")
-    health = DiskHealth(report.get("smart_status", {}).get("passed"), _scaled(wear, 1), written)
+    health = dataclasses.replace(
+        _verdict(report),
+        wear_used_percent=_scaled(wear, 1),
+        written_bytes=written,
+        media_errors=_scaled(nvme.get("media_errors"), 1),
+    )
     if health != DiskHealth():
         return health
     messages = "; ".join(message["string"] for message in report.get("smartctl", {}).get("messages", ()))
     return DiskHealth(problem=messages or "the disk reports no SMART data")
 
 
+def _verdict(report: dict[str, Any]) -> DiskHealth:
+    """Tells a failure from a temperature and other warnings; smartctl's ``passed`` is false for any of them."""
+    status = report.get("smart_status", {})
+    if (passed := status.get("passed")) is None:
+        return DiskHealth()
+    if "nvme" in status:
+        bits = status["nvme"]["value"]
+        warnings = tuple(text for bit, text in _NVME_FAILURES.items() if bits & bit)
+        return DiskHealth(not warnings, temperature_ok=not bits & _NVME_TEMPERATURE, warnings=warnings)
+    if "scsi" in status:
+        code = status["scsi"]["asc"], status["scsi"]["ascq"]
+        hot = code in _SCSI_TEMPERATURE
+        warnings = () if hot else (f'it reports "{status["scsi"]["ie_string"]}"',)
+        return DiskHealth(code in _SCSI_NO_FAILURE, temperature_ok=not hot, warnings=warnings)
+    low = [row for row in _attributes(report) if row.get("when_failed") == "now"]
+    heat = [row for row in low if "Temp" in row["name"]]
+    causes = [row for row in low if row["flags"]["prefailure"]]  # only these make a SATA disk fail
+    return DiskHealth(
+        passed or (bool(causes) and all(row in heat for row in causes)),
+        temperature_ok=not heat,
+        warnings=tuple(f"{row['name']} has reached its threshold" for row in low if row not in heat),
+    )
+
+
+def _attributes(report: dict[str, Any]) -> list[dict[str, Any]]:
+    return list(report.get("ata_smart_attributes", {}).get("table", ()))
+
+
 def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
     pages = report.get("ata_device_statistics", {}).get("pages", ())
     statistics = {row["name"]: row.get("value") for page in pages for row in page.get("table", ())}
+    # For a model that smartctl does not know, the names are defaults and say nothing of meaning or unit.
     attributes = {
         row["name"]: {"normalized": row.get("value"), "raw": row["raw"]["value"]}
-        for row in report.get("ata_smart_attributes", {}).get("table", ())
+        for row in (_attributes(report) if report.get("in_smartctl_database") else ())
+        if row["name"] != "Media_Wearout_Indicator" or row["id"] == _WEAROUT_ID
     }
     sector_bytes = report.get("logical_block_size", 512)
     wear = statistics.get("Percentage Used Endurance Indicator")
@@ -82,6 +134,9 @@ def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
         units = dict.fromkeys(("Lifetime_Writes_GiB", "Host_Writes_GiB", "Total_Writes_GiB"), 2**30)
         units |= {"Host_Writes_32MiB": 2**25, "Total_LBAs_Written": sector_bytes}
         written = next((_scaled(attributes[n]["raw"], u) for n, u in units.items() if n in attributes), None)
+        # No SSD loses a percent of its life by being filled once: such a count has a larger unit than its name says.
+        if wear and written and written < wear * report.get("user_capacity", {}).get("bytes", 0):
+            written = None
     return wear, written
 
 

@@ -1,9 +1,10 @@
-"""Polls this host's disks: the kernel's write counters at every poll, smartctl once an hour."""
+"""Polls this host's disks: the kernel's write counters at every poll, smartctl once an hour or after a bad result."""
 
 from __future__ import annotations
 
 import asyncio
 import collections
+import dataclasses
 import math
 from collections.abc import Sequence
 from typing import Final
@@ -12,23 +13,41 @@ from kvtierd.host.disks import written_bytes
 from kvtierd.host.view import HostView
 from kvtierd.observe.snapshot import DiskSnapshot
 from kvtierd.plan.model import SsdDisk
-from kvtierd.pool.ssd.health import DiskHealth, life_left_days
+from kvtierd.pool.ssd.health import DiskHealth, complaints, life_left_days
 from kvtierd.pool.ssd.smart import read_health
 from kvtierd.quantities import HOUR_SECONDS
 
 DAY_SECONDS: Final = 24 * HOUR_SECONDS
 MIN_SPAN_SECONDS: Final = 60.0
 SPACING_SECONDS: Final = 600.0
+RECHECK_SECONDS: Final = 120.0  # so that an alert rests on several readings, and ends soon after its cause
 
 
 class _DiskHistory:
     def __init__(self) -> None:
         self.health = DiskHealth()
         self.health_due_seconds = -math.inf
+        self.smart_up: bool | None = None
         self.written_bytes: int | None = None
         self.bytes_per_day: float | None = None
         self.span_seconds = 0.0
         self._points: collections.deque[tuple[float, int]] = collections.deque()
+
+    def take_health(self, now_seconds: float, health: DiskHealth) -> None:
+        """A disk that no longer gives a verdict keeps its last figures and a failure, but does not count as well."""
+        if health.passed is not None:
+            self.smart_up = True
+        elif self.smart_up is not None:
+            self.smart_up = False
+            health = dataclasses.replace(
+                self.health,
+                passed=False if self.health.passed is False else None,
+                temperature_ok=None,
+                problem=health.problem or "the disk does not report its health",
+            )
+        self.health = health
+        bad = False in (self.smart_up, health.passed, health.temperature_ok)
+        self.health_due_seconds = now_seconds + (RECHECK_SECONDS if bad else HOUR_SECONDS)
 
     def take(self, now_seconds: float, written: int | None) -> None:
         points = self._points
@@ -59,8 +78,7 @@ class DiskWatch:
             history.take(now_seconds, await asyncio.to_thread(written_bytes, self._view, disk.path))
         for disk, history in self._histories.items():
             if now_seconds >= history.health_due_seconds:
-                history.health_due_seconds = now_seconds + HOUR_SECONDS
-                history.health = await read_health(self._view, disk.path)
+                history.take_health(now_seconds, await read_health(self._view, disk.path))
 
     def snapshot(self, disk: SsdDisk) -> DiskSnapshot:
         history = self._histories.get(disk) or _DiskHistory()
@@ -80,6 +98,10 @@ class DiskWatch:
             wear_used_percent=history.health.wear_used_percent,
             life_left_days=life_left_days(history.health, drive_bytes_per_day),
             health_problem=history.health.problem or "",
+            smart_up=history.smart_up,
+            temperature_ok=history.health.temperature_ok,
+            media_errors=history.health.media_errors,
+            complaints=complaints(history.health),
         )
 
 

@@ -70,10 +70,13 @@ async def test_health_is_read_whatever_the_exit_status(tmp_path, name, wear, wri
 @pytest.mark.parametrize(
     ("name", "health"),
     [
-        ("qemu-nvme", DiskHealth(True, 0, 51_200_000)),
-        ("qemu-nvme-failing", DiskHealth(False, 0, 51_200_000)),
-        ("qemu-sata", DiskHealth(True)),
-        ("scsi-debug", DiskHealth(True)),
+        ("qemu-nvme", DiskHealth(True, 0, 51_200_000, None, True, (), 0)),
+        (
+            "qemu-nvme-failing",
+            DiskHealth(False, 0, 51_200_000, None, True, ("its reliability is degraded",), 0),
+        ),
+        ("qemu-sata", DiskHealth(True, temperature_ok=True)),
+        ("scsi-debug", DiskHealth(True, temperature_ok=True)),
     ],
 )
 async def test_recorded_output(tmp_path, name, health):
@@ -86,7 +89,7 @@ async def test_recorded_output(tmp_path, name, health):
 def test_attributes_stand_in_for_missing_statistics():
     report = json.loads((SMART / "sata.json").read_text())
     del report["ata_device_statistics"]
-    assert parse_health(report) == DiskHealth(True, 92, 1024 * 10**12)
+    assert parse_health(report) == DiskHealth(True, 92, 1024 * 10**12, temperature_ok=True)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +103,84 @@ def test_attributes_stand_in_for_missing_statistics():
 )
 def test_vendor_attributes(rows, wear, written):
     table = [{"name": name, "value": value, "raw": {"value": raw}} for name, value, raw in rows]
-    assert parse_health({"ata_smart_attributes": {"table": table}}) == DiskHealth(None, wear, written)
+    assert parse_health(sata(*table)) == DiskHealth(None, wear, written)
+
+
+def sata(*table, **more):
+    return {"in_smartctl_database": True, "ata_smart_attributes": {"table": table}} | more
+
+
+def attribute(number, name, value=100, raw=0, *, failed="", prefailure=False):
+    return {
+        "id": number, "name": name, "value": value, "raw": {"value": raw}, "when_failed": failed,
+        "flags": {"prefailure": prefailure},
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(("number", "wear"), [(233, 99), (230, None)])
+def test_the_wearout_indicator_counts_down_only_as_attribute_233(number, wear):
+    assert parse_health(sata(attribute(number, "Media_Wearout_Indicator", 1))).wear_used_percent == wear
+
+
+def test_only_the_statistics_of_a_model_that_smartctl_does_not_know_are_used():
+    report = json.loads((SMART / "sata.json").read_text())
+    report |= {"in_smartctl_database": False, "endurance_used": {"current_percent": 92}}
+    assert parse_health(report) == DiskHealth(True, 93, 1024 * 10**12, temperature_ok=True)
+    del report["ata_device_statistics"]
+    assert parse_health(report) == DiskHealth(True, temperature_ok=True)
+
+
+@pytest.mark.parametrize(("unit_bytes", "written"), [(512, 100 * 2**40), (2**25, None)])
+def test_a_count_of_writes_that_is_too_small_for_the_wear_is_dropped(unit_bytes, written):
+    count = attribute(241, "Total_LBAs_Written", raw=100 * 2**40 // unit_bytes)
+    report = sata(attribute(177, "Wear_Leveling_Count", 98), count, user_capacity={"bytes": 10**12})
+    assert parse_health(report) == DiskHealth(None, 2, written)
+
+
+def nvme(bits):
+    return {"smart_status": {"passed": not bits, "nvme": {"value": bits}}}
+
+
+def sas(asc, ascq):
+    return {"smart_status": {"passed": False, "scsi": {"asc": asc, "ascq": ascq, "ie_string": "the text"}}}
+
+
+def judged(passed, *table):
+    return sata(*table, smart_status={"passed": passed})
+
+
+AIRFLOW = attribute(190, "Airflow_Temperature_Cel", failed="now")
+OVERHEATED = attribute(194, "Temperature_Celsius", failed="now", prefailure=True)
+NO_RESERVE = attribute(170, "Available_Reservd_Space", failed="now", prefailure=True)
+
+
+@pytest.mark.parametrize(
+    ("report", "passed", "temperature_ok", "reason"),
+    [
+        (nvme(0x02), True, False, ""),
+        (nvme(0x03), False, False, "spare"),
+        (nvme(0x08), False, True, "read-only"),
+        (nvme(0x10), False, True, "power-loss"),
+        (nvme(0x40), False, True, "another"),
+        (sas(0x0B, 0x01), True, False, ""),
+        (sas(0x0B, 0x0C), True, False, ""),
+        (sas(0x0B, 0x02), True, True, "the text"),
+        (sas(0x0B, 0x03), False, True, "the text"),
+        (sas(0x5D, 0x73), False, True, "the text"),
+        (sas(0x5D, 0xFF), True, True, "the text"),
+        (judged(True, AIRFLOW), True, False, ""),
+        (judged(True, AIRFLOW | {"when_failed": "past"}), True, True, ""),
+        (judged(False, OVERHEATED), True, False, ""),
+        (judged(False, AIRFLOW), False, False, ""),
+        (judged(False, OVERHEATED, NO_RESERVE), False, False, "Available_Reservd_Space"),
+        (judged(True, attribute(184, "End-to-End_Error", failed="now")), True, True, "End-to-End_Error"),
+        (judged(False), False, True, ""),
+    ],
+)
+def test_heat_and_warnings_are_told_from_failure(report, passed, temperature_ok, reason):
+    health = parse_health(report)
+    assert (health.passed, health.temperature_ok) == (passed, temperature_ok)
+    assert [reason in warning for warning in health.warnings] == ([True] if reason else [])
 
 
 @pytest.mark.parametrize(

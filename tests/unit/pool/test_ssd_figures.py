@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.report import tier_messages
 from kvtierd.observe.derive import NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.meta_metrics import read_meta_metrics
@@ -115,3 +116,45 @@ async def test_writes_of_the_last_day_and_the_life_of_a_shared_drive(monkeypatch
     counter.return_value = 0  # attached anew
     await watch.poll(disks, 1800.0 * 60)
     assert watch.snapshot(disks[0]).written_bytes_per_day is None
+
+
+WELL = DiskHealth(True, 9, temperature_ok=True)
+HOT = dataclasses.replace(WELL, temperature_ok=False)
+FAILING = dataclasses.replace(WELL, passed=False, warnings=("it has become read-only",))
+SILENT = DiskHealth(problem="open failed")
+
+
+@pytest.mark.parametrize(
+    ("readings", "minutes", "healthy", "temperature_ok", "smart_up", "problem"),
+    [
+        ((WELL, WELL), 60, 1, 1, 1, ""),
+        ((HOT, HOT), 2, 1, 0, 1, "airflow"),
+        ((HOT, WELL, WELL), 62, 1, 1, 1, ""),
+        ((FAILING, FAILING), 2, 0, 1, 1, "(it has become read-only); replace it"),
+        ((WELL, SILENT, SILENT), 62, None, None, 0, "no longer answers smartctl (open failed)"),
+        ((WELL, DiskHealth(None, 9)), 60, None, None, 0, "no longer answers smartctl"),
+        ((WELL, SILENT, WELL), 62, 1, 1, 1, ""),
+        ((FAILING, SILENT, SILENT), 4, 0, None, 0, "replace it"),
+        ((SILENT, SILENT), 60, None, None, None, ""),
+    ],
+)
+async def test_what_follows_from_the_readings_of_a_disk(
+    monkeypatch, readings, minutes, healthy, temperature_ok, smart_up, problem
+):
+    smartctl = mock.AsyncMock(side_effect=readings)
+    monkeypatch.setattr("kvtierd.pool.ssd.wear.read_health", smartctl)
+    monkeypatch.setattr("kvtierd.pool.ssd.wear.written_bytes", mock.Mock(return_value=0))
+    disk, watch = SsdDisk(name="/dev/x", identity="drive"), DiskWatch(None)
+    for minute in range(minutes + 1):
+        assert smartctl.await_count < len(readings)
+        await watch.poll([disk], 60.0 * minute)
+    assert smartctl.await_count == len(readings)
+    snapshot = Snapshot(0, "a", disks=(watch.snapshot(disk),))
+    values = {
+        family.name: family.samples[0].value for family in metric_families(full.full(snapshot=snapshot))
+    }
+    names = ("healthy", "temperature_ok", "smart_up", "wear_ratio")
+    wear = None if smart_up is None else 0.09
+    assert [values.get(f"kvtierd_ssd_{name}") for name in names] == [healthy, temperature_ok, smart_up, wear]
+    assert [problem in text for text in ssd_problems(snapshot)] == ([True] if problem else [])
+    assert ("read-only" in l4(snapshot).disks[0].summary) == (FAILING in readings)

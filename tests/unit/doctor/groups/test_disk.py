@@ -1,5 +1,8 @@
+import json
+
 import pytest
 
+from kvtierd.pool.ssd.smart import SMARTCTL_OPTIONS
 from tests.unit.doctor.groups.small_host import SmallHost
 
 HEAD = "Filesystem 1024-blocks Used Available Capacity Mounted on\n"
@@ -105,6 +108,27 @@ def test_disks_of_the_ssd_tier(host, mounted, kind, severity):
     host.command("stat", "-L", "-c", "%a %U %G %F", "/dev/sdb", out=f"660 root disk {kind}\n")
     host.put("/proc/mounts", f"{mounted or 'none'} /data ext4 rw 0 0\n")
     assert host.find("disk.ssd", settings=SSD).severity == severity
+
+
+@pytest.mark.parametrize(
+    ("bits", "log", "severity", "found", "advice"),
+    [
+        (0, {"percentage_used": 9}, "ok", "has used 9%", ""),
+        (0, {"percentage_used": 90}, "warn", "has used 90%", ""),
+        (0, {"media_errors": 3}, "warn", "3 media error", "if its errors grow"),
+        (2, {"percentage_used": 9}, "warn", "temperature", "airflow"),
+        (6, {"percentage_used": 9}, "fail", "reliability is degraded", ""),
+    ],
+)
+def test_health_of_the_ssd_tier(host, bits, log, severity, found, advice):
+    status = {"passed": not bits, "nvme": {"value": bits}}
+    report = {"smart_status": status, "nvme_smart_health_information_log": log}
+    host.put("/dev/sdb")
+    host.command("smartctl", *SMARTCTL_OPTIONS, "/dev/sdb", out=json.dumps(report))
+    outcome = host.find("disk.ssd-health", settings=SSD)
+    assert outcome.severity == severity
+    assert found in outcome.found
+    assert advice in outcome.fix if advice else not outcome.fix
 
 
 @pytest.mark.parametrize(
