@@ -3,6 +3,7 @@ rule_files: [alerts.yaml]
 evaluation_interval: 15s
 tests:
   - name: 'KvtierdDown'
+    external_labels: { kvtierd_docs: 'https://docs.example.com/kvtierd' }
     interval: 15s
     input_series:
       - { series: 'up{job="kvtierd",instance="a:9476"}', values: '1x8 0x40' }
@@ -15,7 +16,7 @@ tests:
           - exp_labels: { instance: 'a:9476', job: 'kvtierd', severity: 'critical' }
             exp_annotations:
               summary: 'kvtierd''s exporter on a:9476 does not answer'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierddown
+              runbook_url: https://docs.example.com/kvtierd/observability.md#kvtierddown
   - name: 'KvtierdPictureOld'
     interval: 15s
     input_series:
@@ -29,7 +30,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'kvtierd on a:9476 has not looked at its sources for 40s'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpictureold
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpictureold
   - name: 'KvtierdProblems'
     interval: 15s
     input_series:
@@ -43,7 +44,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'a:9476 has 2 problems; kvtierctl status names them'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdproblems
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdproblems
   - name: 'KvtierdPaused'
     interval: 15s
     input_series:
@@ -57,7 +58,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'a:9476 has been paused for hours: nothing acts on its own there'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpaused
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpaused
   - name: 'KvtierdSeriesLeftOut'
     interval: 15s
     input_series:
@@ -71,7 +72,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'info' }
             exp_annotations:
               summary: 'the exporter on a:9476 leaves out 5 units, segments or the like'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdseriesleftout
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdseriesleftout
   - name: 'KvtierdValuesFlagged'
     interval: 15s
     input_series:
@@ -86,7 +87,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'info' }
             exp_annotations:
               summary: 'a:9476: kvtier-engine-e says values that cannot be'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdvaluesflagged
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdvaluesflagged
   - name: 'KvtierdUnitFailed'
     interval: 15s
     input_series:
@@ -101,7 +102,7 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-engine-e', kind: 'engine', state: 'failed', severity: 'critical' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 has failed and is not started again'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdunitfailed
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdunitfailed
   - name: 'KvtierdUnitRestarts'
     interval: 15s
     input_series:
@@ -114,7 +115,7 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-engine-e', kind: 'engine', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 restarts again and again'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdunitrestarts
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdunitrestarts
   - name: 'KvtierdTierDown'
     interval: 15s
     input_series:
@@ -128,7 +129,7 @@ tests:
           - exp_labels: { instance: 'a:9476', state: 'joinable', severity: 'critical' }
             exp_annotations:
               summary: 'the pool is no tier on a:9476; engines compute everything'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdtierdown
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdtierdown
   - name: 'KvtierdMetaServiceHung'
     interval: 15s
     input_series:
@@ -142,7 +143,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'the MetaService on a:9476 has not answered for 1m 15s'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdmetaservicehung
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdmetaservicehung
   - name: 'KvtierdPoolMetricsUnread'
     interval: 15s
     input_series:
@@ -156,7 +157,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'the MetaService''s metrics on a:9476 cannot be read; evictions are not seen'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpoolmetricsunread
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpoolmetricsunread
   - name: 'KvtierdAllocationsFail'
     interval: 15s
     input_series:
@@ -171,7 +172,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'more than one allocation in a hundred finds no room in the pool of a:9476'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdallocationsfail
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdallocationsfail
   - name: 'KvtierdPoolTooSmall'
     interval: 15s
     input_series:
@@ -187,7 +188,41 @@ tests:
           - exp_labels: { instance: 'a:9476', window: '5m', severity: 'warning' }
             exp_annotations:
               summary: 'the pool of a:9476 is evicted 4 times an hour while its hit rate falls'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpooltoosmall
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpooltoosmall
+  - name: 'KvtierdPoolTooSmall, with the engines on other nodes'
+    interval: 1m
+    # In cluster y only the few hits of the master's own engine fall.
+    input_series:
+      - { series: 'kvtierd_pool_turnovers_per_hour{cluster="x",instance="a:9476",window="5m"}', values: '4x91' }
+      - { series: 'kvtierd_cluster_is_master{cluster="x",instance="a:9476"}', values: '1x91' }
+      - { series: 'kvtierd_cluster_is_master{cluster="x",instance="b:9476"}', values: '0x91' }
+      - { series: 'kvtierd_engine_query_tokens_total{cluster="x",instance="b:9476",engine="e",tier="L3"}', values: '0+1000x91' }
+      - { series: 'kvtierd_engine_hit_tokens_total{cluster="x",instance="b:9476",engine="e",tier="L3"}', values: '0+800x60 48300+300x30' }
+      - { series: 'kvtierd_pool_turnovers_per_hour{cluster="y",instance="a:9476",window="5m"}', values: '4x91' }
+      - { series: 'kvtierd_cluster_is_master{cluster="y",instance="a:9476"}', values: '1x91' }
+      - { series: 'kvtierd_cluster_is_master{cluster="y",instance="b:9476"}', values: '0x91' }
+      - { series: 'kvtierd_engine_query_tokens_total{cluster="y",instance="b:9476",engine="e",tier="L3"}', values: '0+1000x91' }
+      - { series: 'kvtierd_engine_hit_tokens_total{cluster="y",instance="b:9476",engine="e",tier="L3"}', values: '0+800x91' }
+      - { series: 'kvtierd_tier_hit_ratio{cluster="y",instance="a:9476",tier="L3",window="5m"}', values: '0.3x91' }
+      - { series: 'kvtierd_tier_hit_ratio{cluster="y",instance="a:9476",tier="L3",window="1h"}', values: '0.8x91' }
+    alert_rule_test:
+      - { eval_time: 70m, alertname: KvtierdPoolTooSmall, exp_alerts: [] }
+      - eval_time: 85m
+        alertname: KvtierdPoolTooSmall
+        exp_alerts:
+          - exp_labels: { cluster: 'x', instance: 'a:9476', window: '5m', severity: 'warning' }
+            exp_annotations:
+              summary: 'the pool of a:9476 is evicted 4 times an hour while its hit rate falls'
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpooltoosmall
+  - name: 'KvtierdSegmentsUnbalanced, not between clusters with the same instance'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_pool_segment_used_bytes{cluster="x",instance="a:9476"}', values: '90x40' }
+      - { series: 'kvtierd_pool_segment_capacity_bytes{cluster="x",instance="a:9476"}', values: '100x40' }
+      - { series: 'kvtierd_pool_segment_used_bytes{cluster="y",instance="a:9476"}', values: '10x40' }
+      - { series: 'kvtierd_pool_segment_capacity_bytes{cluster="y",instance="a:9476"}', values: '100x40' }
+    alert_rule_test:
+      - { eval_time: 40m, alertname: KvtierdSegmentsUnbalanced, exp_alerts: [] }
   - name: 'KvtierdSegmentsUnbalanced'
     interval: 15s
     input_series:
@@ -204,7 +239,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'segments of the pool of a:9476 differ in use by 50% of their size'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdsegmentsunbalanced
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdsegmentsunbalanced
   - name: 'KvtierdEngineUnread'
     interval: 15s
     input_series:
@@ -219,7 +254,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 is ready, but its metrics cannot be read'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdengineunread
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdengineunread
   - name: 'KvtierdPoolHarms'
     interval: 15s
     input_series:
@@ -233,7 +268,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', verdict: 'harms', severity: 'warning' }
             exp_annotations:
               summary: 'the pool slows kvtier-engine-e on a:9476 down'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpoolharms
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpoolharms
       - { eval_time: 20m, alertname: KvtierdPoolHarms, exp_alerts: [] }
   - name: 'KvtierdEngineUnregistered'
     interval: 15s
@@ -250,7 +285,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 has lost its links with the MetaService'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdengineunregistered
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdengineunregistered
   - name: 'KvtierdLoadsFail, one more than before'
     interval: 15s
     input_series:
@@ -263,7 +298,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
   - name: 'KvtierdLoadsFail, the first of all'
     interval: 15s
     input_series:
@@ -276,7 +311,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
   - name: 'KvtierdLoadsFail, not after one missed scrape'
     interval: 15s
     input_series:
@@ -300,7 +335,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
   - name: 'KvtierdNoHits'
     interval: 15s
     input_series:
@@ -314,7 +349,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', tier: 'L3', window: '1h', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 asks the pool and never finds anything'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdnohits
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnohits
   - name: 'KvtierdFirstTokenSlow'
     interval: 15s
     input_series:
@@ -328,7 +363,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'warning' }
             exp_annotations:
               summary: 'the first token of kvtier-engine-e on a:9476 takes three times as long as in the last day'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdfirsttokenslow
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdfirsttokenslow
   - name: 'KvtierdHostMemoryShort'
     interval: 15s
     input_series:
@@ -343,7 +378,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'a:9476 has less memory left than its settings keep free: 2GiB'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdhostmemoryshort
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdhostmemoryshort
   - name: 'KvtierdNpuUnhealthy'
     interval: 15s
     input_series:
@@ -357,7 +392,7 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '1', card: '0', severity: 'critical' }
             exp_annotations:
               summary: 'npu-smi does not call die 1 (card 0) of a:9476 OK'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdnpuunhealthy
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnpuunhealthy
   - name: 'KvtierdNpuSmiSilent'
     interval: 15s
     input_series:
@@ -371,7 +406,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'npu-smi on a:9476 hangs or fails; the health of the NPUs is unknown'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdnpusmisilent
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnpusmisilent
   - name: 'KvtierdNoMaster'
     interval: 15s
     input_series:
@@ -385,7 +420,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'a:9476 knows no master'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdnomaster
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnomaster
   - name: 'KvtierdTwoMasters'
     interval: 15s
     input_series:
@@ -401,7 +436,7 @@ tests:
           - exp_labels: { cluster: 'c', severity: 'critical' }
             exp_annotations:
               summary: '2 nodes call themselves the master of c'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdtwomasters
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdtwomasters
   - name: 'KvtierdViewOld'
     interval: 15s
     input_series:
@@ -416,7 +451,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'a:9476 has not heard from the master for 1m 40s'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdviewold
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdviewold
   - name: 'KvtierdCertificateExpires'
     interval: 15s
     input_series:
@@ -430,7 +465,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'the certificate of a:9476 or its CA expires within 30 days, or has expired'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdcertificateexpires
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdcertificateexpires
       - { eval_time: 9m, alertname: KvtierdCertificateExpires, exp_alerts: [] }
   - name: 'KvtierdPeerSilent'
     interval: 15s
@@ -445,7 +480,7 @@ tests:
           - exp_labels: { instance: 'a:9476', node: 'host-b', severity: 'warning' }
             exp_annotations:
               summary: 'the master a:9476 has not heard of the memory of host-b for 1m 40s'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdpeersilent
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpeersilent
   - name: 'KvtierdGatewayDown'
     interval: 15s
     input_series:
@@ -459,7 +494,7 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 is down or its metrics cannot be read'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewaydown
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaydown
   - name: 'KvtierdGatewayNoWorkers'
     interval: 15s
     input_series:
@@ -473,7 +508,7 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 has no healthy worker'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewaynoworkers
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaynoworkers
   - name: 'KvtierdGatewayRequestsFail'
     interval: 15s
     input_series:
@@ -489,7 +524,7 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 fails more than 1 % of its requests'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewayrequestsfail
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewayrequestsfail
   - name: 'KvtierdGatewayOverloaded'
     interval: 15s
     input_series:
@@ -505,7 +540,7 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'warning' }
             exp_annotations:
               summary: 'the gateway on a:9476 rejects more than 1 % of its requests'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdgatewayoverloaded
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewayoverloaded
   - name: 'KvtierdSsdOff'
     interval: 1m
     input_series:
@@ -519,7 +554,7 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: 'the pool runs without /dev/x on a:9476'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdoff
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdoff
   - name: 'KvtierdSsdFailed'
     interval: 1m
     input_series:
@@ -533,7 +568,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'an SSD in the pool of a:9476 has I/O errors'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdfailed
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdfailed
   - name: 'KvtierdSsdUnhealthy'
     interval: 1m
     input_series:
@@ -547,7 +582,7 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 fails its SMART check'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunhealthy
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdunhealthy
   - name: 'KvtierdSsdTemperature'
     interval: 1m
     input_series:
@@ -561,7 +596,7 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 is outside its temperature limits'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdtemperature
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdtemperature
   - name: 'KvtierdSsdUnread'
     interval: 1m
     # On b, kvtierd was restarted too. The disk of c answers, that of d never has, and that of e was turned off.
@@ -583,11 +618,11 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 no longer answers smartctl'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunread
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdunread
           - exp_labels: { instance: 'b:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on b:9476 no longer answers smartctl'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdunread
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdunread
   - name: 'KvtierdSsdWearsOut'
     interval: 1m
     input_series:
@@ -601,4 +636,4 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 wears out within 90 days'
-              runbook_url: /usr/share/doc/kvtierd/observability.md#kvtierdssdwearsout
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdwearsout

@@ -27,6 +27,7 @@ from tests.support.full_snapshot import DECLARED, crowded, engine, full, pool, s
 DASHBOARDS = Path(__file__).parents[2] / "docs" / "dashboards"
 DOCS = Path(__file__).parents[2] / "docs" / "observability.md"
 ALERTS = (DASHBOARDS / "alerts.yaml").read_text()
+DOCS_URL = '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}'
 NAMES = re.findall(r"^ +- alert: (\w+)$", ALERTS, re.MULTILINE)
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool is not here (apt-get install prometheus)"
@@ -38,7 +39,7 @@ needs_prometheus = pytest.mark.skipif(
 
 def promtool(*arguments, **more):
     return subprocess.run(
-        ["promtool", *arguments], capture_output=True, text=True, timeout=60, cwd=DASHBOARDS, **more
+        ["promtool", *arguments], capture_output=True, text=True, timeout=240, cwd=DASHBOARDS, **more
     )
 
 
@@ -65,6 +66,7 @@ def test_promtool_finds_nothing_wrong_with_the_rules():
 
 
 @needs_promtool
+@pytest.mark.timeout(300)  # every rule over hours of samples takes half a minute of a core
 def test_every_alert_fires_when_it_should():
     done = promtool("test", "rules", "alerts_test.yaml")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -122,15 +124,16 @@ class Moving:
 
 
 @contextlib.asynccontextmanager
-async def prometheus(folder, port, scheme="http", tls=""):
-    """A Prometheus that scrapes that port every second, with the alert rules; gives its URL."""
+async def prometheus(folder, port, scheme="http", tls="", labels=({},)):
+    """A Prometheus with the alert rules that scrapes that port every second, once for each set of labels; gives its URL."""
+    targets = [{"targets": [f"127.0.0.1:{port}"], "labels": one} for one in labels]
     (own,) = free_ports(1)
     config = folder / "prometheus.yml"
     config.write_text(
         f"global: {{ scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s }}\n"
         f"rule_files: ['{DASHBOARDS / 'alerts.yaml'}']\n"
         f"scrape_configs:\n  - job_name: kvtierd\n    scheme: {scheme}\n    {tls}\n"
-        f"    static_configs: [{{ targets: ['127.0.0.1:{port}'] }}]\n"
+        f"    static_configs: {json.dumps(targets)}\n"
     )
     log = (folder / "prometheus.log").open("wb")
     process = await asyncio.create_subprocess_exec(
@@ -168,15 +171,13 @@ async def until(url, expression, seconds=30.0):
     return result
 
 
-def expressions():
-    """(dashboard: panel, expression) of every query, with variables as Grafana's "All" would fill them."""
+def expressions(cluster=""):
+    """(dashboard: panel, expression) of every query, with that cluster, and Grafana's "All" for the other variables."""
     for file in sorted(DASHBOARDS.glob("*.json")):
         for shown in json.loads(file.read_text())["panels"]:
             for target in shown["targets"]:
-                yield (
-                    f"{file.stem}: {shown['title']}",
-                    target["expr"].replace("$instance", ".*").replace("$engine", ".*"),
-                )
+                filled = re.sub(r"\$instance|\$engine", ".*", target["expr"]).replace("$cluster", cluster)
+                yield f"{file.stem}: {shown['title']}", filled
 
 
 @needs_prometheus
@@ -204,6 +205,39 @@ async def test_every_dashboard_query_returns_data_and_every_rule_is_well(tmp_pat
         scraped = await query(url, "scrape_duration_seconds")
         assert float(scraped[0]["value"][1]) < 0.5
     await exporter.close()
+
+
+@needs_prometheus
+async def test_dashboards_show_one_of_two_clusters(tmp_path):
+    exporter = Exporter(full)
+    port = await exporter.start(ListenAddress("127.0.0.1", 0))
+    labels = [{"cluster": name, "instance": f"host-{name}"} for name in "xy"]
+    async with prometheus(tmp_path, port, labels=labels) as url:
+        await until(url, "sum(kvtierd_cluster_is_master) == 2")
+        ((masters,),) = [await query(url, e) for where, e in expressions("x") if where == "cluster: Masters"]
+        assert masters["value"][1] == "1"
+        for file in DASHBOARDS.glob("*.json"):
+            offered = {}
+            for variable in json.loads(file.read_text())["templating"]["list"][1:]:
+                series, label = re.fullmatch(r"label_values\((.+), (\w+)\)", variable["definition"]).groups()
+                found = await query(url, series.replace("$cluster", "x").replace("$instance", ".*"))
+                offered[variable["name"]] = {one["metric"][label] for one in found}
+            assert offered["cluster"] == {"x", "y"}, file.name
+            assert offered.get("instance", {"host-x"}) == {"host-x"}, file.name
+    await exporter.close()
+
+
+@pytest.mark.parametrize("file", sorted(DASHBOARDS.glob("*.json")), ids=lambda file: file.stem)
+def test_every_series_of_a_dashboard_is_of_the_chosen_cluster(file):
+    """By its label, or by an instance of those that are offered for the cluster."""
+    board = json.loads(file.read_text())
+    filters = ['cluster="$cluster"']
+    if any(one["name"] == "instance" and not one["allValue"] for one in board["templating"]["list"]):
+        filters.append('instance=~"$instance"')
+    queries = " ".join(target["expr"] for panel in board["panels"] for target in panel["targets"])
+    selectors = re.findall(r"\bkvtierd_\w+(?:\{[^}]*\})?", queries)
+    assert selectors
+    assert [one for one in selectors if not any(text in one for text in filters)] == []
 
 
 @needs_prometheus
@@ -237,13 +271,13 @@ def test_every_alert_has_a_test_and_a_runbook_that_is_there():
     for name in NAMES:
         assert re.search(rf"alertname: {name}\n        exp_alerts:\n          - exp_labels", tested), name
         assert re.search(rf"alertname: {name}, exp_alerts: \[\]", tested), f"{name}: when does it not fire?"
-        assert f"observability.md#{name.lower()}\n" in ALERTS
+        assert f"runbook_url: '{DOCS_URL}/observability.md#{name.lower()}'\n" in ALERTS
 
 
 def test_alerts_and_dashboards_use_metrics_that_there_are():
     texts = [ALERTS, *(e for _, e in expressions())]
     used = {name for text in texts for name in re.findall(r"\bkvtierd_[a-z0-9_]+", text)}
-    assert used <= set(DECLARED)
+    assert used - {"kvtierd_docs"} <= set(DECLARED)
     assert len(used) > 50
 
 
