@@ -123,15 +123,6 @@ groups:
         annotations:
           summary: the pool of {{ $labels.instance }} is evicted {{ $value | humanize }} times an hour while its hit rate falls
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpooltoosmall'
-      - alert: KvtierdSegmentsUnbalanced
-        expr: >-
-          max by (cluster, instance) (kvtierd_pool_segment_used_bytes / kvtierd_pool_segment_capacity_bytes)
-          - min by (cluster, instance) (kvtierd_pool_segment_used_bytes / kvtierd_pool_segment_capacity_bytes) > 0.4
-        for: 30m
-        labels: { severity: warning }
-        annotations:
-          summary: segments of the pool of {{ $labels.instance }} differ in use by {{ $value | humanizePercentage }} of their size
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdsegmentsunbalanced'
       - alert: KvtierdSsdOff
         expr: kvtierd_ssd_on == 0
         for: 5m
@@ -243,6 +234,13 @@ groups:
         annotations:
           summary: the gateway on {{ $labels.instance }} has no healthy worker
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewaynoworkers'
+      - alert: KvtierdGatewayModelUnserved
+        expr: kvtierd_gateway_model_workers == 0 and ignoring (model, role) kvtierd_gateway_healthy_workers > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: the gateway on {{ $labels.instance }} has no engine of role {{ $labels.role }} for {{ $labels.model }}
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewaymodelunserved'
       - alert: KvtierdGatewayRequestsFail
         expr: >-
           rate(kvtierd_gateway_failed_requests_total[5m])

@@ -214,32 +214,6 @@ tests:
             exp_annotations:
               summary: 'the pool of a:9476 is evicted 4 times an hour while its hit rate falls'
               runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpooltoosmall
-  - name: 'KvtierdSegmentsUnbalanced, not between clusters with the same instance'
-    interval: 1m
-    input_series:
-      - { series: 'kvtierd_pool_segment_used_bytes{cluster="x",instance="a:9476"}', values: '90x40' }
-      - { series: 'kvtierd_pool_segment_capacity_bytes{cluster="x",instance="a:9476"}', values: '100x40' }
-      - { series: 'kvtierd_pool_segment_used_bytes{cluster="y",instance="a:9476"}', values: '10x40' }
-      - { series: 'kvtierd_pool_segment_capacity_bytes{cluster="y",instance="a:9476"}', values: '100x40' }
-    alert_rule_test:
-      - { eval_time: 40m, alertname: KvtierdSegmentsUnbalanced, exp_alerts: [] }
-  - name: 'KvtierdSegmentsUnbalanced'
-    interval: 15s
-    input_series:
-      - { series: 'kvtierd_pool_segment_used_bytes{instance="a:9476",segment="rank-0-dram",medium="dram",node="a"}', values: '90x200' }
-      - { series: 'kvtierd_pool_segment_used_bytes{instance="a:9476",segment="rank-1-dram",medium="dram",node="b"}', values: '80x20 40x180' }
-      - { series: 'kvtierd_pool_segment_capacity_bytes{instance="a:9476",segment="rank-0-dram",medium="dram",node="a"}', values: '100x200' }
-      - { series: 'kvtierd_pool_segment_capacity_bytes{instance="a:9476",segment="rank-1-dram",medium="dram",node="b"}', values: '100x200' }
-    alert_rule_test:
-      - { eval_time: 4m, alertname: KvtierdSegmentsUnbalanced, exp_alerts: [] }
-      - { eval_time: 20m, alertname: KvtierdSegmentsUnbalanced, exp_alerts: [] }
-      - eval_time: 40m
-        alertname: KvtierdSegmentsUnbalanced
-        exp_alerts:
-          - exp_labels: { instance: 'a:9476', severity: 'warning' }
-            exp_annotations:
-              summary: 'segments of the pool of a:9476 differ in use by 50% of their size'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdsegmentsunbalanced
   - name: 'KvtierdEngineUnread'
     interval: 15s
     input_series:
@@ -509,6 +483,23 @@ tests:
             exp_annotations:
               summary: 'the gateway on a:9476 has no healthy worker'
               runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaynoworkers
+  - name: 'KvtierdGatewayModelUnserved'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_gateway_model_workers{instance="a:9476",unit="g",model="chat",role="decode"}', values: '2x3 0x40' }
+      - { series: 'kvtierd_gateway_model_workers{instance="a:9476",unit="g",model="chat",role="prefill"}', values: '1x44' }
+      - { series: 'kvtierd_gateway_healthy_workers{instance="a:9476",unit="g"}', values: '3x3 1x40' }
+      - { series: 'kvtierd_gateway_model_workers{instance="b:9476",unit="g",model="chat",role="both"}', values: '0x44' }
+      - { series: 'kvtierd_gateway_healthy_workers{instance="b:9476",unit="g"}', values: '0x44' }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvtierdGatewayModelUnserved, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: KvtierdGatewayModelUnserved
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', unit: 'g', model: 'chat', role: 'decode', severity: 'critical' }
+            exp_annotations:
+              summary: 'the gateway on a:9476 has no engine of role decode for chat'
+              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaymodelunserved
   - name: 'KvtierdGatewayRequestsFail'
     interval: 15s
     input_series:

@@ -33,7 +33,7 @@ class Engine:
         return web.json_response({"status": "ok", "running": self.running})
 
     async def models(self, _: web.Request) -> web.Response:
-        return web.json_response({"object": "list", "data": [{"id": "refengine", "object": "model"}]})
+        return web.json_response({"object": "list", "data": [{"id": "refengine", "owned_by": "vllm"}]})
 
     async def metrics(self, _: web.Request) -> web.Response:
         values = {

@@ -98,11 +98,7 @@ def test_it_refuses_what_the_manual_lists(gateway):
     gateway.start()
     manual = (Path(__file__).parents[2] / "docs/gateway.md").read_text()
     table = manual.partition("## What it refuses")[2].partition("\n## ")[0]
-    rows = re.findall(
-        r"^\| (.*) \| (4\d\d) \|",
-        manual.partition("## What it refuses")[2].partition("\n## ")[0],
-        re.MULTILINE,
-    )
+    rows = re.findall(r"^\| (.*) \| (4\d\d) \|", table, re.MULTILINE)
     for words, (path, body) in REFUSED.items():
         (status,) = (int(status) for request, status in rows if words in request)
         assert (words, gateway.send(path, **body)) == (words, status)

@@ -19,6 +19,7 @@ from kvtierd.observe.snapshot import (
     EngineSnapshot,
     GatewaySnapshot,
     HostSnapshot,
+    ModelWorkers,
     NpuSnapshot,
     NumaSnapshot,
     PoolSnapshot,
@@ -128,6 +129,10 @@ def _disks(state: ExporterState) -> Items[DiskSnapshot]:
 def _gateway(state: ExporterState) -> Items[GatewaySnapshot]:
     gateway = state.snapshot.gateway if state.snapshot else None
     return [((gateway.unit,), gateway)] if gateway else []
+
+
+def _gateway_models(state: ExporterState) -> Items[ModelWorkers]:
+    return [((g.unit, m.model, m.role), m) for _, g in _gateway(state) for m in g.models]
 
 
 def _hugepages(state: ExporterState) -> Items[NumaSnapshot]:
@@ -332,8 +337,12 @@ _GATEWAY: Final[MetricGroup[GatewaySnapshot]] = MetricGroup(("unit",), _gateway,
     Metric("kvtierd_gateway_running_requests", "Requests in flight through the gateway.", lambda g: g.in_flight),
     Metric("kvtierd_gateway_requests_total", "Client requests that the gateway answered.", lambda g: g.requests),
     Metric("kvtierd_gateway_failed_requests_total", "Requests answered with a 5xx status.", lambda g: g.failed),
-    Metric("kvtierd_gateway_rejected_requests_total", "Requests answered with status 429.", lambda g: g.rejected),
+    Metric("kvtierd_gateway_rejected_requests_total", "Requests that did not get through the queue.", lambda g: g.rejected),
     Metric("kvtierd_gateway_retries_total", "Attempts that the gateway repeated.", lambda g: g.retries),
+))  # fmt: skip
+
+_MODELS: Final[MetricGroup[ModelWorkers]] = MetricGroup(("unit", "model", "role"), _gateway_models, (
+    Metric("kvtierd_gateway_model_workers", "Engines of a model and role that the gateway routes to.", lambda m: m.routed),
 ))  # fmt: skip
 
 _HOST: Final[MetricGroup[HostSnapshot]] = MetricGroup((), lambda state: _one(_host(state)), (
@@ -387,5 +396,6 @@ _EXPORTER: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (
 ))  # fmt: skip
 
 GROUPS: Final[Sequence[MetricGroup[Any]]] = (
-    _NODE, _UNITS, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _HOST, _HUGEPAGES, _NPUS, _CLUSTER, _PEERS, _EXPORTER,
+    _NODE, _UNITS, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST, _HUGEPAGES, _NPUS, _CLUSTER, _PEERS,
+    _EXPORTER,
 )  # fmt: skip

@@ -57,7 +57,11 @@ async def test_an_engine_that_does_not_say_is_not_called_drained():
 
 
 @pytest.mark.parametrize(
-    "hidden", [lambda now: {"progress": min(int(2 * now), 8)}, lambda now: {"unfinished": int(now < 4)}]
+    "hidden",
+    [
+        lambda now: {"progress": min(int(2 * now), 8)},
+        lambda now: {"unfinished": int(now < 4)},
+    ],
 )
 async def test_work_that_the_gauges_miss_is_waited_for(hidden):
     script = Script((0, 0))
