@@ -11,6 +11,7 @@ from kvtierd.daemon.report import NodeState, tier_messages, unit_problems
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.ceilings import has_older_peers
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.plan.resize import pending_notes
@@ -99,5 +100,6 @@ class NodeStatus:
         notes = self.node.membership.notes()
         if (plan := self.node.plan) is None:
             return notes
-        notes += [*pending_notes(plan.pool), *upgrade_notes(plan, self.node.supervisor.running_digests())]
+        notes += pending_notes(plan.pool, older_peers=has_older_peers(self.node))
+        notes += upgrade_notes(plan, self.node.supervisor.running_digests())
         return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]

@@ -30,7 +30,7 @@ from kvtierd.node.carry_out import (
     sync_files,
     writable_program_warnings,
 )
-from kvtierd.node.ceilings import running_ceilings
+from kvtierd.node.ceilings import has_older_peers, running_ceilings
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
@@ -407,7 +407,8 @@ class SettingsApplier:
             purge_on_unclean=settings.pool.purge_on_unclean,
             follower=self.node.membership.clustered and not self.node.membership.is_master,
         )
-        notes = [*pending_notes(plan.pool), *(note.message for note in plan.notes)]
+        notes = pending_notes(plan.pool, older_peers=has_older_peers(self.node))
+        notes += [note.message for note in plan.notes]
         notes += plan.ssd.problems() if plan.ssd else ()
         if settings.has_pool and (members := self.node.incompatible_members(plan)):
             notes.append(

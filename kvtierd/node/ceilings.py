@@ -38,7 +38,7 @@ def agreed_ceilings(own: LocalPool, peers: Mapping[str, NodeFacts], expected: Se
         return own.ceilings
     planned = sorted((f for f in peers.values() if f.world_size), key=lambda f: (f.role != "master", f.node))
     with_members = [f for f in planned if f.members_run]
-    released = [f for f in planned if not f.max_rank_bytes]
+    released = list(filter(_is_older, planned))
     with_meta = [] if own.meta_runs else [f for f in planned if f.meta_runs]
     if binding := [*with_members, *released, *with_meta]:
         return Ceilings(world_size=binding[0].world_size, rank_bytes=binding[0].max_rank_bytes)
@@ -59,6 +59,15 @@ def running_ceilings(node: Node) -> Ceilings | None:
     """``agreed_ceilings`` for a node as it is now."""
     expected = {peer.name for peer in node.settings.cluster.nodes} - {node.name}
     return agreed_ceilings(local_pool(node), node.membership.peer_facts(math.inf), expected)
+
+
+def has_older_peers(node: Node) -> bool:
+    """Whether a node before 0.3 has a part in the pool."""
+    return any(map(_is_older, node.membership.peer_facts(math.inf).values()))
+
+
+def _is_older(facts: NodeFacts) -> bool:
+    return bool(facts.world_size) and not facts.max_rank_bytes
 
 
 def _written_ceilings(node: Node) -> Ceilings | None:

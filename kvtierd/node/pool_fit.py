@@ -14,7 +14,7 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.ceilings import local_pool, running_ceilings
+from kvtierd.node.ceilings import has_older_peers, local_pool, running_ceilings
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings, PoolPlan, UnitSpec
 from kvtierd.plan.resize import describe_ceilings
@@ -88,7 +88,7 @@ class PoolFit:
         own, peers = local_pool(node), node.membership.peer_facts(math.inf).values()
         if not node.membership.clustered or own.members_run or own.meta_runs:
             return None
-        if any(f.members_run or f.meta_runs or (f.world_size and not f.max_rank_bytes) for f in peers):
+        if any(f.members_run or f.meta_runs for f in peers) or has_older_peers(node):
             return None
         return "waits to learn the pool's ceilings from the master"
 

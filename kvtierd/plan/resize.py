@@ -44,8 +44,7 @@ def fit_to_running(
         update={
             "pending_bytes": wanted.capacity_bytes if pending else 0,
             "pending_restart": pending and not fits and not by_apply,
-            # A node before 0.3 would bring the old ceilings back.
-            "next_ceilings": wanted.ceilings if outdated and ceilings.rank_bytes else None,
+            "next_ceilings": wanted.ceilings if outdated else None,
         }
     )
 
@@ -89,8 +88,11 @@ def _with_extra_holders_that_fit(pool: PoolPlan, budget_bytes: int) -> PoolPlan:
     return pool.model_copy(update={"extra_holders": tuple(kept), "capacity_bytes": capacity_bytes})
 
 
-def pending_notes(pool: PoolPlan) -> list[str]:
-    """Describes what of the settings is not in force yet, and what brings it."""
+def pending_notes(pool: PoolPlan, *, older_peers: bool = False) -> list[str]:
+    """Describes what of the settings is not in force yet, and what brings it.
+
+    ``older_peers``: a node before 0.3 is a member, which would bring the old ceilings back after a restart.
+    """
     notes = []
     if pool.pending_bytes:
         change = "changes its holders"
@@ -99,7 +101,7 @@ def pending_notes(pool: PoolPlan) -> list[str]:
             change = f"makes it {direction} ({format_size(pool.pending_bytes)})"
         how = FULL_RESTART if pool.pending_restart else "kvtierctl apply"
         notes.append(f"the pool in force has {format_size(pool.capacity_bytes)}; {how} {change}")
-    if pool.next_ceilings is not None:
+    if pool.next_ceilings is not None and not older_peers:
         how = "that restart" if pool.pending_restart else FULL_RESTART
         notes.append(
             f"the running pool takes {describe_ceilings(pool.ceilings)}; after {how} it takes"

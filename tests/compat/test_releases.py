@@ -3,34 +3,20 @@
 import json
 import subprocess
 import sys
-import sysconfig
-import venv
-from pathlib import Path
 
 import psutil
 import pytest
 
 from kvtierd.workload.demo import DemoNode
+from tests.support.releases import CHECKOUT, RELEASES, install, unpack
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
-CHECKOUT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac"}
 ENGINE = "kvtier-engine-ref"
 VERBS = (
     "status", "status --json", "why", "events", "logs ref", "policy show", "peers", "plugins", "version", "pause",
     "resume", "reload", "apply", "verify ref --yes",
 )  # fmt: skip
-
-
-def install(source, environment):
-    """Makes this interpreter import kvtierd and its plugins from ``source``, and the libraries from ours."""
-    if not environment.exists():
-        venv.create(environment, symlinks=True)
-    (site,) = environment.glob("lib/python*/site-packages")
-    paths = [source, *source.glob("plugins/*/src"), sysconfig.get_path("purelib")]
-    (site / "kvtierd.pth").write_text("".join(f"{path}\n" for path in paths))
-    return str(environment / "bin" / "python")
 
 
 class UpgradedNode(DemoNode):
@@ -69,17 +55,7 @@ class UpgradedNode(DemoNode):
 
 @pytest.fixture(params=RELEASES)
 def node(request, tmp_path):
-    commit = RELEASES[request.param]
-    archive = subprocess.run(
-        ["git", "-C", str(CHECKOUT), "archive", commit, "kvtierd", "plugins"],
-        capture_output=True,
-        check=False,
-    )
-    if archive.returncode:
-        pytest.skip(f"the released commit {commit} is not in this checkout: git fetch --unshallow")
-    (release := tmp_path / "release").mkdir()
-    subprocess.run(["tar", "-x", "-C", str(release)], input=archive.stdout, check=True)
-    with UpgradedNode(release, tmp_path) as started:
+    with UpgradedNode(unpack(request.param, tmp_path / "release"), tmp_path) as started:
         started.upgrade()
         yield started
 
@@ -101,8 +77,9 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
     status = node.status()
     assert node.processes() == node.started_as
     assert not any(unit.stale for unit in status.units)
-    (note,) = status.notes
-    assert ENGINE in note
+    ceilings, upgrade = status.notes
+    assert "16 ranks of up to 64 MiB; after a full restart" in ceilings
+    assert ENGINE in upgrade
 
     old_form = form_of(node.started_as[ENGINE])
     node.kvtierctl(node.python, "restart ref")

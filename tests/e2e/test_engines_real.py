@@ -253,7 +253,11 @@ def test_an_engine_shares_its_own_memory_again_after_it_was_taken_off(endpoint):
                 wait_until(lambda: not node.status().problems, 12, "the pool is ready")
                 break
         node.wait_ready()
-        until_l3_hits(node, "back again " * 40)
+        try:
+            until_l3_hits(node, "back again " * 40)
+        except AssertionError as error:
+            error.add_note(f"{node.status()}\n{list(node.client.events())[-20:]}")
+            raise
         for on in (False, True):
             node.client.switch_l3("ref", on=on, wait_seconds=20)
         prompt = "in its new memory " * 30

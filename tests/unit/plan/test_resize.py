@@ -98,7 +98,8 @@ def test_a_smaller_size_fits_under_an_old_ceiling():
 
 
 def test_beside_a_node_of_an_earlier_release_no_restart_is_promised_to_help():
-    assert pending_notes(released(16).pool) == []
+    assert pending_notes(released(16).pool, older_peers=True) == []
+    assert released(16).pool.next_ceilings == sized(16).pool.ceilings
 
 
 @pytest.mark.parametrize(("first", "rank_gib"), [(None, 16), (Ceilings(world_size=16), 8)])

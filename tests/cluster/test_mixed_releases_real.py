@@ -1,0 +1,57 @@
+"""A node of release 0.2.0 and one of this checkout share a pool."""
+
+import sys
+
+import pytest
+
+from tests.support.cluster_lab import Cluster
+from tests.support.releases import CHECKOUT, install, unpack
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+def start_with(node, python):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "executable", python)
+        patch.chdir("/")
+        node.start_daemon()
+
+
+def ranks(lab, master):
+    status = lab[master].status()
+    return (
+        status.tier_state == "joinable"
+        and next(t.capacity_bytes for t in status.tiers if t.name == "L3") >> 26
+    )
+
+
+@pytest.mark.parametrize("master", ["a", "b"])
+def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_nothing(master, tmp_path):
+    lab = Cluster(2, f'mode = "static"\nmaster = "{master}"', net=33)
+    try:
+        python = install(unpack("0.2.0", tmp_path / "release"), tmp_path / "a")
+        start_with(lab["a"], python)
+        wait_until(lambda: lab["a"].pid("endpoint-main"), 60, lab.told)
+        lab["b"].start_daemon()
+        wait_until(lambda: ranks(lab, master) == 2 and lab["a"].pid("engine-ref"), 120, lab.told)
+        wait_until(
+            lambda: all(
+                (unit := node.unit("engine-ref")) and unit.state == "ready" for node in lab.nodes.values()
+            ),
+            60,
+            lab.told,
+        )
+        assert "max.dram.size = 64MB" in (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
+        assert "full restart" not in str(lab["b"].status().notes)
+
+        before = [unit.pid for node in lab.nodes.values() for unit in node.status().units]
+        install(CHECKOUT, tmp_path / "a")
+        lab["a"].stop_daemon()
+        start_with(lab["a"], python)
+        lab.wait_well()
+        assert [unit.pid for node in lab.nodes.values() for unit in node.status().units] == before
+        for node in lab.nodes.values():
+            wait_until(lambda n=node: "after a full restart" in str(n.status().notes), 30, lab.told)
+    finally:
+        lab.close()
