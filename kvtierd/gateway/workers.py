@@ -107,9 +107,8 @@ def engine_entry(
     if isinstance(worker, str):
         return EngineEntry(view.id, before.instance, reason=worker)
     if isinstance(planned, Worker) and not worker.served_name and planned.model == worker.model:
-        worker = worker.model_copy(
-            update={"served_name": planned.served_name}
-        )  # listed by an earlier release
+        # An earlier release has listed it.
+        worker = worker.model_copy(update={"served_name": planned.served_name})
     known = dataclasses.replace(
         before, worker=before.worker and worker, served_name=worker.served_name, role=worker.role
     )

@@ -54,9 +54,8 @@ class PoolFit:
             self._announced = runs
         oversized = bool(plan.hugepages.pages and node.oversized_members(plan))
         self._pages_to_release |= oversized
-        due = not _has_ceilings(plan.pool, running_ceilings(node)) or (
-            self._pages_to_release and not oversized
-        )
+        pages_are_free = self._pages_to_release and not oversized
+        due = pages_are_free or not _has_ceilings(plan.pool, running_ceilings(node))
         if due and node.plan_state.accepted and time.monotonic() >= self._retry_at:
             self.job.start(self._plan_again, plan.pool.ceilings)
 
@@ -67,11 +66,8 @@ class PoolFit:
             return None
         ceilings = running_ceilings(node)
         # After a refusal the old ceilings do as long as no other ones bind.
-        if (
-            node.plan_state.accepted
-            and not _has_ceilings(plan.pool, ceilings)
-            and (ceilings or not self._error)
-        ):
+        must_follow = node.plan_state.accepted and (ceilings is not None or not self._error)
+        if must_follow and not _has_ceilings(plan.pool, ceilings):
             return f"waits for a plan with the pool's ceilings{self._error}"
         if spec.kind == "meta":
             return None

@@ -27,9 +27,8 @@ def fit_to_running(
     if ceilings is None:
         return wanted
     rank_bytes = ceilings.rank_bytes or wanted.dram_bytes_per_provider
-    by_apply = (
-        alone and not wanted.max_rank_bytes
-    )  # a tight ceiling follows the size: all members restart together
+    # On a single node a tight ceiling follows the size, for which all members restart together.
+    by_apply = alone and not wanted.max_rank_bytes
     if by_apply and (running is None or (resize and _differ_in_size(running, wanted))):
         rank_bytes = wanted.dram_bytes_per_provider
     fits = wanted.dram_bytes_per_provider <= rank_bytes

@@ -35,13 +35,8 @@ def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_not
         wait_until(lambda: lab["a"].pid("endpoint-main"), 60, lab.told)
         lab["b"].start_daemon()
         wait_until(lambda: ranks(lab, master) == 2 and lab["a"].pid("engine-ref"), 120, lab.told)
-        wait_until(
-            lambda: all(
-                (unit := node.unit("engine-ref")) and unit.state == "ready" for node in lab.nodes.values()
-            ),
-            60,
-            lab.told,
-        )
+        for node in lab.nodes.values():
+            wait_until(lambda n=node: (unit := n.unit("engine-ref")) and unit.state == "ready", 60, lab.told)
         assert "max.dram.size = 64MB" in (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
         assert "full restart" not in str(lab["b"].status().notes)
 
