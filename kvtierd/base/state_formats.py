@@ -28,7 +28,7 @@ DISKS = StateFormat(
 ADJUSTMENTS = StateFormat(
     "adjustments.json",
     holds="thresholds, pool holders and engines' sizes that actions have changed, and disks that are turned off",
-    when_lost="all of these are as the settings say",
+    when_lost="thresholds, pool holders, engines' sizes and disks are as the settings say",
     numbered=False,
 )
 DECIDER = StateFormat(

@@ -518,9 +518,9 @@ class GatewayPlan(Record):
     workers_call: HttpCall | None = None
 
 
-_NEW_POOL_FIELDS: Final = frozenset({"pending_restart", "max_rank_bytes", "next_ceilings", "shares"})
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
+    "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
     "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
     "units": {"__all__": {"earlier_digest", "kv_keys"}},
 }
@@ -574,7 +574,7 @@ class NodePlan(Record):
         unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(self.pool, name)}
         if not for_old_clients:
             return self.model_dump(mode="json", exclude={"pool": unused})
-        return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_POOL_FIELDS})
+        return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_FIELDS["pool"]})
 
     def shown(self) -> Self:
         """This plan as it may be shown or leave the host: without secrets in environments, command lines and messages."""

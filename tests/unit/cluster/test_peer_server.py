@@ -536,7 +536,9 @@ def worker_report(**fields):
     worker = Worker(
         **{"id": "b/e/1", "url": "http://[::1]:1", "role": "prefill", "bootstrap_port": 9} | fields
     )
-    return WorkerReport((EngineEntry("e", "1", worker, "in"), EngineEntry("f", reason="stopped")), "waiting")
+    return WorkerReport(
+        (EngineEntry("e", "1", worker, "in", role="prefill"), EngineEntry("f", reason="stopped")), "waiting"
+    )
 
 
 async def test_workers_are_reported_and_a_bad_address_is_refused(tmp_path):

@@ -34,7 +34,7 @@ def test_the_seed_s_single_host_comes_out_exactly():
     assert made.refusals == ()
     local = file(made, "mmc-local.conf")
     assert "ock.mmc.local_service.dram.size = 128GB\n" in local
-    assert "ock.mmc.local_service.max.dram.size = 1024GB\n" in local
+    assert "ock.mmc.local_service.max.dram.size = 1TB\n" in local
     assert "ock.mmc.local_service.protocol = device_rdma\n" in local
     assert "ock.mmc.meta_service_url = tcp://127.0.0.1:5000\n" in local
     assert "ock.mmc.meta_service_url = tcp://127.0.0.1:5001\n" in file(made, "mmc-meta.conf")
@@ -72,7 +72,7 @@ def test_a3_has_a_holder_and_engines_without_memory_and_no_hugepages():
     assert "ock.mmc.local_service.dram.size = 640GB\n" in file(made, "mmc-local-pool.conf")
     client = file(made, "mmc-local.conf")
     assert "ock.mmc.local_service.dram.size = 0" in client
-    assert "ock.mmc.local_service.max.dram.size = 1024GB\n" in client
+    assert "ock.mmc.local_service.max.dram.size = 1TB\n" in client
     assert "device_sdma" in client
 
 
