@@ -285,12 +285,13 @@ def _share_ports(
     """Runs beside SMG: gives it the shared sockets, and takes them away when it has to drain."""
     try:
         _, client_port = _addresses(config_path)[0]
+        # First, since SMG registers its listener twice. With the first registration, it would never accept again.
+        _wait_for_workers(options, admin_key)
         listeners = []
         for port in (options["port"], options["prometheus_port"]):
             while (listener := _find_listener(port)) is None:
                 time.sleep(0.02)
             listeners.append(listener)
-        _wait_for_workers(options, admin_key)
         for index, listener in enumerate(listeners):
             _swap(listener, fds[index])
         channel.send(OK.encode())
