@@ -141,8 +141,7 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
                 180,
                 lambda: told(node),
             )
-            acted = next(e for e in policy_events(node) if e.startswith("policy.acts"))
-            rate = int(re.search(r"hit rate of (\d+)%", acted)[1]) / 100  # type: ignore[index]
+            rate = l3_hit_rate(node)  # of the last minute, which was before the growth
             wait_until(lambda: capacity(node) >= 2 * before, 20, lambda: told(node))
             holder = next(u for u in node.status().units if u.id == "kvtier-pool-added-0")
             assert holder.state == "ready"
@@ -243,7 +242,7 @@ def test_the_pool_grows_by_a_holder_on_the_node_that_has_the_memory() -> None:
             )
             acted = next(e for e in policy_events(a) if e.startswith("policy.acts"))
             assert "on b" in acted, acted
-            rate = int(re.search(r"hit rate of (\d+)%", acted)[1]) / 100  # type: ignore[index]
+            rate = l3_hit_rate(a)
             assert b.pid("pool-added-0"), told(b)
             assert not a.pid("pool-added-0")
             assert any("a asks to add a pool holder" in e for e in policy_events(b)), policy_events(b)
