@@ -100,6 +100,10 @@ def l3_hit_rate(node: DemoNode) -> float:
     return figures.get("hit_tokens", 0) / asked if asked else 0.0
 
 
+def hit_rate_so_far(node: DemoNode) -> float:
+    return next(tier.hit_rate for tier in node.status().tiers if tier.name == "L3")
+
+
 def told(node: DemoNode) -> str:
     return "\n".join(f"{e.at:.2f} {e.kind} {e.unit} {e.message}" for e in node.client.events()) + str(
         node.client.why()
@@ -141,7 +145,7 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
                 180,
                 lambda: told(node),
             )
-            rate = l3_hit_rate(node)  # of the last minute, which was before the growth
+            rate = hit_rate_so_far(node)
             wait_until(lambda: capacity(node) >= 2 * before, 20, lambda: told(node))
             holder = next(u for u in node.status().units if u.id == "kvtier-pool-added-0")
             assert holder.state == "ready"
@@ -242,7 +246,7 @@ def test_the_pool_grows_by_a_holder_on_the_node_that_has_the_memory() -> None:
             )
             acted = next(e for e in policy_events(a) if e.startswith("policy.acts"))
             assert "on b" in acted, acted
-            rate = l3_hit_rate(a)
+            rate = hit_rate_so_far(a)
             assert b.pid("pool-added-0"), told(b)
             assert not a.pid("pool-added-0")
             assert any("a asks to add a pool holder" in e for e in policy_events(b)), policy_events(b)

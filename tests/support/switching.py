@@ -44,7 +44,7 @@ def raw_clients(lab: Cluster) -> Iterator[list[RawClient]]:
                 node.ports["config_store_port"],
             )
             tier.world_size = int(re.findall(r"world_size = (\d+)", conf)[0])
-            clients.append(tier.client(max_dram="64MB"))
+            clients.append(tier.client(max_dram=re.findall(r"max.dram.size = (\w+)", conf)[0]))
             stack.callback(tier.units[-1].kill)
         yield clients
 
