@@ -150,13 +150,11 @@ def _restart(node: DemoNode) -> tuple[float, float]:
 def clients_of(node: DemoNode) -> Iterator[dict[str, RawClient]]:
     """F and S clients of the node's pool, connected through its endpoint."""
     tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
-    text = node.settings.read_text()
-    tier.client_meta_port = _setting(text, "port")
-    tier.client_store_port = _setting(text, "config_store_port")
+    tier.join(node)
     try:
         yield {
-            "F": tier.client(max_dram="256MB"),
-            "S": tier.client(init_bm=False, max_dram="256MB"),
+            "F": tier.client(),
+            "S": tier.client(init_bm=False),
         }
     finally:
         for unit in reversed(tier.units):

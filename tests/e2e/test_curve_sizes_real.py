@@ -65,9 +65,9 @@ def run(driver, pool_mib):
     node.settings.write_text(settings.partition("[[engine]]")[0] + SETTINGS)
     with node:
         tier = RealTier(node.directory / "run" / "emulation", driver)
-        tier.client_meta_port, tier.client_store_port = node.port, node.store_port
+        tier.join(node)
         try:
-            clients = [tier.client(init_bm=full, max_dram=f"{pool_mib}MB") for full in (False, True)]
+            clients = [tier.client(init_bm=full) for full in (False, True)]
             real = serve(*clients)
             time.sleep(5)  # for the last samples
             return real, node.status().curve

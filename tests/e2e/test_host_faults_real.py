@@ -159,7 +159,7 @@ def test_every_value_read_after_a_kill_under_load_is_right(purge, driver):
     with node:
         node.wait_ready()
         tier = RealTier(node.directory / "run" / "emulation", driver)
-        tier.client_meta_port, tier.client_store_port = node.port, node.store_port
+        tier.join(node)
         try:
             client = tier.client()
             client.call("start_load", prefix="x", size=512 * 1024, threads=2)

@@ -48,8 +48,7 @@ def play(lab, directory, names, *options):
         f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n != "d")} }}' for n in names
     )
     (directory / "cluster.toml").write_text(
-        '[pool]\ndram = "64MiB"\nworld_size = 64\n'
-        f'[cluster]\nmode = "lease"\nname = "lab"\nlease = "15s"\npeers = [{peers}]\n'
+        f'[pool]\ndram = "64MiB"\n[cluster]\nmode = "lease"\nname = "lab"\nlease = "15s"\npeers = [{peers}]\n'
     )
     hosts = {f"{name}.example.com": {"kvtierd_settings": str(lab[name].settings)} for name in names}
     shared = {

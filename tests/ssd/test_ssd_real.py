@@ -49,8 +49,8 @@ class SsdNode:
         stack.enter_context(node)
         tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
         stack.callback(tier.close)
-        tier.client_meta_port, tier.client_store_port = node.port, node.store_port
-        self.client = tier.client(max_dram=f"{64 // holders}MB")
+        tier.join(node)
+        self.client = tier.client()
 
     def write(self, prefix, count=VALUES, version=0):
         for i in range(count):

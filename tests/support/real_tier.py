@@ -22,6 +22,7 @@ import concurrent.futures
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -38,7 +39,7 @@ from kvtierd.emulator.launch import cleanup
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.hardware import series_env
-from kvtierd.workload.demo import free_ports
+from kvtierd.workload.demo import DemoNode, free_ports
 from tests.support.waiting import wait_until
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
@@ -220,7 +221,7 @@ class RealTier:
         self.meta_port, self.store_port, self.metrics_port = free_ports(3)
         self.client_meta_port, self.client_store_port = self.meta_port, self.store_port
         self.client_host = "127.0.0.1"
-        self.world_size = 16
+        self.world_size, self.max_dram = 16, "64MB"
         self.local_keys: dict[str, str] = {}  # further keys for the clients that start from now on
         self.protocol = "host_shm"
         self.enter: list[str] = []
@@ -268,13 +269,13 @@ class RealTier:
         self,
         *options: str,
         dram: str = "64MB",
-        max_dram: str = "64MB",
+        max_dram: str = "",
         device: int = 0,
         init_deadline_seconds: float = 20.0,
         wait: bool = True,
     ) -> Unit:
         """Starts a pool holder ("P") and waits until it has joined."""
-        conf = self.write_local_conf(f"pool-{device}", dram=dram, max_dram=max_dram)
+        conf = self.write_local_conf(f"pool-{device}", dram=dram, max_dram=max_dram or self.max_dram)
         argv = [self.python, str(SCRIPTS / "run_pool.py"), "--device", str(device)]
         argv += ["--init-deadline", str(init_deadline_seconds), *options]
         unit = self.spawn(f"pool-{device}", argv, {"MMC_LOCAL_CONFIG_PATH": str(conf)})
@@ -287,14 +288,16 @@ class RealTier:
         *,
         init_bm: bool = True,
         dram: str = "0",
-        max_dram: str = "64MB",
+        max_dram: str = "",
         init: bool = True,
         device: int = 0,
         timeout_seconds: float = 20.0,
     ) -> RawClient:
         """Starts a raw client: "F" by default, "S" with ``init_bm=False``."""
         kind = "full" if init_bm else "lookup"
-        conf = self.write_local_conf(f"client-{kind}-{len(self.units)}", dram=dram, max_dram=max_dram)
+        conf = self.write_local_conf(
+            f"client-{kind}-{len(self.units)}", dram=dram, max_dram=max_dram or self.max_dram
+        )
         read_end, write_end = os.pipe()
         try:
             unit = self.spawn(
@@ -313,7 +316,7 @@ class RealTier:
 
     def purge(self, *, deadline_seconds: float = 10.0) -> Unit:
         """Runs run_purge.py to its end."""
-        conf = self.write_local_conf("purge", dram="0", max_dram="64MB")
+        conf = self.write_local_conf("purge", dram="0", max_dram=self.max_dram)
         argv = [self.python, str(SCRIPTS / "run_purge.py"), "--deadline", str(deadline_seconds)]
         unit = self.spawn("purge", argv, {"MMC_LOCAL_CONFIG_PATH": str(conf)})
         unit.wait(deadline_seconds + 5)
@@ -331,6 +334,13 @@ class RealTier:
             **more,
         }
         return self._write_conf("mmc-meta.conf", keys)
+
+    def join(self, node: DemoNode) -> None:
+        """Makes its clients members of the pool that a daemon runs, with that pool's ceilings."""
+        conf = (node.directory / "state" / "conf" / "mmc-local.conf").read_text()
+        self.client_meta_port, self.client_store_port = node.port, node.store_port
+        self.world_size = int(re.findall(r"world_size = (\d+)", conf)[0])
+        self.max_dram = re.findall(r"max.dram.size = (\w+)", conf)[0]
 
     def write_local_conf(self, name: str, *, dram: str, max_dram: str) -> Path:
         """Writes an mmc-local.conf. ``max_dram`` must be the same for all members of one pool."""

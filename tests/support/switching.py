@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import re
 import shutil
 import time
 from collections.abc import Iterator
@@ -36,15 +35,10 @@ def raw_clients(lab: Cluster) -> Iterator[list[RawClient]]:
     with contextlib.ExitStack() as stack:
         clients = []
         for node in list(lab.nodes.values())[:2]:
-            conf = next(node.directory.rglob("*pool*.conf")).read_text()
             tier = RealTier(node.root, ensure_driver(cache_directory()))
             stack.callback(shutil.rmtree, tier.work)
-            tier.client_meta_port, tier.client_store_port = (
-                node.ports["port"],
-                node.ports["config_store_port"],
-            )
-            tier.world_size = int(re.findall(r"world_size = (\d+)", conf)[0])
-            clients.append(tier.client(max_dram=re.findall(r"max.dram.size = (\w+)", conf)[0]))
+            tier.join(node)
+            clients.append(tier.client())
             stack.callback(tier.units[-1].kill)
         yield clients
 
