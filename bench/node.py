@@ -161,10 +161,6 @@ def clients_of(node: DemoNode) -> Iterator[dict[str, RawClient]]:
             unit.kill()
 
 
-def _setting(text: str, key: str) -> int:
-    return next(int(line.split("=")[1]) for line in text.splitlines() if line.startswith(f"{key} ="))
-
-
 def meta_service_killed(rounds: int = 3) -> list[Row]:
     """kill -9 of the MetaService under load of P, F and S clients, through kvtierd's endpoint."""
     health, longest, hits = [], [], []
