@@ -1,6 +1,6 @@
 """The node's event log: kept in memory for the control service, and appended to a file of bounded size.
 
-An event that cannot be written (full disk) stays in memory and is counted in ``unwritten``.
+An event that cannot be written (full disk) stays in memory and is counted in ``unwritten`` until ``flush`` succeeds.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ class EventLog:
         event = Event(self._next, self._now(), severity, kind, unit, message)
         self._next += 1
         self._events.append(event)
-        self._append(event)
+        self.unwritten = min(self.unwritten + 1, MAX_EVENTS)
+        self.flush()
         for queue in self._followers:
             with contextlib.suppress(asyncio.QueueFull):  # a slow follower loses events
                 queue.put_nowait(event)
@@ -89,16 +90,22 @@ class EventLog:
         finally:
             self._followers.discard(queue)
 
-    def _append(self, event: Event) -> None:
-        line = json.dumps(dataclasses.asdict(event)) + "\n"
-        try:
+    def flush(self) -> None:
+        """Appends the events that are not in the file yet, all or none of them; never raises."""
+        if not self.unwritten:
+            return
+        waiting = (self._events[-back] for back in range(self.unwritten, 0, -1))
+        data = "".join(f"{json.dumps(dataclasses.asdict(event))}\n" for event in waiting).encode()
+        with contextlib.suppress(OSError):
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            if self._path.exists() and self._path.stat().st_size + len(line) > MAX_FILE_BYTES:
+            if self._path.exists() and self._path.stat().st_size + len(data) > MAX_FILE_BYTES:
                 self._path.replace(self._path.with_suffix(".jsonl.1"))
-            with self._path.open("a", encoding="utf-8") as stream:
-                stream.write(line)
-        except OSError:
-            self.unwritten += 1
+            with self._path.open("ab", buffering=0) as stream:
+                size_bytes = stream.tell()
+                if stream.write(data) == len(data):
+                    self.unwritten = 0
+                else:
+                    stream.truncate(size_bytes)
 
     def _load(self) -> int:
         """Reads the stored events and returns the number of damaged lines."""

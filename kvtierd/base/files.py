@@ -81,6 +81,25 @@ def replacing(
         raise _write_error(path, error) from error
 
 
+def write_even_if_full(path: Path | str, data: bytes, *, mode: int) -> None:
+    """Like ``write_atomic``; but on a full file system it overwrites the file, whose blocks it then reuses.
+
+    A reader may see a mix of both contents for a moment then. Raises ``StateError``.
+    """
+    try:
+        write_atomic(path, data, mode=mode)
+    except StateError as full:
+        if full.stable_code != "state.full":
+            raise
+        try:
+            with open(path, "r+b", opener=strict_opener) as stream:
+                os.posix_fallocate(stream.fileno(), 0, len(data))  # first, so that a failure changes nothing
+                stream.write(data)
+                stream.truncate()
+        except OSError:
+            raise full from None
+
+
 def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> bool:
     """Whether ``path`` is a real file with this content, mode and owner (``None``: any), so that it need not be written."""
     try:

@@ -107,6 +107,11 @@ STOPPED = StateFormat(
     when_lost="nothing counts as stopped by hand",
     numbered=False,
 )
+RESTARTS = StateFormat(
+    "restarts.json",
+    holds="the automatic restarts of each unit, and whether an apply has restarts left",
+    when_lost="the counts begin at 0, and remaining restarts wait for another apply",
+)
 STARTED_SPEC = StateFormat(
     "started-*.json",
     holds="the specification that a unit was started with",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvtierd.base.wording import merged_notes
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text, warn
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
@@ -56,14 +57,16 @@ def apply(
 ) -> None:
     """Apply the settings to this host, restarting the units that changed.
 
-    First shows which units restart and whether cached blocks are lost. On a terminal it asks before the pool is emptied,
+    First shows which units restart, whether cached blocks are lost and which requests fail. It returns while the restarts
+    go on. On a terminal it asks before the pool is emptied,
     unless --yes or --json is given; exit 1 when the answer is no.
 
     With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
     before. Exit 1 when the verdict is "bad" or "unproven"; the new settings stay in force.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
-    "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, notes, dry_run. With --wait also
+    "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests, notes,
+    known_notes (those that the earlier plan had too), dry_run. With --wait also
     verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
     thresholds.
     """
@@ -86,6 +89,10 @@ def apply(
         print_text(*_cost(reply) or ["the host is as planned"], "dry run: nothing was changed")
     else:
         _print_applied(reply, said)
+        if reply.stale_units or reply.new_units or reply.removed_units:
+            print_text(
+                "this is still under way: kvtierctl status shows how far it is; apply --wait waits for it"
+            )
 
 
 def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -187,7 +194,10 @@ def _cost(reply: pb.ReloadReply) -> list[str]:
         rows["pool"] = f"{format_size(reply.pool_before_bytes)} -> {format_size(reply.pool_after_bytes)}"
     why = f": {reply.cached_blocks_why}" if reply.cached_blocks_why else ""
     rows["cached blocks"] = _BLOCKS.get(reply.cached_blocks, reply.cached_blocks) + why
-    return ["what apply costs:", *(f"  {label:<15}{text}" for label, text in rows.items()), *_notes(reply)]
+    table = [*rows.items()]
+    for number, text in enumerate(reply.failing_requests or ["none"]):
+        table.append(("" if number else "failed requests", text))
+    return ["what apply costs:", *(f"  {label:<17}{text}" for label, text in table), *_notes(reply)]
 
 
 def _outcome(reply: pb.ReloadReply, stale_label: str) -> list[str]:
@@ -205,4 +215,5 @@ def _outcome(reply: pb.ReloadReply, stale_label: str) -> list[str]:
 
 
 def _notes(reply: pb.ReloadReply) -> list[str]:
-    return [f"note: {note}" for note in reply.notes]
+    """Only what is new; kvtierctl plan shows all notes."""
+    return [f"note: {note}" for note in merged_notes(n for n in reply.notes if n not in reply.known_notes)]

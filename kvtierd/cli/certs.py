@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvtierd.base.wording import counted
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, settings_path
 from kvtierd.cli.completion import node_names
 from kvtierd.errors import UsageError
@@ -350,7 +351,7 @@ def _issue(
 
 def _lines(entry: Description) -> list[str]:
     if entry.valid:
-        state = f"valid until {entry.not_after[:10]}, {entry.days_left} days"
+        state = f"valid until {entry.not_after[:10]}, {counted(entry.days_left, 'whole day')} left"
     elif entry.days_left < 0:
         state = f"EXPIRED on {entry.not_after[:10]}"
     else:

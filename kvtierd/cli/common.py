@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvtierd.base.readable import readable
+from kvtierd.base.wording import with_unit_names
 
 if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient
@@ -106,7 +107,17 @@ def warn(text: str) -> None:
 
 def print_text(*lines: str, error: bool = False) -> None:
     """Prints human-readable lines. Control characters and newlines within a line are escaped."""
-    print(*map(readable, lines), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
+    print(*map(for_people, lines), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
+
+
+def for_people(text: str) -> str:
+    """The text as one safe line, in which units have their names instead of their ids."""
+    return with_unit_names(readable(text))
+
+
+def print_quoted(line: str) -> None:
+    """Prints a line that is not kvtierd's own wording, such as a unit's output: escaped, and otherwise unchanged."""
+    print_raw(readable(line))
 
 
 def print_raw(text: str) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvtierd.base.wording import unit_name
 from kvtierd.cli.common import final_warnings, load, socket_path
 from kvtierd.errors import KvtierError
 
@@ -21,7 +22,7 @@ def unit_names(ctx: typer.Context) -> list[str]:
     """The short names of the daemon's units."""
     with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
         return [
-            unit.name if unit.kind == "engine" else unit.id.removeprefix("kvtier-").removesuffix("-main")
+            unit.name if unit.kind == "engine" else unit_name(unit.id).removesuffix("-main")
             for unit in client.status().units
         ]
     return []

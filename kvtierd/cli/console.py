@@ -9,10 +9,22 @@ import rich.console
 from rich.segment import Segment, Segments
 from rich.text import Text
 
-from kvtierd.base.readable import readable
-from kvtierd.cli.common import piped_width
+from kvtierd.cli.common import for_people, piped_width
 
 GAP = "  "
+_STATE_STYLES = {
+    "ready": "green",
+    "in": "green",
+    "joining": "cyan",
+    "leaving": "cyan",
+    "out": "yellow",
+    "degraded": "yellow",
+    "starting": "cyan",
+    "stopping": "cyan",
+    "backoff": "yellow",
+    "failed": "bold red",
+    "down": "bold red",
+}
 
 
 class Console(rich.console.Console):
@@ -38,13 +50,18 @@ class Console(rich.console.Console):
 
     def render_str(self, text: str, **how: Any) -> Text:
         """Every string that is printed or stands in a table comes through here."""
-        return super().render_str(readable(text), **how)
+        return super().render_str(for_people(text), **how)
 
 
 def styled(*parts: str | tuple[str, str], style: str = "") -> Text:
     """A line or a cell; a part may have a style of its own."""
     pairs = [(part, "") if isinstance(part, str) else part for part in parts]
-    return Text.assemble(*((readable(text), own) for text, own in pairs), style=style)
+    return Text.assemble(*((for_people(text), own) for text, own in pairs), style=style)
+
+
+def state_cell(state: str) -> Text:
+    """The state of a tier, unit or worker in its colour."""
+    return styled(state, style=_STATE_STYLES.get(state, ""))
 
 
 class FittedTable:

@@ -13,8 +13,8 @@ from kvtierd.cli.common import (
     SettingsOption,
     SocketOption,
     connect,
+    print_quoted,
     print_raw,
-    print_text,
 )
 from kvtierd.cli.completion import UnitArgument
 
@@ -35,7 +35,7 @@ def logs(
 
     JSON, one object per line: text.
     """
-    show = print_text if sys.stdout.isatty() else print_raw
+    show = print_quoted if sys.stdout.isatty() else print_raw
     with connect(settings, socket) as client:
         for line in client.logs(unit, lines=lines, follow=follow):
             if as_json:

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
+from kvtierd.base.wording import merged_notes, unit_name
+from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_quoted, print_text
 from kvtierd.cli.completion import node_names
 from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
-    from kvtierd.plan.model import NodePlan, SsdPlan
+    from kvtierd.plan.model import NodePlan, PortUse, SsdPlan
     from kvtierd.plugins import PluginSet
     from kvtierd.settings import Settings
 
@@ -64,7 +65,7 @@ def plan(
     if as_json:
         print_json(made.model_dump(mode="json") | {"engine_waits": waits})
     else:
-        print_plan(made, waits)
+        print_plan(made, waits, _daemon_ports(made, loaded))
     if made.refusals:
         raise typer.Exit(1)
 
@@ -84,6 +85,29 @@ def _engine_waits(made: NodePlan, loaded: Settings, plugins: PluginSet) -> list[
     ]
 
 
+def _daemon_ports(made: NodePlan, loaded: Settings) -> list[PortUse]:
+    """The ports that the settings fix beside those of the plan: the exporter's and the cluster's."""
+    from kvtierd.plan.addresses import node_address
+    from kvtierd.plan.model import PortUse
+    from kvtierd.plan.units import ENDPOINT_ID
+
+    uses, cluster = [], loaded.cluster
+    if loaded.observe.exporter != "off":
+        host, _, port = loaded.observe.exporter.rpartition(":")
+        uses.append(PortUse(port=int(port), address=host, unit="kvtierd", purpose="metrics and status page"))
+    if cluster.mode != "standalone":
+        address = node_address(cluster, made.node)
+        uses.append(
+            PortUse(port=cluster.port, address=address, unit="kvtierd", purpose="other nodes' daemons")
+        )
+        if made.unit(ENDPOINT_ID) is not None:
+            purpose = "other nodes' endpoints"
+            uses.append(
+                PortUse(port=cluster.endpoint_port, address=address, unit=ENDPOINT_ID, purpose=purpose)
+            )
+    return uses
+
+
 def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
     from kvtierd.node.assembly import plan_for, read_inventory
 
@@ -97,7 +121,9 @@ def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: st
     return made
 
 
-def print_plan(made: NodePlan, waits: Sequence[dict[str, Any]] = ()) -> None:
+def print_plan(
+    made: NodePlan, waits: Sequence[dict[str, Any]] = (), daemon_ports: Sequence[PortUse] = ()
+) -> None:
     pool = made.pool
     print_text(f"node       {made.node} ({made.series}{', EMULATED' if made.emulated else ''})")
     if made.meta is None:
@@ -122,19 +148,21 @@ def print_plan(made: NodePlan, waits: Sequence[dict[str, Any]] = ()) -> None:
     else:
         print_text("hugepages  none needed")
     lists = {
-        "ports": _port_lines(made),
+        "ports": _port_lines(sorted((*made.ports, *daemon_ports), key=lambda use: use.port)),
         "files": [f"{f.mode} {f.path}" for f in made.files],
-        "units": [f"{u.id}: {shlex.join(_short(u.argv))}" for u in made.units],
+        "units": [f"{unit_name(u.id)}: {shlex.join(_short(u.argv))}" for u in made.units],
         "start": [
-            f"{w['unit']} {AFTER_WAIT[w['then']].format(limit=format_duration(w['seconds']))}" for w in waits
+            f"{unit_name(w['unit'])} {AFTER_WAIT[w['then']].format(limit=format_duration(w['seconds']))}"
+            for w in waits
         ],
     }
     for name, lines in lists.items():
-        print_text(*(f"{'' if number else name:<11}{line}" for number, line in enumerate(lines)))
+        for number, line in enumerate(lines):
+            print_quoted(f"{'' if number else name:<11}{line}")  # a command line may name a container
     for client in made.direct.clients if made.direct is not None else ():
         print_text(f"on a change of master {client.unit}: {MEANS[client.means]}, since {client.why}")
-    for note in made.notes:
-        print_text(f"note       {note.message}")
+    for note in merged_notes(note.message for note in made.notes):
+        print_text(f"note       {note}")
     for refusal in made.refusals:
         print_text(f"REFUSED    {refusal.message}")
         if refusal.hint:
@@ -152,15 +180,13 @@ def _print_ssd(ssd: SsdPlan) -> None:
         )
 
 
-def _port_lines(made: NodePlan) -> list[str]:
+def _port_lines(ports: Sequence[PortUse]) -> list[str]:
     """A line for each use; neighbouring ports with the same use, such as those of the ranks, share one."""
     lines = []
-    for _, run in itertools.groupby(
-        enumerate(made.ports), lambda p: (p[1].port - p[0], p[1].unit, p[1].purpose)
-    ):
+    for _, run in itertools.groupby(enumerate(ports), lambda p: (p[1].port - p[0], p[1].unit, p[1].purpose)):
         first, *others = (use for _, use in run)
         last = f" (up to {others[-1].port})" if others else ""
-        lines.append(f"{first.port:<6}{first.address:<16}{first.unit}: {first.purpose}{last}")
+        lines.append(f"{first.port:<6}{first.address:<16}{unit_name(first.unit)}: {first.purpose}{last}")
     return lines
 
 

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.base.readable import readable
+from kvtierd.base.wording import state_sentence
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
     connect,
+    for_people,
     load,
     piped_width,
     print_json,
@@ -70,16 +71,14 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
     """The text of ``kvtierctl why``."""
     lines = []
     if reply.unit:
-        lines.append(f"{reply.unit} is {reply.state}{f': {reply.reason}' if reply.reason else ''}")
+        lines.append(state_sentence(reply.unit, reply.state, reply.reason))
         lines += [f"  {_when(e.at)}  {e.message}" for e in reply.events] or [
             "  nothing happened to it lately"
         ]
         lines.append("")
     if reply.workers:
         lines.append("gateway:")
-        lines += [
-            f"  {w.unit} on {w.node} is {w.state}{f': {w.reason}' if w.reason else ''}" for w in reply.workers
-        ]
+        lines += [state_sentence(f"  {w.unit} on {w.node}", w.state, w.reason) for w in reply.workers]
         lines.append("")
     if reply.restarts:
         lines += ["restarts:", *(f"  {line}" for line in reply.restarts), ""]
@@ -254,7 +253,7 @@ def fitted(lines: list[str]) -> list[str]:
     found: list[str] = []
     for line in lines:
         indent = " " * (len(line) - len(line.lstrip()) + 4)
-        found += textwrap.wrap(readable(line), width, subsequent_indent=indent, break_on_hyphens=False) or [
+        found += textwrap.wrap(for_people(line), width, subsequent_indent=indent, break_on_hyphens=False) or [
             ""
         ]
     return found

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from kvtierd.base.wording import state_sentence
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -13,11 +14,12 @@ from kvtierd.cli.common import (
     connect,
     final_warnings,
     print_json,
+    print_quoted,
     print_text,
 )
 from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
 from kvtierd.control.messages import message_dict
-from kvtierd.errors import UsageError
+from kvtierd.errors import KvtierError, UsageError
 from kvtierd.quantities import format_duration
 
 MoreUnits = Annotated[list[str] | None, typer.Argument(help="Further units.", autocompletion=unit_names)]
@@ -41,18 +43,19 @@ def start(
     """Start units that were stopped or have failed. A follower's MetaService stays on standby, which counts as success.
 
     JSON: id, kind, name, state, reason, pid, since, restarts, next_try_in_seconds, last_lines, stale, last_exit, remark,
-    standby; with several units or --all a list of them.
+    standby, automatic_restarts; with several units or --all a list of them.
     """
-    if all_units == bool(unit):
-        raise UsageError("name one unit or several, or write --all")
+    _check_usage(unit, all_units=all_units)
     if not all_units and not more:
         _control("start", unit, settings, socket, wait, as_json)
         return
     with connect(settings, socket) as client:
         ids = _resolve(client, [unit, *more]) if more else [u.id for u in client.status().units]
-        for unit_id in ids:  # at once, since they wait for one another
-            client.control_unit(unit_id, "ACTION_START", 0.0)
-        units = [client.control_unit(unit_id, "ACTION_START", wait).unit for unit_id in ids]
+        _start_each(client, ids, 0.0)  # at once, since they wait for one another
+        units = _start_each(client, ids, wait)
+        # One that was ready may have ended, or been stopped by somebody else, while the others were starting.
+        now = {each.id: each for each in client.status().units}
+        units = [each if each.standby else now.get(each.id, each) for each in units]
     _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
@@ -105,8 +108,7 @@ def stop(
 
     JSON: as start; with several units or --all a list of them.
     """
-    if all_units == bool(unit):
-        raise UsageError("name one unit or several, or write --all")
+    _check_usage(unit, all_units=all_units)
     if not all_units and not more:
         _control("stop", unit, settings, socket, wait, as_json)
         return
@@ -153,6 +155,27 @@ def drain(
         raise typer.Exit(1)
 
 
+def _check_usage(unit: str, *, all_units: bool) -> None:
+    if unit and all_units:
+        raise UsageError(
+            f"--all means every unit, but {unit!r} is named too", hint="leave out one of the two"
+        )
+    if not unit and not all_units:
+        raise UsageError("name one unit or several, or write --all")
+
+
+def _start_each(client: Any, ids: list[str], wait_seconds: float) -> list[Any]:
+    """Starts the units and returns them, without those that a reload has removed from the plan meanwhile."""
+    units = []
+    for unit_id in ids:
+        try:
+            units.append(client.control_unit(unit_id, "ACTION_START", wait_seconds).unit)
+        except KvtierError as error:
+            if error.stable_code != "unit.unknown":
+                raise
+    return units
+
+
 def _resolve(client: Any, names: list[str]) -> list[str]:
     """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
     from kvtierd.plan.units import resolve_unit
@@ -189,15 +212,16 @@ def unit_reason(unit: Any) -> str:
     """Why a unit is in its state; after a failure, also whether it will be tried again."""
     outlook = ""
     if unit.state == "failed":
-        outlook = f"(failed for good: no further try until kvtierctl start {unit.id.removeprefix('kvtier-')})"
+        outlook = (
+            "" if "kvtierctl start" in unit.reason else f"(no further try until kvtierctl start {unit.id})"
+        )
     elif unit.HasField("next_try_in_seconds"):
         outlook = f"(next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"
     return f"{unit.reason} {outlook}".strip()
 
 
 def _print(unit: Any) -> None:
-    reason = unit_reason(unit)
-    print_text(f"{unit.id} is {unit.state}{': ' if reason else ''}{reason}")
+    print_text(state_sentence(unit.id, unit.state, unit_reason(unit)))
     if unit.state in {"failed", "backoff"}:
         for line in unit.last_lines[-5:]:
-            print_text(f"  | {line}")
+            print_quoted(f"  | {line}")

@@ -92,13 +92,25 @@ class ControlClient(ClientMethods):
         return KvtierError(f"kvtierd answered {error.code().name}: {error.details()}")
 
     def _unreachable(self, error: Any) -> DaemonUnreachableError:
+        details = str(error.details())
+        if "failed to connect" not in details:
+            return DaemonUnreachableError(
+                "kvtierd ended before it had answered; what it had begun may be unfinished",
+                hint="systemctl status kvtierd says why it ended; when it runs again, check kvtierctl status",
+            )
+        if "Permission denied" in details:
+            return DaemonUnreachableError(
+                f"this user may not use the control socket {self._path}",
+                why="Permission denied",
+                hint="run kvtierctl as root, or as a member of the group kvtierd",
+            )
         if not self._path.exists():
             return DaemonUnreachableError(
                 f"no kvtierd runs here: there is no control socket at {self._path}",
                 hint="systemctl start kvtierd; or name its settings: kvtierctl --settings FILE",
             )
         return DaemonUnreachableError(
-            f"kvtierd cannot be reached at {self._path}",
-            why=str(error.details()).split("; last error:")[-1].strip(),
-            hint="only root and the group kvtierd may use the socket; is the daemon running?",
+            f"no kvtierd answers at {self._path}",
+            why=details.rsplit("; last error:", maxsplit=1)[-1].strip(),
+            hint="systemctl status kvtierd says whether it has ended, and why; its units run on without it",
         )

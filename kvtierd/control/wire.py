@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 
-from kvtierd.errors import KvtierError
+from kvtierd.errors import KvtierError, UsageError
 
 METADATA_KEY = "kvtierd-error-bin"
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
@@ -31,7 +31,8 @@ def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | 
         if key == METADATA_KEY:
             text = value.decode() if isinstance(value, bytes) else value
             fields = json.loads(text)
-            return KvtierError(fields["message"], why=fields["why"], hint=fields["hint"], code=fields["code"])
+            kind = UsageError if fields["code"] == "unit.unknown" else KvtierError
+            return kind(fields["message"], why=fields["why"], hint=fields["hint"], code=fields["code"])
     return None
 
 

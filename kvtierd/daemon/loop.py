@@ -19,6 +19,7 @@ import structlog
 from kvtierd import __version__
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Background, seconds_to_tick, sleep_to_tick
+from kvtierd.base.wording import counted
 from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -35,6 +36,7 @@ from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.restarts import Restarter
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.daemon.status import NodeStatus
+from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
@@ -56,6 +58,7 @@ from kvtierd.node.identities import Identities
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Constraints, RestartQueue
+from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
@@ -103,7 +106,9 @@ class NodeDaemon:
         self.node = node = self._make_node(settings_file, settings, choice, witness=witness)
 
         self._pool = pool = PoolLink(node)
-        self._applier = SettingsApplier(node, pool.follow_plan)
+        self._applier = SettingsApplier(node, pool.follow_plan, self._workers_in)
+        self._restart_record = RestartRecord(node, self._applier.restart_changed)
+        self._storage = StorageWatch(node)
         self._replanner = Replanner(node, self._applier, self._join_cluster)
         self._fit = PoolFit(node, self._applier)
         self._mastership = mastership = Mastership(node, pool)
@@ -138,6 +143,8 @@ class NodeDaemon:
             self._keys,
             gateway,
             observer,
+            self._restart_record,
+            self._storage,
             choice.note,
             self._exporter_problem,
         )
@@ -223,9 +230,12 @@ class NodeDaemon:
         await server.start()
         self._watch_signals(service)
         node.events.add(
-            "info", "daemon.started", f"kvtierd {__version__} started, {len(adopted)} running units found"
+            "info",
+            "daemon.started",
+            f"kvtierd {__version__} started, {counted(len(adopted), 'running unit')} found",
         )
         service.ready()
+        self._tasks.start(self._storage.run())
         if not node.witness:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
             self._tasks.start(self._plan())
@@ -350,6 +360,7 @@ class NodeDaemon:
         self._clients.round(plan)
         self._gates.pool_memory.round(plan)
         self._run_policy()
+        self._restart_record.round(plan)
         self._restarter.round(self._controller)
         self._gateway.round()  # a restart may have asked for its turn
 
@@ -372,6 +383,10 @@ class NodeDaemon:
 
     def _exporter_problem(self) -> str:
         return self._metrics_server.problem
+
+    def _workers_in(self) -> list[pb.GatewayWorker]:
+        gateway = self._gateway.status()
+        return [worker for worker in gateway.workers if worker.state == "in"] if gateway else []
 
     def _pause_seconds(self) -> float:
         if self._is_steady():

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 
 from kvtierd import __version__
+from kvtierd.base.wording import listed
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.control.v1 import control_pb2 as pb
@@ -41,9 +42,10 @@ class NodeState:
     started_unix_seconds: float
     now_unix_seconds: float
     notes: Sequence[str] = ()
+    automatic_restarts: Mapping[str, int] = dataclasses.field(default_factory=dict)
 
 
-def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
+def unit_message(view: UnitView, remark: str = "", automatic_restarts: int | None = None) -> pb.Unit:
     """One unit as the control service shows it."""
     return pb.Unit(
         id=view.id,
@@ -59,6 +61,7 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         stale=view.stale,
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
+        automatic_restarts=automatic_restarts,
     )
 
 
@@ -136,7 +139,9 @@ def status_message(state: NodeState) -> pb.StatusReply:
         tier_state=state.tier.state,
         tier_reasons=state.tier.reasons,
         tiers=state.tiers,
-        units=[unit_message(view, state.remarks.get(view.id, "")) for view in views],
+        units=[
+            unit_message(v, state.remarks.get(v.id, ""), state.automatic_restarts.get(v.id, 0)) for v in views
+        ],
         clients=_clients(state.endpoint, views),
         hugepages=_hugepages(plan, state.hugepages),
         problems=state.problems,
@@ -186,3 +191,17 @@ def unit_problems(views: Sequence[UnitView]) -> list[str]:
     words = {UnitState.BACKOFF: "has ended and will be tried again", UnitState.DEGRADED: "is degraded"}
     unhealthy = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
     return failed + held + unhealthy
+
+
+def partly_stopped(views: Sequence[UnitView]) -> list[str]:
+    """Describes a node of which an operator has stopped the pool but not the rest, or all engines but not the pool."""
+    engines = [view for view in views if view.kind == "engine"]
+    pool = [view for view in views if view.kind in {"endpoint", "meta", "pool"}]
+    stopped = [view.id for view in pool if view.state is UnitState.STOPPED]
+    if stopped and any(view.started for view in (*engines, *pool)):
+        return [
+            f"the pool lacks {listed(stopped)}, stopped by an operator; kvtierctl start {' '.join(stopped)}"
+        ]
+    if engines and all(v.state is UnitState.STOPPED for v in engines) and any(v.started for v in pool):
+        return ["every engine is stopped while the pool runs; kvtierctl start --all, or stop --all"]
+    return []

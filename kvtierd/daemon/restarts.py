@@ -6,6 +6,7 @@ import asyncio
 import time
 
 from kvtierd.base.tasks import Background
+from kvtierd.base.wording import state_sentence
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.errors import KvtierError
@@ -16,6 +17,8 @@ from kvtierd.policy.controller import PolicyController
 from kvtierd.pool.link import PoolLink
 
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
+# Why a unit stops. The cause itself has its event already, and kvtierctl why shows it.
+STOP_REASONS = {"recovery": "restart to join the pool again", "policy": "restart by the policy"}
 
 
 class Restarter:
@@ -44,7 +47,8 @@ class Restarter:
             if controller is not None:
                 controller.restart_began(restart)
             if kind := EVENT_KINDS.get(restart.requester):
-                node.events.add("warning", kind, f"it is restarted: {restart.reason}", unit=restart.unit)
+                cause = "" if restart.requester == "policy" else f": {restart.reason}"  # policy.acts has it
+                node.events.add("warning", kind, f"its restart begins{cause}", unit=restart.unit)
             self._tasks.start(self._restart(restart))
         for restart in pending:
             if restart.state == "failed":
@@ -68,9 +72,8 @@ class Restarter:
             async with self._in_order:
                 await self._pool.quiesce(unit)
                 if restart.state == "running":
-                    node.supervisor.request_restart(
-                        unit, restart.reason, automatic=restart.requester in AUTOMATIC
-                    )
+                    reason = STOP_REASONS.get(restart.requester, restart.reason)
+                    node.supervisor.request_restart(unit, reason, automatic=restart.requester in AUTOMATIC)
         except KvtierError as error:
             restart.end("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
@@ -83,7 +86,7 @@ class Restarter:
                 "warning",
                 "engine.last-of-group",
                 f"restart of the last ready engine of group {units[unit].group}"
-                f" ({', '.join(f'{name} is {u.state}' for name, u in others.items())}):"
+                f" ({', '.join(state_sentence(name, u.state) for name, u in others.items())}):"
                 " nobody serves for the group until it is ready again",
                 unit=unit,
             )

@@ -7,11 +7,13 @@ import time
 from collections.abc import Callable, Sequence
 
 from kvtierd.daemon.gates import Gates
-from kvtierd.daemon.report import NodeState, tier_messages, unit_problems
+from kvtierd.daemon.report import NodeState, partly_stopped, tier_messages, unit_problems
+from kvtierd.daemon.storage import StorageWatch
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.ceilings import has_older_peers
+from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.plan.resize import pending_notes
@@ -37,6 +39,8 @@ class NodeStatus:
     keys: KeyKeeper
     gateway: GatewayMembership
     observer: Observer
+    restart_record: RestartRecord
+    storage: StorageWatch
     backend_note: str
     exporter_problem: Callable[[], str]
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
@@ -58,6 +62,7 @@ class NodeStatus:
             hugepages=node.hugepages,
             problems=self._problems(views) + (ssd_problems(observed) if observed.has_ssd else []),
             notes=self._notes(),
+            automatic_restarts=self.restart_record.automatic_restarts(),
             backend=node.backend.name,
             cluster=dataclasses.replace(
                 node.membership.state(),
@@ -80,8 +85,8 @@ class NodeStatus:
             found += plan.left_out.values()
             found += plan.ssd.problems() if plan.ssd else ()
         found += unit_problems(views)
-        waiting = [r for r in node.restarts.requests if r.state == "waiting" and r.detail]
-        found += [f"the restart of {r.unit} waits: {r.detail}" for r in waiting]
+        found += partly_stopped([v for v in views if not node.supervisor.is_suspended(v.id)])
+        found += [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.held_up()]
         found += self.gates.problems()
         found += node.hugepages.problem.splitlines()[:1]
         found += node.membership.problems()
@@ -91,13 +96,12 @@ class NodeStatus:
             found.append(f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume")
         found += self.pool.problems(views)
         found += self.engines.problems()
-        if node.events.unwritten:
-            found.append(f"{node.events.unwritten} events could not be written to {node.state}")
+        found += self.storage.problems()
         return [text for text in found if text]
 
     def _notes(self) -> list[str]:
         """What an operator should know although nothing is wrong."""
-        notes = self.node.membership.notes()
+        notes = [*self.restart_record.notes(), *self.node.membership.notes()]
         if (plan := self.node.plan) is None:
             return notes
         notes += pending_notes(plan.pool, older_peers=has_older_peers(self.node))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from kvtierd.base.wording import state_sentence, unit_name
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.l3_switch import CALL_SECONDS, Switched, calls_of, switch
 from kvtierd.engines.scraper import EngineScraper
@@ -95,7 +96,7 @@ class L3Control:
         if view is None or view.instance is None or not view.started:
             state = view.state if view is not None else "not there"
             raise UnitError(
-                f"{unit_id} is {state}: L3 can only be attached or detached while the engine runs",
+                f"{state_sentence(unit_id, state)}: L3 can only be attached or detached while the engine runs",
                 hint="an engine starts with its L3",
                 code="engine.not-running",
             )
@@ -106,7 +107,7 @@ class L3Control:
             return f"L3 attached by {by} {done.describe()}"
         plan = self._node.plan
         text = f"L3 detached by {by} {done.describe()}: it computes what L1 and L2 do not have, until"
-        text += f" kvtierctl l3 attach {spec.name}, or until it restarts"
+        text += f" kvtierctl l3 attach {unit_name(spec.id)}, or until it restarts"
         if plan is not None and plan.pool.placement == "engine" and plan.pool.providers:
             text += ". Its own part of the pool went with it, and what others had in that"
         return text

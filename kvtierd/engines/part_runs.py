@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.facts import PartRun
 
 OVERTAKEN_SECONDS = 3.0  # an older heartbeat may arrive this long after a newer one
@@ -87,7 +88,7 @@ def why_not_start(here: str, others: Others) -> str | None:
         if other is not None and other.running and here in other.partners:
             return f"waits for the last run of its part on {name} to end"
         if other is not None and other.state in {"failed", "stopped"}:
-            return f"waits for its part on {name}, which is {other.state}{_because(other)}"
+            return f"waits for its part on {name}, {state_sentence('which', other.state)}{_because(other)}"
     return None
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from pydantic import TypeAdapter
 
-from kvtierd.base.files import holds, write_atomic
+from kvtierd.base.files import holds, write_even_if_full
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.readable import readable
 from kvtierd.base.state_file import StateFile
@@ -200,7 +200,7 @@ class LocalGateway:
                 seconds=ASK_SECONDS,
             )
             if not await asyncio.to_thread(holds, plan.workers_file, data, mode=0o644):
-                await asyncio.to_thread(write_atomic, plan.workers_file, data, mode=0o644)
+                await asyncio.to_thread(write_even_if_full, plan.workers_file, data, mode=0o644)
             self._write_problem = ""
         except KvtierError as error:
             self._write_problem = error.message_with_reason()

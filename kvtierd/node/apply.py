@@ -9,13 +9,14 @@ import asyncio
 import contextlib
 import dataclasses
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.events import Severity
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import write_in_thread
+from kvtierd.base.wording import counted
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError, PlanError
 from kvtierd.host.hosts_file import check_writable
@@ -34,6 +35,7 @@ from kvtierd.node.ceilings import has_older_peers, running_ceilings
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
+from kvtierd.node.request_cost import failing_requests
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node, PlanState
 from kvtierd.node.witness import is_witness
@@ -73,14 +75,20 @@ class SettingsApplier:
 
     Args:
         on_plan: Awaited when a plan has been put in force.
+        workers_in: Returns the engines of all nodes that the gateway routes to.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
     """
 
-    def __init__(self, node: Node, on_plan: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        on_plan: Callable[[], Awaitable[None]],
+        workers_in: Callable[[], Sequence[pb.GatewayWorker]] = tuple,
+    ) -> None:
         self.node = node
-        self._on_plan = on_plan
+        self._on_plan, self._workers_in = on_plan, workers_in
         self._reload_lock = asyncio.Lock()
         self._adjustments = adjustments_file(
             node.state, lambda text: node.events.add("error", "policy.adjustments", text)
@@ -410,16 +418,15 @@ class SettingsApplier:
         notes = pending_notes(plan.pool, older_peers=has_older_peers(self.node))
         notes += [note.message for note in plan.notes]
         notes += plan.ssd.problems() if plan.ssd else ()
-        if settings.has_pool and (members := self.node.incompatible_members(plan)):
-            notes.append(
-                f"members of the new pool cannot join the old one, so apply stops {', '.join(members)} together"
-                " (engines after a drain): none of them serves until it is ready again"
-            )
+        together = self.node.incompatible_members(plan) if settings.has_pool else []
+        failing = failing_requests(self.node.plan, plan, changes, together, self._workers_in())
         return pb.ReloadReply(
             **dataclasses.asdict(changes),
+            failing_requests=failing,
             changed_files=files,
             pool_pending=bool(plan.pool.pending_bytes),
             notes=notes,
+            known_notes=[n.message for n in plan.notes if self.node.plan and n in self.node.plan.notes],
         )
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
@@ -463,10 +470,10 @@ class SettingsApplier:
             node.events.add(
                 "info",
                 "daemon.plan",
-                f"new plan: {len(written)} files written, {len(plan.units)} units, {changed} changed",
+                f"new plan: {counted(len(written), 'file')} written, {counted(len(plan.units), 'unit')}, {changed} changed",
             )
         if restart_changed:
-            self._restart_changed(plan)
+            self.restart_changed(plan)
         return reply
 
     def _handle_ssd_changes(self, new: _Candidate) -> None:
@@ -483,7 +490,8 @@ class SettingsApplier:
                 if (found.holds or found.used_by) and owner in node.supervisor.running_digests():
                     node.queue_restart(Restart(owner, "settings", disk.off, force=True))
 
-    def _restart_changed(self, plan: NodePlan) -> None:
+    def restart_changed(self, plan: NodePlan) -> None:
+        """Queues a restart of each unit that runs with other settings than those of the plan."""
         running = self._running_digests(plan)
         cause = " ".join(u.digest for u in plan.units)
         together = self.node.incompatible_members(plan)  # one at a time, the first could not join again
@@ -491,7 +499,7 @@ class SettingsApplier:
         # The MetaService is quiesced through the endpoint, so that goes last.
         for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
             if unit.id in together:
-                self.node.queue_restart(Restart(unit.id, "settings", "the pool is resized", force=True))
+                self.node.queue_restart(Restart(unit.id, "settings", "the pool is set up anew", force=True))
             elif running.get(unit.id, unit.digest) != unit.digest:
                 force = unit.id in oversized and self._group_waits_for(unit.id, plan)
                 self.node.queue_restart(

@@ -114,7 +114,7 @@ class Identities:
         """
         body, identity = json.dumps(call.body), self.started(spec).in_keys
         if IDENTITY_MARK in body and not identity:
-            hint = f"kvtierctl restart {spec.name} starts it with its L3"
+            hint = f"kvtierctl restart {spec.id} starts it with its L3"
             raise UnitError(f"the keys of {spec.id} are not known", hint=hint, code="engine.keys-unknown")
         return call.model_copy(update={"body": json.loads(body.replace(IDENTITY_MARK, identity))})
 

@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Literal, Protocol
 
+from kvtierd.base.wording import state_sentence
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -155,6 +156,17 @@ class RestartQueue:
         """Groups in which a restart is under way."""
         return {r.before.group for r in self.requests if r.state == "running" and r.before and r.before.group}
 
+    def held_up(self) -> list[Restart]:
+        """The requests that wait for more than their turn, which comes by itself after another restart or start."""
+        units, routing = self._units(), self._routing
+        if any(r.state == "running" for r in self.requests) or any(
+            u.state is UnitState.STARTING or (routing is not None and routing.is_joining(u.id))
+            for u in units.values()
+        ):
+            return []
+        waiting = [r for r in self.requests if r.state == "waiting" and r.detail and not r.needs_turn]
+        return [r for r in waiting if not (r.before and r.before.group in self._constraints().busy_groups)]
+
     def step(self, now_seconds: float) -> Iterator[Restart]:
         """The restarts to carry out now. Charge each to the budget before taking the next."""
         if not self._unproven and not any(r.pending for r in self.requests):
@@ -297,7 +309,7 @@ class RestartQueue:
         elif (
             unit.state is UnitState.FAILED and changed
         ) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
-            restart.end("failed", f"it is {unit.state}: {unit.reason}")
+            restart.end("failed", state_sentence("it", unit.state, unit.reason))
 
 
 # Engines in these states are not waited for. Nothing automatic leaves a group without an engine.
@@ -316,7 +328,7 @@ def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
 def _last_of_group(restart: Restart, units: Units) -> str:
     others = others_in_group(restart.unit, units)
     awaited = [
-        f"{n} is {u.state}"
+        state_sentence(n, u.state)
         for n, u in others.items()
         if u.state not in _NOT_AWAITED.get(restart.requester, ())
     ]

@@ -9,6 +9,7 @@ from pathlib import Path
 from kvtierd.base.events import EventLog
 from kvtierd.base.files import write_atomic
 from kvtierd.base.state_formats import L3_DETACHED
+from kvtierd.base.wording import unit_name
 from kvtierd.cluster.membership import Membership
 from kvtierd.errors import StateError
 from kvtierd.node.carry_out import HugepageState
@@ -108,6 +109,10 @@ class Node:
                 write_atomic(file, reason.encode())
         except OSError as error:
             raise StateError(f"{file} cannot be written: {error.strerror}") from None
+        except StateError as error:
+            if error.stable_code != "state.full":
+                raise
+            self.events.add("warning", "state.full", f"{error.message}: the pause ends if kvtierd restarts")
         self.paused = reason
 
     def units(self) -> dict[str, UnitView]:
@@ -169,7 +174,9 @@ class Node:
         """A status note for an engine whose L3 is detached, else ""."""
         if view.pid is None or not self.detached.is_off(view.id, view.instance):
             return ""
-        return f"without L3: detached by {self.detached.by(view.id)}; kvtierctl l3 attach {view.name}"
+        return (
+            f"without L3: detached by {self.detached.by(view.id)}; kvtierctl l3 attach {unit_name(view.id)}"
+        )
 
     def resolve(self, name: str) -> str:
         """Returns the id of the unit that an operator's name for it means. Raises ``UsageError``."""

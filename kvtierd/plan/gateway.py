@@ -29,7 +29,8 @@ class GatewayContext(Record):
         python: ``[gateway] python``, else kvtierd's interpreter.
         metrics_port: Where it must serve ``/metrics``, on 127.0.0.1.
         conf_dir: For the driver's files; the gateway cannot write there.
-        workers_file: Replaced atomically with the text of ``render_workers``. It may not exist at the start.
+        workers_file: Replaced atomically with the text of ``render_workers``; on a full disk it is overwritten. It may
+            not exist at the start.
         admin_key_file: Holds a generated key that must guard the control plane.
         disaggregated: The workers have the roles prefill and decode; otherwise all have the role both.
         aliases: Further names of models -> their ``Worker.served_name``.

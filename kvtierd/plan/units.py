@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Mapping, Sequence
 
+from kvtierd.base.wording import unit_name
 from kvtierd.errors import UsageError
 from kvtierd.plan.launcher import MemcacheLauncher
 from kvtierd.plan.model import (
@@ -231,10 +232,12 @@ def resolve_unit(name: str, known: Sequence[str]) -> str:
     for candidate in candidates:
         if candidate in known:
             return candidate
-    near = difflib.get_close_matches(wanted, [*(k.split("-", 2)[-1] for k in known), *known], n=1, cutoff=0.5)
-    short = ", ".join(k.removeprefix("kvtier-").removesuffix("-main").removeprefix("engine-") for k in known)
+    names = [unit_name(unit) for unit in known]
+    spellings = {unit.split("-", 2)[-1]: unit_name(unit) for unit in known} | {name: name for name in names}
+    near = difflib.get_close_matches(unit_name(wanted), spellings, n=1, cutoff=0.5)
     raise UsageError(
         f"there is no unit {name!r}",
-        hint=(f"did you mean {near[0]!r}? " if near else "") + f"units: {short or 'none'}",
+        hint=(f"did you mean {spellings[near[0]]!r}? " if near else "")
+        + f"units: {', '.join(names) or 'none'}",
         code="unit.unknown",
     )

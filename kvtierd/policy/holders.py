@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.node.restart_queue import RESTART_SECONDS
@@ -136,7 +137,7 @@ class Holders:
                     raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
                 await self._restart_engine(unit, reason)
             except (KvtierError, TimeoutError) as error:
-                problem = describe_error(error) if isinstance(error, KvtierError) else "it took too long"
+                problem = describe_error(error)
                 try:
                     await actions.adjust(lambda a: a.with_engine_bytes(unit, adjusted))
                     if (now := actions.unit(unit)) and now.instance != instance and now.state != "stopped":
@@ -167,7 +168,7 @@ class Holders:
             if now is not None and now.state == "failed":
                 raise ActionError(f"{unit} has failed", why=now.reason, code="act.holder-failed")
             if time.monotonic() >= deadline:
-                why = f"it is {now.state}: {now.reason}" if now is not None else "it was not started"
+                why = state_sentence("it", now.state, now.reason) if now is not None else "it was not started"
                 raise ActionError(
                     f"{unit} did not join within {self._join_seconds:.0f} s", why=why, code="act.holder-late"
                 )

@@ -28,7 +28,7 @@ def describe_error(error: BaseException) -> str:
     """An error in one line: what happened, and why."""
     if isinstance(error, KvtierError):
         return error.message_with_reason()
-    return str(error) or type(error).__name__
+    return str(error) or ("it took too long" if isinstance(error, TimeoutError) else type(error).__name__)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

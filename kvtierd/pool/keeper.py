@@ -27,6 +27,7 @@ from kvtierd.pool.meta_check import tls_files
 
 PURGE_SECONDS = 30.0
 QUIESCE_SECONDS = 15.0
+JOIN_SECONDS = 10.0  # a pool that takes no new clients for longer has an event
 NO_REMOVAL_SECONDS = 1.0  # five replication intervals
 NO_REMOVAL_TRIES = 4
 LAST_WRITES_SECONDS = 0.005  # of silence after their replication; one that comes later is only a miss
@@ -106,6 +107,7 @@ class TierKeeper:
         self._purge_task: asyncio.Task[None] | None = None
         self._saved: dict[str, object] | None = None
         self._view = machine.view
+        self._steady_seconds = 0.0
         self._quiesces = 0
         self.purged_seconds = 0.0  # monotonic time of the last purge
         self._one_purge = asyncio.Lock()
@@ -138,7 +140,7 @@ class TierKeeper:
         """Passes one sample to the machine, executes its actions and saves its state."""
         for action in self._machine.step(sample):
             await self._execute(action)
-        self._report_change()
+        self._report_change(sample.now_seconds)
         self._save()
 
     async def wait_for_no_removals(self) -> dict[str, str] | None:
@@ -284,11 +286,15 @@ class TierKeeper:
             )
         self._purge_ended()
 
-    def _report_change(self) -> None:
+    def _report_change(self, now_seconds: float) -> None:
         before, now = self._view, self._machine.view
+        joining = (before.state, now.state, now.phase) == ("joinable", "pool_ready", "serving")
+        if not joining:
+            self._steady_seconds = now_seconds
+        elif now_seconds - self._steady_seconds < JOIN_SECONDS:
+            return  # each client that joins closes the pool for a moment
         if (before.state, before.purge_due) != (now.state, now.purge_due):
             severity: Severity = "info" if now.state == "joinable" else "warning"
-
             self._events.add(severity, f"tier.{now.state}", now.describe())
         self._view = now
 

@@ -163,11 +163,10 @@ class PoolLink:
         plan, found = self._node.plan, [self.tier.describe()]
         if self.tier.state != "meta_up" or plan is None:
             return found
-        holds = "pool" if plan.pool.placement == "standalone" else "engine"
         found += [
             f"{v.id} is stopped and brings no memory to the pool; kvtierctl start {v.id}"
             for v in views
-            if v.kind == holds and v.state is UnitState.STOPPED
+            if plan.pool.placement == "engine" and v.kind == "engine" and v.state is UnitState.STOPPED
         ]
         if self.status is not None and not self.status.reachable:
             found.append(

@@ -291,9 +291,11 @@ class TierMachine:
         if cannot_cut and self._phase == "serving" and self._role_is_lost(sample):
             reasons.append(LOST_ROLE_REMEDY)
         if can_join and not reasons:
-            gone = ", ".join(map(str, self._given_up))
+            # Said once, in the event: the pool is whole without them, or it would not be ready.
+            gone = () if self.view.state == "joinable" else self._given_up
             self.view = self._make_view(
-                "joinable", (f"after its restart these ranks did not come back: {gone}",) if gone else ()
+                "joinable",
+                tuple(f"rank {rank} did not come back after the MetaService's restart" for rank in gone),
             )
         else:
             self.view = self._make_view("pool_ready", tuple(reasons))

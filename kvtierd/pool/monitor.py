@@ -6,6 +6,7 @@ import asyncio
 import time
 
 from kvtierd.base.tasks import next_tick
+from kvtierd.base.wording import state_sentence
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import DEADLINE_SECONDS
@@ -71,9 +72,9 @@ class TierMonitor:
                 now_seconds=time.monotonic(),
                 instance=instance,
                 meta_up=meta is not None and meta.state is UnitState.READY,
-                meta_problem=f"the MetaService is {meta.state}: {meta.reason}"
+                meta_problem=state_sentence("the MetaService", meta.state, meta.reason)
                 if meta
-                else "no MetaService here",
+                else "this node has no MetaService",
                 pool=pool,
                 endpoint_mode=status.mode if status else None,
                 endpoint_admission=status.admission if status else None,

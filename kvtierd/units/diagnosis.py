@@ -7,6 +7,7 @@ import signal
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvtierd.base.wording import unit_name
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit
@@ -85,7 +86,7 @@ def diagnose(
 
 def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
     """Advice for a permanently failed unit; ``hint`` is the error's own remedy, if it has one."""
-    name = spec.id.removeprefix("kvtier-")
+    name = unit_name(spec.id)
     known = next((remedy for pattern, remedy in _REMEDIES if pattern.search(reason)), "")
     remedy = hint[:1].lower() + hint[1:].rstrip(".") or known or f"fix the cause (kvtierctl logs {name})"
     return f"{remedy}, then kvtierctl start {name}"

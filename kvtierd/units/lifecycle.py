@@ -12,6 +12,7 @@ reconcile loop, also when nothing changed. Times are monotonic seconds.
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from signal import SIGKILL
 
@@ -37,6 +38,9 @@ from kvtierd.units.unit_state import (
 STOP_ORDER_LIMIT_SECONDS = 120.0  # the longest that a stop waits for the units that depend on this one
 STOP_RETRY_SECONDS = 2.0
 NEVER_READY = "it cannot become ready"
+_DETAILS = re.compile(
+    r"\([^()]*\)"
+)  # of what a unit waits for, such as a state; they change without an event
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
@@ -370,7 +374,7 @@ class _Pass:
         conflict = self.sample.port_conflict
         gate = self.sample.gate if conflict is None else f"{conflict}; it starts when the port is free"
         if gate is not None:
-            if status.reason != gate:
+            if _DETAILS.sub("", status.reason) != _DETAILS.sub("", gate):
                 self.emit("waiting", gate, "info" if conflict is None else "warning")
             self.enter(UnitState.PLANNED, gate)
             return self.done()

@@ -86,13 +86,16 @@ def _find_conflict(
     for listener in outside:
         others = (table[other] for other in sorted(table.keys() - own.keys()))
         holder = next((stat for stat in others if listener.inode in (socket_inodes(stat.pid) or ())), None)
+        unit = _unit_of(holder, running, table)
         if (
             script is not None
             and listener.port not in own_ports
             and _is_wrapped_container(holder, script, own)
-            and not _belongs_to_unit(holder, running, table)
+            and not unit
         ):
             continue
+        if unit and pid is None:
+            return f"port {listener.port} is still held by {unit}"
         if holder is not None:
             who = f"{readable(holder.comm)} (pid {holder.pid})"
         elif None in own_sockets or listener not in listeners_on(spec.ports):
@@ -128,7 +131,9 @@ def _is_container_client(pid: int) -> bool:
     return False
 
 
-def _belongs_to_unit(holder: procfs.Stat | None, running: RunningUnits, table: procfs.ProcessTable) -> bool:
-    return holder is not None and any(
-        holder.pid in unit_processes(spec.id, root_pid(spec.argv, pid), table) for spec, pid in running
-    )
+def _unit_of(holder: procfs.Stat | None, running: RunningUnits, table: procfs.ProcessTable) -> str:
+    """The id of the running unit that the process belongs to, or ""."""
+    for spec, pid in running:
+        if holder is not None and holder.pid in unit_processes(spec.id, root_pid(spec.argv, pid), table):
+            return spec.id
+    return ""

@@ -115,6 +115,7 @@ class Supervisor:
         self._units: dict[str, Managed] = {}
         self._problems: dict[str, dict[str, str]] = {}
         self._outage_sources: set[str] = set()
+        self._sources_with_event: set[str] = set()
         self._wake = asyncio.Event()
         self._pass_at = self._event_at = clock()
         self._watching = Job("units change")
@@ -298,8 +299,15 @@ class Supervisor:
         """Whether ``set_problem`` has degraded the unit for this source."""
         return source in self._problems.get(unit_id, ())
 
-    def set_problem(self, unit_id: str, source: str, text: str | None, *, outage: bool = False) -> None:
-        """Degrades the unit for an external problem until ``None`` clears it. ``outage``: it cannot serve requests."""
+    def set_problem(
+        self, unit_id: str, source: str, text: str | None, *, outage: bool = False, has_event: bool = False
+    ) -> None:
+        """Degrades the unit for an external problem until ``None`` clears it.
+
+        ``outage``: it cannot serve requests. ``has_event``: the source reports the problem by an event of its own.
+        """
+        if has_event:
+            self._sources_with_event.add(source)
         if outage:
             self._outage_sources.add(source)
         problems = self._problems.setdefault(unit_id, {})
@@ -458,7 +466,13 @@ class Supervisor:
             return None
         # It may bind more addresses than the one that it is probed at.
         refused = any("address already in use" in line.lower() for line in managed.output)
-        return await asyncio.to_thread(managed.port_check.conflict, managed.spec, None, any_address=refused)
+        return await asyncio.to_thread(
+            managed.port_check.conflict,
+            managed.spec,
+            None,
+            any_address=refused,
+            running=self._running_units(),
+        )
 
     async def _read_lines(self, managed: Managed, process: UnitProcess | None) -> None:
         if process is None:
@@ -528,7 +542,9 @@ class Supervisor:
             managed.failure, managed.restart_requested = None, None
             managed.start_requested = False
         for event in step.events:
-            self._emit(spec.id, event)
+            told = [self._problems.get(spec.id, {}).get(source) for source in self._sources_with_event]
+            if event.message not in told:
+                self._emit(spec.id, event)
         if step.action is not None:
             name = f"{type(step.action).__name__} {spec.id}"
             managed.sampled = False
@@ -673,8 +689,10 @@ class Supervisor:
         problem = problems.get("backend") or problems.get("container")
         if problem is not None:
             return problem
-        suspended = managed.suspended if managed.status.state is UnitState.STOPPED else ""
-        return suspended or managed.status.reason
+        if managed.status.state is not UnitState.STOPPED:
+            return managed.status.reason
+        requested = "stop requested" if managed.spec.id in self._intents else ""  # also of an earlier daemon
+        return managed.suspended or managed.status.reason or requested
 
     def _get(self, unit_id: str) -> Managed:
         managed = self._units.get(unit_id)

@@ -144,7 +144,7 @@ def test_what_runs_is_taken_over(node: Upgraded) -> None:
         assert (unit.state, unit.pid, unit.restarts) == ("ready", run["pid"], 0)
     assert not node.unit(ENDPOINT).stale, "an upgrade alone is no reason to restart it"
     # Said only of the very run that had its L3 taken off.
-    assert node.unit(ENGINE).remark == "without L3: detached by an operator; kvtierctl l3 attach ref"
+    assert node.unit(ENGINE).remark == "without L3: detached by an operator; kvtierctl l3 attach engine-ref"
 
 
 def test_what_was_stopped_stays_stopped(node: Upgraded) -> None:

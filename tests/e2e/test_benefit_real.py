@@ -90,7 +90,7 @@ def test_a_pool_that_harms():
                 break
         assert "the pool harms" in shown(node)
         assert benefit.miss_cost_seconds > STALL_SECONDS / 2
-        assert "kvtierctl l3 detach ref" in benefit.advice
+        assert "kvtierctl l3 detach engine-ref" in benefit.advice
         deadline = time.monotonic() + 30
         while not any(benefit.advice in event.message for event in node.client.events()):
             assert time.monotonic() < deadline, "no warning"

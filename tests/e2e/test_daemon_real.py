@@ -139,7 +139,7 @@ def test_apply_twice_changes_nothing_and_a_changed_setting_restarts_what_it_touc
     pids = {n: u.pid for n, u in units(node).items()}
     text = node.settings.read_text()
     node.settings.write_text(text + "args = { max-queue = 3 }\n")
-    assert "restart needed   kvtier-engine-ref" in kvtierctl(node, "reload")
+    assert "restart needed   engine-ref" in kvtierctl(node, "reload")
     wait_until(lambda: units(node)["engine-ref"].stale)
     assert units(node)["engine-ref"].pid == pids["engine-ref"]
     kvtierctl(node, "apply")
@@ -168,7 +168,7 @@ def test_verbs_and_their_json(node):
     assert json.loads(kvtierctl(node, "purge", "--yes", "--json"))["seconds"] > 0
     wait_until(lambda: _l3_used(node) == 0)
     kvtierctl(node, "purge", code=2)
-    kvtierctl(node, "restart", "nothing", code=1)
+    kvtierctl(node, "restart", "nothing", code=2)
     assert json.loads(kvtierctl(node, "version", "--json"))["daemon"]
     kvtierctl(node, "stop", "--all")
     assert all(u.state == "stopped" for u in node.status().units)

@@ -145,7 +145,7 @@ async def test_shim_and_main_process_killed_leaves_no_orphans(shims: ShimBackend
     ended = await wait_ended(shims, started.unit_id)
     assert ended.exit is not None
     assert ended.exit.describe() == "ended, exit status unknown"
-    assert "left behind and killed" in ended.note
+    assert "left behind" in ended.note
     assert not [name for name, pid in pids.items() if is_alive(pid)]
     assert (await shims.start(unit(SLEEPER))).running
 

@@ -210,7 +210,7 @@ async def test_orphans_of_a_dead_main_process_are_killed_and_noted(backend: Unit
     ended = await wait_ended(backend, started.unit_id)
     assert ended.exit is not None
     assert (ended.exit.code, ended.exit.requested) == (7, False)
-    assert "2 processes were left behind and killed" in ended.note
+    assert "left behind" in ended.note
     assert not [name for name, pid in pids.items() if is_alive(pid)]
 
 

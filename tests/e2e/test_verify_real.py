@@ -67,7 +67,7 @@ def test_a_detached_l3_is_found_out(node):
     assert code == 1
     assert document["error"]["code"] == "verify.no-l3"
     assert "L1 works" in document["error"]["message"]
-    assert "l3 attach ref" in document["error"]["why"]
+    assert "l3 attach engine-ref" in document["error"]["why"]
 
 
 def test_without_l3_l1_is_proved_also_on_an_engine_in_use():

@@ -70,7 +70,7 @@ def test_no_request_fails_or_reaches_the_wrong_model_while_everything_is_replace
         for model, port in lab.direct.items()
     }
     assert expected["chat"] != expected["code"]
-    assert "4 of 4 engines in: chat 2 of 2, code 2 of 2" in " ".join(
+    assert "routes to 4 of 4 engines: chat 2 of 2, code 2 of 2" in " ".join(
         lab["a"].kvtierctl("status").stdout.split()
     )
     rounds = 0

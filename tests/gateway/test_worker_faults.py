@@ -167,7 +167,7 @@ def test_verify_tells_whether_kv_is_handed_over(handover: str, code: int) -> Non
     with node:
         proof = json.loads(demo_node.kvtierctl(node, "verify", "--handover", "--json", code=code))
         assert proof["computed_tokens"] == (1 if handover else proof["prompt_tokens"])
-        assert ("no way that a gateway knows" in kvtierctl(node, "reload")) == (not handover)
+        assert ("no way that a gateway knows" in kvtierctl(node, "reload", "--json")) == (not handover)
         kvtierctl(node, "stop", "ref2")
         assert ask(node.url, "hello").status == 503
 

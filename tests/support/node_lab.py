@@ -94,6 +94,9 @@ class FakeSupervisor:
     def set_suspended(self, unit, why):
         self.calls.append(("suspend", unit, why))
 
+    def is_suspended(self, _unit):
+        return False
+
     async def kill_now(self, unit):
         self.calls.append(("kill", unit))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvtierd.base.wording import state_sentence
 from kvtierd.cli.rollout.verdict import RolloutCheck
 from kvtierd.control.v1 import control_pb2 as pb
 
@@ -34,7 +35,7 @@ def check_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusRe
         # A gateway is replaced in place and keeps its pid.
         old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
         if unit.state != "ready":
-            waiting.append(f"{unit.id} is {unit.state}: {unit.reason}".removesuffix(": "))
+            waiting.append(state_sentence(unit.id, unit.state, unit.reason))
         elif unit.id in change.removed_units:
             waiting.append(f"{unit.id} has not stopped")
         elif unit.stale or old_process or unit.id in now.pending_restarts:

@@ -268,12 +268,12 @@ def _print_json(passes: list[Pass], reply: Any, report: Report | None, *, same: 
 
 
 def _print(passes: list[Pass], reply: Any, engine: str, *, same: bool, seconds: float) -> None:
-    from kvtierd.cli.console import Console
-    from kvtierd.cli.status import _table, render
+    from kvtierd.cli.console import Console, FittedTable
+    from kvtierd.cli.status_text import render
 
     console = Console()
     columns = ("TTFT (MEDIAN)", "x FASTER", "FROM L1", "FROM POOL (L3)", "COMPUTED", "PROMPT TOKENS")
-    table = _table("PASS", *columns, right=columns)
+    table = FittedTable("PASS", *columns, right=columns)
     cold = passes[0].ttft_seconds
     for row in _rows(passes):
         total = row["prompt_tokens"] or 1

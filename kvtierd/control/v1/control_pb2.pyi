@@ -292,7 +292,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -308,6 +308,7 @@ class Unit(_message.Message):
     REMARK_FIELD_NUMBER: _ClassVar[int]
     OTHER_PARTS_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
+    AUTOMATIC_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -323,7 +324,8 @@ class Unit(_message.Message):
     remark: str
     other_parts: _containers.RepeatedCompositeFieldContainer[OtherPart]
     standby: bool
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ...) -> None: ...
+    automatic_restarts: int
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ...) -> None: ...
 
 class OtherPart(_message.Message):
     __slots__ = ("node", "state", "reason")
@@ -551,7 +553,7 @@ class ReloadRequest(_message.Message):
     def __init__(self, restart_changed: _Optional[bool] = ...) -> None: ...
 
 class ReloadReply(_message.Message):
-    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run")
+    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes")
     CHANGED_FILES_FIELD_NUMBER: _ClassVar[int]
     NEW_UNITS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_UNITS_FIELD_NUMBER: _ClassVar[int]
@@ -564,6 +566,8 @@ class ReloadReply(_message.Message):
     POOL_AFTER_BYTES_FIELD_NUMBER: _ClassVar[int]
     POOL_PENDING_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    FAILING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_NOTES_FIELD_NUMBER: _ClassVar[int]
     changed_files: _containers.RepeatedScalarFieldContainer[str]
     new_units: _containers.RepeatedScalarFieldContainer[str]
     removed_units: _containers.RepeatedScalarFieldContainer[str]
@@ -576,7 +580,9 @@ class ReloadReply(_message.Message):
     pool_after_bytes: int
     pool_pending: bool
     dry_run: bool
-    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+    failing_requests: _containers.RepeatedScalarFieldContainer[str]
+    known_notes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EventsRequest(_message.Message):
     __slots__ = ("follow", "last", "cluster")

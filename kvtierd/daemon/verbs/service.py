@@ -23,6 +23,7 @@ from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
 from kvtierd.engines.whole import WholeEngines
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.apply import STOP_ORDER
 from kvtierd.node.detached import OPERATOR
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import API_VERSION
@@ -186,9 +187,8 @@ class NodeVerbs:
     @verb("StopAll")
     async def stop_all(self, wait_seconds: float) -> pb.StopAllReply:
         await self._operations.stop_all(wait_seconds)
-        return pb.StopAllReply(
-            units=[unit_message(v, self._node.remark(v)) for v in self._node.supervisor.views()]
-        )
+        views = sorted(self._node.supervisor.views(), key=lambda view: STOP_ORDER.index(view.kind))
+        return pb.StopAllReply(units=[unit_message(view, self._node.remark(view)) for view in views])
 
     @verb("Purge")
     async def purge(self) -> pb.PurgeReply:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from kvtierd.base.wording import counted
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.command_lines.engine import EngineLine
 from kvtierd.doctor.engine_lines import engine_lines, planned_engines
@@ -84,8 +85,8 @@ async def running_seed(context: CheckContext) -> Outcome:
     if len(seeds) > 1:
         return fail(f"different seeds: {detail}")
     if "" in seeds:
-        return warn(f"{SEED} is set for none of {len(found)} processes")
-    return ok(f"{next(iter(seeds))} ({len(found)} processes)")
+        return warn(f"{SEED} is not set ({counted(len(found), 'process')})")
+    return ok(f"{next(iter(seeds))} ({counted(len(found), 'process')})")
 
 
 @GROUP.check(
@@ -125,7 +126,7 @@ async def stale_workers(context: CheckContext) -> Outcome:
     if not running and not found:
         return ok("no engine runs here")
     workers = sum(len(family) - 1 for family in running.values())
-    return worst(found, f"{len(running)} API servers with {workers} child processes")
+    return worst(found, f"{counted(len(running), 'API server')} with {counted(workers, 'child process')}")
 
 
 def _some(users: list[Process]) -> str:

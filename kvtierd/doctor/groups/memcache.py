@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from packaging.specifiers import SpecifierSet
 
+from kvtierd.base.wording import counted
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
 from kvtierd.command_lines.engine import read_line
@@ -41,7 +42,7 @@ from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.values import LOG_PATH
 from kvtierd.node.assembly import interpreter_users
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
-from kvtierd.quantities import format_size
+from kvtierd.quantities import format_duration, format_size
 from kvtierd.settings.cluster import TlsSettings
 
 GROUP = Group("memcache")
@@ -243,9 +244,12 @@ async def env_confs(context: CheckContext) -> Outcome:
             ]
         if not named and hidden:
             return unknown(
-                f"the environment of {hidden} processes of other users cannot be read", "run it as root"
+                f"the environment of {counted(hidden, 'process')} of other users cannot be read",
+                "run it as root",
             )
-        return merge_outcomes(found, f"{len({c for _, _, c in named})} file(s) named by running processes")
+        return merge_outcomes(
+            found, f"{counted(len({c for _, _, c in named}), 'file')} named by running processes"
+        )
 
     return await context.look("memcache.env-confs", look)
 
@@ -413,7 +417,7 @@ async def _tls_problems(
     if not begins <= context.now_unix < ends:
         found.append(fail(f"{where}: {cert} is not valid at this time"))
     elif ends - context.now_unix < EXPIRES_SOON_SECONDS:
-        found.append(warn(f"{where}: {cert} expires in {int((ends - context.now_unix) / 86400)} days"))
+        found.append(warn(f"{where}: {cert} expires in {format_duration(ends - context.now_unix)}"))
     result = await context.run("openssl", "x509", "-noout", "-text", "-in", cert)
     bits = re.search(r"Public-Key: \((\d+) bit\)", result.stdout)
     if bits and int(bits[1]) < MIN_KEY_BITS:

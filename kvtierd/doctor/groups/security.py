@@ -8,6 +8,7 @@ from typing import Final
 
 from kvtierd.base.secrets.redact import secrets_in
 from kvtierd.base.secrets.rules import means_secret
+from kvtierd.base.wording import counted
 from kvtierd.checks import (
     CannotTellError,
     CheckContext,
@@ -275,7 +276,7 @@ def secrets(context: CheckContext) -> Outcome:
         ]
     if not listed and not found and not context.view.names("/proc"):
         return unknown("/proc cannot be read")
-    return worst(found, f"none in {len(listed)} processes")
+    return worst(found, f"none in {counted(len(listed), 'process')}")
 
 
 def secret_flags(argv: tuple[str, ...]) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from kvtierd.base.wording import unit_name
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_size
@@ -26,7 +27,7 @@ REASONS: Final = {
         "measure with kvtierctl bench compare",
     ),
     "few-requests": ("too few requests so far", "wait for more traffic"),
-    "few-hits": ("too few requests hit in the pool", "if prompts repeat, run kvtierctl verify {name}"),
+    "few-hits": ("too few requests hit in the pool", "if prompts repeat, run kvtierctl verify {unit}"),
     "few-misses": ("too few requests were computed in full", _TRIAL),
     "unlike": ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
     "noisy": ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
@@ -93,12 +94,13 @@ def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
 def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, float]) -> str:
     """Returns advice for the operator, or "". ``hit_rates`` are those predicted for multiples of the pool's size."""
     name = engine.unit.removeprefix("kvtier-engine-")
+    unit = unit_name(engine.unit)
     for_good = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
-    off = f"kvtierctl l3 detach {name}" if engine.can_switch_l3 else for_good
+    off = f"kvtierctl l3 detach {unit}" if engine.can_switch_l3 else for_good
     if engine.l3_detached or not engine.uses_pool:
         if benefit.verdict in {"harms", "neutral"}:
             return f"to keep L3 off after a restart, remove l3_switch, {for_good}" if engine.uses_pool else ""
-        on = f"kvtierctl l3 attach {name}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
+        on = f"kvtierctl l3 attach {unit}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
         if benefit.verdict == "unknown" and benefit.reason != "inconclusive":
             return f"L3 is off; wait for the verdict, or if requests pile up: {on}"
         return f"L3 is off; to end the comparison: {on}"
@@ -110,7 +112,7 @@ def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, f
     if benefit.verdict == "neutral":
         return f"it may still raise throughput (kvtierctl bench compare); if not: {off}"
     if benefit.verdict != "pays":
-        return REASONS.get(benefit.reason, REASONS["noisy"])[1].format(name=name, off=off)
+        return REASONS.get(benefit.reason, REASONS["noisy"])[1].format(unit=unit, off=off)
     return _size_advice(hit_rates)
 
 

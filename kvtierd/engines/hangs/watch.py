@@ -183,7 +183,7 @@ class _InstanceWatch:
     async def _report(self, reason: str) -> None:
         node, unit_id = self._node, self._spec.id
         node.supervisor.set_problem(
-            unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True
+            unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True, has_event=True
         )
         self._dumped &= self._detector.stalled or bool(reason)
         if reason and not self._dumped:

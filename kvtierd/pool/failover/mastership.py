@@ -12,6 +12,7 @@ from pathlib import Path
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.files import write_atomic
+from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.coordination import (
     LEASE_EPOCH_FILE,
 )
@@ -149,7 +150,11 @@ class Mastership:
             while not self._meta_sample().ready:
                 if boottime_seconds() > until - PERMIT_MARGIN_SECONDS:
                     meta = self._node.view(META_ID)
-                    why = f"it is {meta.state}: {meta.reason}" if meta is not None else "it is not planned"
+                    why = (
+                        state_sentence("it", meta.state, meta.reason)
+                        if meta is not None
+                        else "it is not planned"
+                    )
                     raise ClusterError(
                         f"the MetaService of {self._membership.name} does not come up",
                         why=why,

@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.wording import counted
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, UnitSpec
 from kvtierd.quantities import parse_cpu_list
@@ -331,7 +332,7 @@ class ShimBackend:
             left: builtins.list[procfs.Stat] = []
             if record["boot_id"] == procfs.boot_id():
                 left = await self._kill_session(record)
-            killed = f"; {len(left)} processes were left behind and killed" if left else ""
+            killed = f"; killed {counted(len(left), 'process')} that it left behind" if left else ""
             record["note"] = f"{why}, so its exit status is unknown{killed}"
             record["exit"] = {
                 "code": None,

@@ -182,7 +182,7 @@ class Keeper:
         if self.note_leftovers and targets:
             self.note_leftovers = False
             names = ", ".join(f"{stat.comm} ({stat.pid})" for stat in targets[:8])
-            self.add_note(f"{len(targets)} processes were left behind and killed: {names}")
+            self.add_note(f"killed what it left behind: {names}")
         for stat in targets:
             procfs.send_signal(stat, signal.SIGKILL)
         slow = now - self.killing_since > KILL_LIMIT_SECONDS

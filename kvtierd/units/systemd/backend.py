@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.wording import counted
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess, signal_number
@@ -287,7 +288,7 @@ class SystemdBackend:
         if not requested and not note:
             left = left or await _count_killed(instance)
             result = properties.get("Result")
-            notes = [f"{left} processes were left behind and killed"] if left else []
+            notes = [f"killed {counted(left, 'process')} that it left behind"] if left else []
             notes += [f"systemd says: {result}"] if result in {"oom-kill", "resources", "timeout"} else []
             note = "; ".join(notes)
         exit_ = exit_of(properties, now=time.time(), requested=requested)

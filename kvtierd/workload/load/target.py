@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
+from kvtierd.base.wording import unit_name
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import UnitError, WorkloadError
 from kvtierd.workload.load.counters import EngineCounters, driver_for
@@ -63,9 +64,9 @@ def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
     for unit in units:
         if name in {
             unit["id"],
-            unit["id"].removeprefix("kvtier-"),
+            unit_name(unit["id"]),
             unit["id"].removeprefix("kvtier-engine-"),
         }:
             return dict(unit)
-    known = ", ".join(u["id"].removeprefix("kvtier-engine-") for u in units) or "none"
+    known = ", ".join(unit_name(u["id"]) for u in units) or "none"
     raise UnitError(f"there is no engine named {name!r} here", hint=f"engines: {known}", code="unit.unknown")

@@ -215,7 +215,7 @@ async def test_what_a_clean_end_leaves_behind_is_killed_too(backend: SystemdBack
     ended = await wait_ended(backend, ID)
     assert ended.exit is not None
     assert ended.exit.code == 0
-    assert "1 processes were left behind and killed" in ended.note
+    assert "killed 1 process that it left behind" in ended.note
     assert not is_alive(int(line))
 
 

@@ -12,6 +12,7 @@ from kvtierd.cli import main
 from kvtierd.cli import policy as cli
 from kvtierd.cli import status as cli_status
 from kvtierd.cli.policy import policy_lines, replay_lines, why_lines
+from kvtierd.cli.status_text import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ActionError, DaemonUnreachableError
 from kvtierd.policy.recorded import snapshot_line
@@ -100,7 +101,7 @@ def test_why_line_by_line(run):
     code, out, _ = run(client, "why", "one", "-n", "5")
     assert (code, client.asked) == (0, [("why", "one", 5)])
     assert out.splitlines() == [
-        f"{ONE} is degraded: a KV load failed",
+        "engine-one is degraded: a KV load failed",
         "  03-04 05:06:07  L3 detached",
         "",
         "what the rules see now:",
@@ -110,7 +111,7 @@ def test_why_line_by_line(run):
         "    not yet",
         "",
         "what was done:",
-        f"  03-04 05:06:07  detach L3 from {ONE}: done",
+        "  03-04 05:06:07  detach L3 from engine-one: done",
         "    because failed-loads: 50 failed",
         "    as was wanted",
         "  03-04 05:06:07  purge the pool: dry run",
@@ -208,7 +209,7 @@ def test_policy_reset(run):
     undone = pb.PolicyReply(undone=["kvtier-pool-added-0 (1 GiB) was removed", "thresholds are back"])
     assert run(FakeClient(undone), "policy", "reset")[:2] == (
         0,
-        "kvtier-pool-added-0 (1 GiB) was removed\nthresholds are back\n",
+        "pool-added-0 (1 GiB) was removed\nthresholds are back\n",
     )
     assert run(FakeClient(pb.PolicyReply()), "policy", "reset")[:2] == (0, "nothing was changed\n")
     assert json.loads(run(FakeClient(undone), "policy", "reset", "--json")[1])["problems"] == []
@@ -235,8 +236,8 @@ def test_what_was_recorded_can_be_simulated(run, tmp_path):
     code, out, _ = run(FakeClient(), "policy", "simulate", file, *SETTINGS)
     told = out.splitlines()
     assert (code, told[0]) == (0, "5 snapshots over 1m00s")
-    assert f"after 0.0s: detach L3 from {ONE}" in told
-    assert told[told.index(f"after 0.0s: detach L3 from {ONE}") + 1].startswith(
+    assert "after 0.0s: detach L3 from engine-one" in told
+    assert told[told.index("after 0.0s: detach L3 from engine-one") + 1].startswith(
         "    because failed-loads: 50 KV loads of"
     )
     told = json.loads(run(FakeClient(), "policy", "simulate", file, *SETTINGS, "--json")[1])
@@ -299,7 +300,7 @@ def text_of(reply, width):
     from rich.console import Console
 
     console = Console(width=width, record=True, file=io.StringIO())
-    console.print(cli_status.render(reply))
+    console.print(render(reply))
     return console.export_text()
 
 
@@ -307,7 +308,7 @@ def test_status_tells_the_last_decision_and_the_next():
     lines = text_of(status_reply(dry_run=True), 200).splitlines()
     assert "policy: dry run, nothing is done" in lines
     assert (
-        "last decision 2m05s ago: add a pool holder of 16 GiB on b (pool-small): undone: it did not grow"
+        "last decision 2m05s ago, by the rule pool-small: add a pool holder of 16 GiB on b; undone: it did not grow"
         in lines
     )
     assert (

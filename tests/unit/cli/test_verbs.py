@@ -9,7 +9,7 @@ import pytest
 
 from kvtierd.cli import main
 from kvtierd.cli.console import Console
-from kvtierd.cli.status import render
+from kvtierd.cli.status_text import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import UnitError
 
@@ -270,7 +270,7 @@ def test_status_is_readable_at_80_columns_and_says_emulated_and_problems():
     text = shown(reply, width=80)
     assert all(len(line) <= 80 for line in text.splitlines())
     assert "EMULATED" in text
-    assert "! kvtier-engine-ref has failed" in text
+    assert "! engine-ref has failed" in text
 
 
 def test_every_example_plans_on_some_recorded_host(run):
@@ -321,7 +321,7 @@ class FakeClient:
 def test_l3_detach_and_attach(run, monkeypatch):
     monkeypatch.setattr("kvtierd.cli.l3.connect", lambda settings, socket: FakeClient())
     code, out, _ = run("l3", "detach", "ref", "--deadline", "5")
-    assert (code, out) == (0, "kvtier-engine-ref: L3 is as asked\n")
+    assert (code, out) == (0, "engine-ref: L3 is as asked\n")
     assert FakeClient.asked == ("ref", False, 5.0)
     code, out, _ = run("l3", "attach", "ref", "--json")
     assert (code, json.loads(out)["on"]) == (0, True)
@@ -354,7 +354,7 @@ def test_l3_detach_and_attach(run, monkeypatch):
 def test_status_tells_the_node_s_part_in_its_cluster(fields, told):
     from rich.console import Console
 
-    from kvtierd.cli.status import render
+    from kvtierd.cli.status_text import render
     from kvtierd.control.v1 import control_pb2 as pb
 
     console = Console(width=140, record=True, file=io.StringIO())

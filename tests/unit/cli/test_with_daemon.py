@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -19,6 +20,8 @@ from kvtierd.cli.events import parse_since
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1 import control_pb2_grpc
+from kvtierd.control.wire import pack
+from kvtierd.errors import UnitError
 from kvtierd.settings.runtime_dir import find_runtime_dir, record_validated, validated_runtime_dir
 
 REASON = " ".join(f"word{n}" for n in range(60))
@@ -34,7 +37,7 @@ TIER = pb.Tier(
 
 
 class Daemon(control_pb2_grpc.ControlServicer):
-    blocks, older, applied = "lost", False, 0
+    blocks, older, applied, state_at_end, removed = "lost", False, 0, "ready", ""
 
     def __init__(self):
         self.controlled, self.peers, self.state_after_start = [], [], "ready"
@@ -49,9 +52,15 @@ class Daemon(control_pb2_grpc.ControlServicer):
         return pb.ReloadReply(stale_units=["kvtier-pool-0"])
 
     def Status(self, request, context):
-        return pb.StatusReply(node="here", units=UNITS, tiers=[TIER])
+        units = [pb.Unit(id=u.id, state=self.state_at_end) if u.id in self.controlled else u for u in UNITS]
+        return pb.StatusReply(node="here", units=units, tiers=[TIER])
 
     def ControlUnit(self, request, context):
+        if request.unit == self.removed:
+            context.set_trailing_metadata(pack(UnitError("there is no such unit", code="unit.unknown")))
+            context.abort(grpc.StatusCode.NOT_FOUND, "")
+        if request.unit == "fatal":
+            self.server.stop(0)
         self.controlled.append(request.unit)
         state = "stopped" if request.action == request.ACTION_STOP else self.state_after_start
         return pb.ControlUnitReply(unit=pb.Unit(id=request.unit, state=state))
@@ -79,6 +88,7 @@ def daemon(capsys, monkeypatch):
     monkeypatch.delenv("KVTIERD_SOCKET", raising=False)
     with tempfile.TemporaryDirectory() as directory:  # short enough for a socket
         made, server = Daemon(), grpc.server(ThreadPoolExecutor(1))
+        made.server = server
         made.run, made.file = run, Path(directory, "s.toml")
         made.file.write_text(f'[paths]\nruntime = "{directory}"\n[pool]\ndram = "1GiB"\n')
         control_pb2_grpc.add_ControlServicer_to_server(made, server)
@@ -108,7 +118,7 @@ def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, c
     daemon.blocks = blocks
     ended, out, _ = daemon.run("apply", *flags)
     assert (ended, daemon.applied) == (code, applied)
-    assert "kvtier-pool-0" in (json.loads(out)["stale_units"] if "--json" in flags else out)
+    assert "restarts         pool-0" in (json.loads(out)["stale_units"] if "--json" in flags else out)
 
 
 def test_a_dry_run_never_makes_an_older_daemon_apply(daemon):
@@ -172,7 +182,7 @@ def test_a_failure_says_whether_it_is_tried_again():
     again = unit_reason(pb.Unit(state="backoff", next_try_in_seconds=3))
     final = unit_reason(pb.Unit(id="kvtier-pool-0", state="failed"))
     assert ("next try" in again, "for good" in again) == (True, False)
-    assert ("next try" in final, "kvtierctl start pool-0" in final) == (False, True)
+    assert ("next try" in final, "kvtierctl start kvtier-pool-0" in final) == (False, True)
 
 
 def test_validation_is_skipped_only_for_the_files_that_the_daemon_found_valid(daemon):
@@ -224,7 +234,7 @@ def test_several_units_are_all_resolved_before_any_is_touched(daemon, verb):
 def test_a_failed_restart_spares_the_remaining_units(daemon):
     daemon.state_after_start = "failed"
     code, _, err = daemon.run("restart", "qwen", "meta")
-    assert (code, daemon.controlled, META in err) == (1, [QWEN], True)
+    assert (code, daemon.controlled, "not restarted: meta-main" in err) == (1, [QWEN], True)
 
 
 @pytest.mark.parametrize(
@@ -296,3 +306,32 @@ def test_bash_completes_names(daemon, line, offers):
         env={"PATH": f"{Path(sys.executable).parent}:{os.defpath}"},
     )  # fmt: skip
     assert (done.stdout.split(), done.stderr) == (offers, "")
+
+
+def test_start_all_fails_if_a_unit_is_not_up_at_its_end(daemon):
+    assert daemon.run("start", "--all")[0] == 0
+    daemon.state_at_end = "stopped"
+    assert daemon.run("start", "--all")[:2] == (1, "meta-main is stopped\nengine-qwen is stopped\n")
+
+
+def test_start_all_leaves_out_a_unit_that_a_reload_has_removed(daemon):
+    daemon.removed = QWEN
+    assert daemon.run("start", "--all")[:2] == (0, "meta-main is ready\n")
+
+
+def test_an_unknown_unit_is_a_mistake_of_usage_whoever_finds_it(daemon):
+    daemon.removed = "nobody"
+    assert daemon.run("restart", "nobody")[0] == daemon.run("events", "-u", "nobody")[0] == 2
+    assert "'qwen' is named too" in daemon.run("start", "qwen", "--all")[2]
+
+
+def test_a_daemon_that_ends_in_a_call_is_reported_as_that(daemon):
+    code, _, err = daemon.run("restart", "fatal")
+    assert (code, "ended before it had answered" in err, "root" in err) == (3, True, False)
+
+
+def test_a_socket_that_nobody_listens_on_blames_no_permissions(daemon):
+    with socket.socket(socket.AF_UNIX) as left_behind:
+        left_behind.bind(path := str(daemon.file.with_name("old.sock")))
+    code, _, err = daemon.run("status", "--socket", path)
+    assert (code, "no kvtierd answers" in err, "root" in err) == (3, True, False)

@@ -16,6 +16,7 @@ from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.status import NodeStatus
+from kvtierd.node.restart_record import RestartRecord
 from kvtierd.observe.snapshot import Snapshot
 from tests.support.mentions import InOrder
 from tests.support.node_lab import (
@@ -49,7 +50,17 @@ class ServerDriver:
         quiet = mock.Mock(problems=list, notes=(), pool_memory=SimpleNamespace(note=""))
         observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
         self.status = NodeStatus(
-            self.node, make_pool(self.node), quiet, quiet, quiet, quiet, observer, "", str
+            self.node,
+            make_pool(self.node),
+            quiet,
+            quiet,
+            quiet,
+            quiet,
+            observer,
+            RestartRecord(self.node, print),
+            quiet,
+            "",
+            str,
         )
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}

@@ -63,7 +63,7 @@ def test_how_long_a_verdict_lasts(at, mode, kept):
         (Benefit("pays"), {0.5: 0.4, 1: 0.4, 2: 0.4, 4: 0.4}, "shrink"),
         (Benefit("harms"), {1: 0.4, 2: 0.8}, 'args.l3 = "off"'),
         (Benefit("harms", min_load_tokens=512, min_load_setting="args.x"), {}, "args.x = 512"),
-        (Benefit(reason="few-hits"), {}, "kvtierctl verify e0"),
+        (Benefit(reason="few-hits"), {}, "kvtierctl verify engine-e0"),
         (Benefit(reason="slow-but-busy"), {}, 'args.l3 = "off"'),
         (Benefit(reason="inconclusive"), {}, "bench compare"),
     ],

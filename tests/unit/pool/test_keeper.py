@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -13,7 +14,7 @@ from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MetaAddress, NodePlan
 from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import TierMachine
+from kvtierd.pool.machine import TierMachine, TierView
 
 ADDRESS = MetaAddress(
     client_meta_url="tcp://127.0.0.1:1", client_config_store_url="tcp://127.0.0.1:2",
@@ -77,3 +78,21 @@ async def test_replication_is_waited_for_in_full_unless_nothing_was_removed(
     tier = keeper(tmp_path, endpoint=endpoint)
     assert await tier.quiesce(await tier.wait_for_no_removals())
     assert ("settled_seconds" in endpoint.quiesce.call_args.kwargs) == shortened
+
+
+async def test_a_client_that_joins_makes_no_event_unless_it_takes_long(tmp_path):
+    made = keeper(tmp_path)
+
+    async def kinds_after(state, now_seconds):
+        made._machine.step = lambda _: setattr(made._machine, "view", TierView(state, (), "serving")) or ()
+        await made.step(SimpleNamespace(now_seconds=now_seconds))
+        return [event.kind for event in made._events.last()]
+
+    for state, now_seconds in (
+        ("joinable", 100),
+        ("pool_ready", 102),
+        ("joinable", 104),
+        ("pool_ready", 106),
+    ):
+        assert await kinds_after(state, now_seconds) == ["tier.joinable"]
+    assert await kinds_after("pool_ready", 116) == ["tier.joinable", "tier.pool_ready"]

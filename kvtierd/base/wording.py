@@ -1,0 +1,56 @@
+"""Words that all output for people shares: the names and states of units, counts and lists. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+UNIT_PREFIX: Final = "kvtier-"
+# A unit's id as a word of a sentence. In a path or option, or as a service or container, it names another thing.
+_UNIT_ID: Final = re.compile(
+    r"(?<![\w/.=@-])(?<!container )kvtier-(?=(?:endpoint|meta|pool|engine|gateway)-[\w-]++(?![./*]\w|[/*]))"
+)
+_ENGINE_NOTE: Final = re.compile(r"engine ([\w.-]+): (.+)", re.DOTALL)
+_STATES: Final = {"planned": "has not started", "backoff": "waits for its next try", "failed": "has failed"}
+
+
+def unit_name(unit_id: str) -> str:
+    """What people call a unit: ``engine-a`` for the id ``kvtier-engine-a``."""
+    return unit_id.removeprefix(UNIT_PREFIX)
+
+
+def with_unit_names(text: str) -> str:
+    """The text with each unit's id replaced by its name. Messages keep the ids for programs, as JSON has them."""
+    return _UNIT_ID.sub("", text) if UNIT_PREFIX in text else text
+
+
+def state_sentence(subject: str, state: str, reason: str = "") -> str:
+    """Says in which state a unit is, and why: ``engine-a has failed: exit status 1``."""
+    sentence = f"{subject} {_STATES.get(state, f'is {state}')}"
+    return f"{sentence}: {reason}" if reason else sentence
+
+
+def counted(number: int, noun: str) -> str:
+    """The number with its noun, which has a regular plural: ``1 process``, ``2 processes``."""
+    ending = "" if number == 1 else "es" if noun.endswith("s") else "s"
+    return f"{number} {noun}{ending}"
+
+
+def listed(names: Sequence[str], at_most: int = 4) -> str:
+    """Names in a sentence: ``a, b and c``, or ``a, b, c and 5 others``."""
+    if len(names) > at_most:
+        names = [*names[: at_most - 1], f"{len(names) - at_most + 1} others"]
+    return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+
+
+def merged_notes(notes: Iterable[str]) -> list[str]:
+    """The notes, with one line for all engines about which the same is noted."""
+    engines: dict[str, list[str]] = {}
+    for note in notes:
+        match = _ENGINE_NOTE.fullmatch(note)
+        engines.setdefault(match[2] if match else note, []).extend([match[1]] if match else [])
+    return [
+        f"engine{'s' * (len(names) > 1)} {listed(names, len(names))}: {text}" if names else text
+        for text, names in engines.items()
+    ]

@@ -1,0 +1,253 @@
+"""The text of ``kvtierctl status``. What is healthy and alike is summed up, so that it fits a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from rich.console import Group, RenderableType
+
+from kvtierd.base.wording import counted, listed
+from kvtierd.cli.console import Console, FittedTable, state_cell, styled
+from kvtierd.cli.units import unit_reason
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.quantities import format_duration, format_size
+
+OLD_VIEW_SECONDS = 15.0
+SCREEN_LINES = 24
+_KIND_NOUNS = {"pool": "pool holder", "engine": "engine"}
+_VERDICTS = {
+    "pays": "the pool pays for {engines}; kvtierctl status --all has the figures",
+    "neutral": "the pool makes no difference for {engines}; kvtierctl status --all has figures and advice",
+    "unknown": "cannot tell yet whether the pool pays; kvtierctl status --all says why",
+}
+
+
+def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
+    """The status for a terminal. Unless ``in_full``, ready units share a row while it would not fit the screen."""
+    console = Console()
+    for summed_up in ((), ("pool",), ("pool", "engine")):
+        text = Group(*_parts(reply, summed_up, in_full=in_full))
+        if in_full or len(console.render_lines(text, pad=False)) <= SCREEN_LINES:
+            break
+    return text
+
+
+def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) -> list[RenderableType]:
+    head = styled(
+        (reply.node, "bold"),
+        f"  {reply.series}" if reply.series and not reply.emulated else "",
+        ("  EMULATED" if reply.emulated else "", "bold magenta"),
+        f"  kvtierd {reply.version} ({reply.backend})",
+        f"  MemCache {reply.memcache_version}" if reply.memcache_version else "",
+        f"  up {format_duration(max(0.0, reply.at - reply.started))}",
+    )
+    parts: list[RenderableType] = [head]
+    if reply.role:
+        parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
+    parts += ["", _tiers(reply), *map(styled, _ssd_lines(reply, in_full=in_full))]
+    parts += ["", _units(reply, summed_up), ""]
+    if reply.HasField("gateway"):
+        parts.append(styled(_gateway_line(reply.gateway)))
+        # An engine of this node that is not ready says why in its own row.
+        unready = {(reply.node, unit.id) for unit in reply.units if unit.state != "ready"}
+        workers = [
+            w
+            for w in reply.gateway.workers
+            if in_full or (w.state != "in" and (w.node, w.unit) not in unready)
+        ]
+        parts += [_workers(workers), ""] if workers else []
+    if in_full and reply.clients:
+        parts += [_clients(reply), ""]
+    if reply.HasField("hugepages"):
+        pages = reply.hugepages
+        got = str(pages.got_pages) if pages.HasField("got_pages") else "unknown"
+        parts.append(f"hugepages {format_size(pages.page_size_bytes)}: asked {pages.asked_pages}, got {got}")
+    if reply.relay_processes or reply.relay_failures:
+        failed = f", {reply.relay_failures} failed (kvtierctl logs endpoint)" if reply.relay_failures else ""
+        parts.append(f"relay processes: {reply.relay_processes} running{failed}")
+    if reply.endpoint_mode not in {"", "serve"}:
+        parts.append(styled(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
+    if reply.HasField("curve"):
+        parts.append(styled(f"predicted hit rate by pool size: {reply.curve.summary}"))
+    parts += _benefit_lines(reply.benefits, in_full=in_full)
+    parts += [styled(line, style="cyan") for line in _decisions(reply)]
+    parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
+    parts += [styled(f"! {problem}", style="bold red") for problem in reply.problems]
+    return parts[:-1] if parts[-1] == "" else parts
+
+
+def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list[RenderableType]:
+    """A line for each verdict. An engine that the pool harms, or that alone has its verdict, gets it in full."""
+    lines: list[RenderableType] = []
+    for verdict in dict.fromkeys(benefit.verdict for benefit in benefits):
+        alike = [benefit for benefit in benefits if benefit.verdict == verdict]
+        if not in_full and verdict in _VERDICTS and (len(alike) > 1 or verdict == "unknown"):
+            lines.append(styled(_VERDICTS[verdict].format(engines=listed([b.unit for b in alike], 2))))
+            continue
+        for benefit in alike:
+            advice = f". Advice: {benefit.advice}" if benefit.advice else ""
+            lines.append(
+                styled(
+                    f"{benefit.unit}: {benefit.summary}{advice}",
+                    style="bold red" if verdict == "harms" else "",
+                )
+            )
+    return lines
+
+
+def _decisions(reply: pb.StatusReply) -> list[str]:
+    """What the policy did last, and what it could do next."""
+    lines = ["policy: dry run, nothing is done"] if reply.dry_run else []
+    if reply.HasField("last_decision"):
+        last = reply.last_decision
+        ago = f" {format_duration(last.age_seconds)} ago" if last.HasField("age_seconds") else ""
+        lines.append(f"last decision{ago}, by the rule {last.rule}: {last.what}; {last.outcome}")
+    if reply.HasField("next_decision"):
+        coming = reply.next_decision
+        when = (
+            "now"
+            if not coming.in_seconds
+            else f"in {format_duration(coming.in_seconds)} at the earliest, if it stays so"
+        )
+        lines.append(f"next possible: {coming.what} ({coming.rule}), {when}: {coming.why}")
+    return lines
+
+
+def _role_line(reply: pb.StatusReply) -> str:
+    if not reply.master:
+        why = reply.master_why.removeprefix("no master is known").lstrip(": ")
+        return f"no master is known: {why}" if why else "no master is known"
+    if reply.role == "master":
+        return f"this node is the master, epoch {reply.epoch}"
+    age = ""
+    if reply.HasField("view_age_seconds") and reply.view_age_seconds > OLD_VIEW_SECONDS:
+        age = f"; last heard of {format_duration(reply.view_age_seconds)} ago"
+    return f"{reply.master} is the master, epoch {reply.epoch}{age}"
+
+
+def _tiers(reply: pb.StatusReply) -> FittedTable:
+    table = FittedTable(
+        "TIER", "WHERE", "STATE", "CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE",
+        right=("CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE"),
+        movable=("HIT / ASKED TOKENS", "LAST 5 MIN", "AGE", "WHERE"),
+    )  # fmt: skip
+    for tier in reply.tiers:
+        capacity = "-"
+        if tier.HasField("capacity_bytes"):
+            capacity = format_size(tier.capacity_bytes)
+        elif tier.HasField("capacity_tokens"):
+            capacity = f"{tier.capacity_tokens} tokens"
+        tokens = "-"
+        if tier.HasField("hit_tokens") and tier.HasField("query_tokens"):
+            tokens = f"{tier.hit_tokens} / {tier.query_tokens}"
+        table.add_row(
+            tier.name,
+            tier.where,
+            state_cell(tier.state),
+            capacity,
+            format_size(tier.used_bytes) if tier.HasField("used_bytes") else "-",
+            f"{tier.hit_rate:.1%}" if tier.HasField("hit_rate") else "-",
+            tokens,
+            f"{tier.hit_rate_5m:.1%}" if tier.HasField("hit_rate_5m") else "-",
+            format_duration(max(0.0, tier.age_seconds)) if tier.HasField("age_seconds") else "-",
+        )
+    return table
+
+
+def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
+    lines = []
+    for tier in reply.tiers:
+        if tier.name == "L4" and tier.reason:
+            lines.append(f"L4: {tier.reason}")
+        if tier.HasField("read_share"):
+            lines.append(f"L4 served {tier.read_share:.0%} of the pool's reads; L3's hit rate includes them")
+        fine = [] if in_full else [disk for disk in tier.disks if disk.healthy and not disk.off]
+        if len(fine) > 1:
+            lines.append(f"{len(fine)} SSDs are healthy; kvtierctl status --all has their wear")
+        lines += [f"SSD {d.name}: {d.summary}" for d in tier.disks if len(fine) < 2 or d not in fine]
+    return lines
+
+
+def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
+    table = FittedTable(
+        "UNIT",
+        "STATE",
+        "PID",
+        "SINCE",
+        "RESTARTS",
+        "WHY",
+        right=("PID", "SINCE", "RESTARTS"),
+        movable=("WHY",),
+    )
+    rows: dict[str, list[pb.Unit]] = {}
+    for unit in reply.units:
+        plain = unit.state == "ready" and not _why(unit) and all(p.state == "ready" for p in unit.other_parts)
+        rows.setdefault(unit.kind if plain and unit.kind in summed_up else unit.id, []).append(unit)
+    for units in rows.values():
+        unit, alone = units[0], len(units) == 1
+        since = max((each.since for each in units if each.HasField("since")), default=None)
+        table.add_row(
+            unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
+            state_cell(unit.state),
+            str(unit.pid) if alone and unit.HasField("pid") else "-",
+            "-" if since is None else format_duration(max(0.0, reply.at - since)),
+            str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
+            _why(unit),
+        )
+        for part in unit.other_parts if alone else ():
+            table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
+    return table
+
+
+def _why(unit: pb.Unit) -> str:
+    stale = "it runs with older settings" if unit.stale else ""
+    return "; ".join(filter(None, (unit_reason(unit), unit.remark, stale)))
+
+
+def _gateway_line(gateway: pb.Gateway) -> str:
+    groups: dict[str, list[bool]] = {}
+    for worker in gateway.workers:
+        name = " ".join(filter(None, (worker.model, worker.role.replace("both", ""))))
+        groups.setdefault(name, []).append(worker.state == "in")
+    routed = sum(map(sum, groups.values()))
+    where = f"on {listed(gateway.nodes)}  {gateway.url}".strip()
+    counts = [f"{name} {sum(group)} of {len(group)}" for name, group in sorted(groups.items()) if name]
+    by_model = f": {', '.join(counts)}" if len(counts) > 1 else ""
+    return f"gateway-{gateway.name} {where}  routes to {routed} of {counted(len(gateway.workers), 'engine')}{by_model}"
+
+
+def _workers(workers: Sequence[pb.GatewayWorker]) -> FittedTable:
+    table = FittedTable(
+        "WORKER", "NODE", "STATE", "MODEL", "ROLE", "URL", "REQUESTS", "WHY", right=("REQUESTS",),
+        movable=("WHY", "URL", "MODEL"),
+    )  # fmt: skip
+    for worker in workers:
+        table.add_row(
+            worker.unit,
+            worker.node,
+            state_cell(worker.state),
+            worker.model or "-",
+            worker.role or "-",
+            worker.url or "-",
+            str(worker.requests) if worker.HasField("requests") else "-",
+            worker.reason,
+        )
+    return table
+
+
+def _clients(reply: pb.StatusReply) -> FittedTable:
+    table = FittedTable(
+        "CLIENT", "PID", "LOOKUPS", "HITS", "LOADS", "WRITES", "CONNECTED",
+        right=("PID", "LOOKUPS", "HITS", "LOADS", "WRITES"), movable=("PID",),
+    )  # fmt: skip
+    for client in reply.clients:
+        table.add_row(
+            client.process or "?",
+            str(client.pid) if client.HasField("pid") else "-",
+            str(client.lookups),
+            str(client.lookup_hits),
+            str(client.loads),
+            str(client.writes),
+            "yes" if client.connected else "no",
+        )
+    return table

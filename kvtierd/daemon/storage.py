@@ -1,0 +1,60 @@
+"""Watches the daemon's own directories for room, and writes the events that had to wait for it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Final
+
+from kvtierd.base.tasks import sleep_to_tick
+from kvtierd.base.wording import counted
+from kvtierd.node.state import Node
+
+CHECK_SECONDS: Final = 4.0
+FULL_BYTES: Final = 1024 * 1024  # with less room than this, the next few writes fail
+_CONSEQUENCES: Final = {
+    "state": "changed settings cannot be applied",
+    "logs": "what units write is lost",
+    "runtime": "units may not start",
+}
+
+
+class StorageWatch:
+    """Looks in a thread, since a file system can hang."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._full: list[str] = []
+
+    async def run(self) -> None:
+        while True:
+            await sleep_to_tick(CHECK_SECONDS)
+            await self.check()
+
+    async def check(self) -> None:
+        self._full = await asyncio.to_thread(self._full_directories)
+        self._node.events.flush()
+
+    def problems(self) -> list[str]:
+        """What was wrong at the last check."""
+        paths, unwritten = self._node.settings.paths, self._node.events.unwritten
+        found = [
+            f"the {name} directory {getattr(paths, name)} is full, so {_CONSEQUENCES[name]}; free some space there"
+            for name in self._full
+        ]
+        if unwritten and "state" not in self._full:
+            found.append(f"{counted(unwritten, 'event')} could not be written to {paths.state} yet")
+        return found
+
+    def _full_directories(self) -> list[str]:
+        return [name for name in _CONSEQUENCES if _is_full(getattr(self._node.settings.paths, name))]
+
+
+def _is_full(directory: str) -> bool:
+    try:
+        usage = os.statvfs(directory)
+    except OSError:
+        return False
+    # A file system without a limit reports totals of 0.
+    no_blocks = usage.f_blocks > 0 and usage.f_bavail * usage.f_frsize < FULL_BYTES
+    return no_blocks or (usage.f_files > 0 and usage.f_favail == 0)

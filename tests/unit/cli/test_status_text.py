@@ -1,0 +1,77 @@
+"""What ``kvtierctl status`` sums up, and what it never hides."""
+
+import pytest
+
+from kvtierd.cli.console import Console
+from kvtierd.cli.status_text import render
+from kvtierd.control.v1 import control_pb2 as pb
+
+
+def node(engines, holders):
+    """A healthy member of a cluster with every tier, a gateway and four disks."""
+    names = ["endpoint-main", "meta-main", *(f"pool-{n}" for n in range(holders))]
+    names += [*(f"engine-e{n}" for n in range(engines)), "gateway-main"]
+    units = [
+        pb.Unit(id=f"kvtier-{n}", kind=n.split("-")[0], state="ready", pid=123456, since=0) for n in names
+    ]
+    ids = [unit.id for unit in units if unit.kind == "engine"]
+    figures = {
+        "state": "ready",
+        "where": "engine (host DRAM)",
+        "hit_rate": 0.5,
+        "hit_tokens": 10**9,
+        "query_tokens": 10**10,
+    }
+    tiers = [pb.Tier(name=name, **figures) for name in ("L1", "L2", "L3")]
+    disks = [{"name": f"/dev/nvme{n}n1", "healthy": True, "summary": "1 TiB written"} for n in range(4)]
+    return pb.StatusReply(
+        node="n1", series="A3", role="master", master="n1", units=units,
+        tiers=[*tiers, pb.Tier(name="L4", state="ready", read_share=0.2, disks=disks)],
+        gateway=pb.Gateway(name="main", nodes=["n1"], workers=[{"node": "n1", "unit": i, "state": "in"} for i in ids]),
+        clients=[{"process": unit.id, "connected": True} for unit in units],
+        hugepages=pb.Hugepages(page_size_bytes=2 << 20, asked_pages=9, got_pages=9),
+        curve=pb.HitRateCurve(summary="not enough traffic yet"),
+        benefits=[pb.PoolBenefit(unit=i, verdict="unknown", summary=f"cannot tell yet: {'x' * 200}") for i in ids],
+    )  # fmt: skip
+
+
+def lines(reply, **how):
+    console = Console()
+    with console.capture() as captured:
+        console.print(render(reply, **how))
+    return captured.get().splitlines()
+
+
+@pytest.mark.parametrize(("engines", "holders"), [(1, 1), (2, 16), (8, 0), (16, 16), (160, 160)])
+@pytest.mark.parametrize("columns", [80, 200])
+def test_a_healthy_node_fits_a_screen(monkeypatch, engines, holders, columns):
+    monkeypatch.setenv("COLUMNS", str(columns))
+    shown = lines(node(engines, holders))
+    assert len(shown) <= 24, "\n".join(shown)
+    assert sum("cannot tell yet" in line for line in shown) == 1
+    assert not any("kvtier-" in line for line in shown)
+
+
+def test_engines_keep_their_rows_while_summing_up_the_holders_is_enough():
+    rows = [line.split("  ")[0] for line in lines(node(2, 16))]
+    assert rows[rows.index("meta-main") + 1 :][:3] == ["16 pool holders", "engine-e0", "engine-e1"]
+
+
+def test_what_is_not_healthy_is_never_summed_up():
+    reply = node(16, 16)
+    reply.units[5].MergeFrom(pb.Unit(state="backoff", reason="exit 1", restarts=9, automatic_restarts=2))
+    reply.units[20].stale = True
+    reply.gateway.workers[3].MergeFrom(pb.GatewayWorker(state="out", reason="other weights"))
+    reply.benefits[4].MergeFrom(pb.PoolBenefit(verdict="harms", summary="the pool harms", advice="detach"))
+    reply.tiers[3].disks[1].healthy = False
+    text = "\n".join(" ".join(line.split()) for line in lines(reply))
+    assert "pool-3 backoff 123456 0.0s 2 exit 1" in text
+    assert "engine-e2 ready 123456 0.0s 0 it runs with older settings" in text
+    assert "engine-e3 n1 out" in text
+    assert "engine-e4: the pool harms. Advice: detach" in text
+    assert "SSD /dev/nvme1n1" in text
+
+
+def test_all_sums_nothing_up():
+    text = "\n".join(lines(node(16, 16), in_full=True))
+    assert (text.count("engine-e15"), text.count("pool-15"), text.count("SSD /dev")) == (4, 2, 4)

@@ -1,0 +1,57 @@
+"""Problems that show while they last, and go when they are over."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from kvtierd.base.events import EventLog
+from kvtierd.daemon.report import partly_stopped
+from kvtierd.daemon.storage import StorageWatch
+from tests.support.mentions import Mentions
+from tests.support.node_lab import make_node
+
+POOL, A, B = "kvtier-pool-0", "kvtier-engine-a", "kvtier-engine-b"
+
+
+@pytest.mark.parametrize(
+    ("stopped", "problems"),
+    [
+        ((), []),
+        ((A,), []),
+        ((A, B), [Mentions("every engine is stopped")]),
+        ((POOL,), [Mentions(f"kvtierctl start {POOL}")]),
+        ((POOL, A, B), []),
+    ],
+)
+def test_a_node_that_is_half_stopped(tmp_path, stopped, problems):
+    supervisor = make_node(tmp_path, POOL, A, B).supervisor
+    for unit in stopped:
+        supervisor.show(unit, "stopped", pid=None)
+    assert partly_stopped(supervisor.views()) == problems
+
+
+async def test_events_are_written_late_and_the_problem_goes(tmp_path):
+    (blocked := tmp_path / "state").write_text("not a directory")
+    node = make_node(tmp_path, events=EventLog(blocked))
+    watch = StorageWatch(node)
+    for text in ("one", "two"):
+        node.events.add("info", "kind", text)
+    await watch.check()
+    assert watch.problems() == [Mentions("2 events")]
+    blocked.unlink()
+    await watch.check()
+    assert watch.problems() == []
+    assert [event.message for event in EventLog(blocked).last()] == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    ("usage", "full"),
+    [({"f_bavail": 0}, True), ({"f_favail": 0}, True), ({"f_files": 0, "f_favail": 0}, False), ({}, False)],
+)
+async def test_a_directory_without_blocks_or_inodes_is_full(tmp_path, monkeypatch, usage, full):
+    roomy = {"f_blocks": 9999, "f_bavail": 9999, "f_frsize": 4096, "f_files": 99, "f_favail": 99}
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(**roomy | usage))
+    watch = StorageWatch(make_node(tmp_path))
+    await watch.check()
+    assert any("the logs directory" in problem for problem in watch.problems()) == full

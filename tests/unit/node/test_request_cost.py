@@ -1,0 +1,66 @@
+"""Which requests apply says will fail."""
+
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.request_cost import failing_requests
+from kvtierd.plan.changes import compare_plans
+from kvtierd.plan.model import GatewayPlan, NodePlan, Worker
+from tests.support.mentions import Mentions
+from tests.support.node_lab import unit_spec
+
+A, B = "kvtier-engine-a", "kvtier-engine-b"
+
+
+def plan(models, *, changed=(), gateway=()):
+    """Node n1 with engines of these models; ``gateway`` changes the gateway's unit, ``None`` removes it."""
+    units = [unit_spec(unit, argv=("new",) if unit in changed else ("old",)) for unit in models]
+    if gateway is None:
+        return NodePlan(node="n1", series="A3", units=units)
+    units.append(
+        unit_spec("kvtier-gateway-main", **{"ports": (80, 81), "restarts_in_place": True, **dict(gateway)})
+    )
+    workers = {u: Worker(id=u, url="http://x", model=m, served_name=m) for u, m in models.items()}
+    return NodePlan(node="n1", series="A3", units=units, gateway=GatewayPlan(driver="smg", workers=workers))
+
+
+def cost(before, after, *, together=(), elsewhere=(), out=()):
+    changes = compare_plans(before, after, {u.id: u.digest for u in before.units}, purge_on_unclean=True)
+    local = (
+        [("n1", u, w.model) for u, w in before.gateway.workers.items() if u not in out]
+        if before.gateway
+        else []
+    )
+    workers = [pb.GatewayWorker(node=n, unit=u, model=m, role="both") for n, u, m in (*local, *elsewhere)]
+    return failing_requests(before, after, changes, together, workers)
+
+
+def test_none_fail_while_another_engine_of_the_model_takes_over():
+    two = {A: "chat", B: "chat"}
+    assert cost(plan(two), plan(two, changed=two)) == []
+    assert cost(plan(two), plan({A: "chat"})) == []
+    assert cost(plan({A: "chat"}), plan({A: "chat"}, changed=[A]), elsewhere=[("n2", A, "chat")]) == []
+    assert cost(plan({A: "chat"}), plan(two, changed=[A])) == []
+
+
+def test_those_of_a_model_fail_when_nothing_takes_over():
+    models, two = {A: "chat", B: "code"}, {A: "chat", B: "chat"}
+    assert cost(plan(models), plan(models, changed=[B])) == [Mentions("for code", B)]
+    assert cost(plan(two), plan(two, changed=[A]), out=[B]) == [Mentions("for chat", A)]
+    assert cost(plan({A: "chat"}), plan({B: "chat"})) == [Mentions("until another one is ready")]
+
+
+def test_without_a_gateway_each_engine_loses_its_own():
+    two = {A: "chat", B: "chat"}
+    assert cost(plan(two, gateway=None), plan(two, changed=[A], gateway=None)) == [Mentions(A, "no gateway")]
+
+
+def test_engines_that_must_stop_together_are_an_outage():
+    two = {A: "chat", B: "chat"}
+    assert cost(plan(two), plan(two), together=[A, B]) == [Mentions(A, B, "serves nothing")]
+
+
+def test_a_gateway_costs_requests_only_if_its_port_closes():
+    one = {A: "chat"}
+    assert cost(plan(one), plan(one, gateway={"argv": ("new",)})) == []
+    assert cost(plan(one), plan(one, gateway={"user": "other"})) == [Mentions("closes its port")]
+    assert cost(plan(one), plan(one, gateway={"ports": (90, 81)})) == [Mentions("port 80")]
+    assert cost(plan(one), plan(one, gateway=None)) == [Mentions("port 80")]
