@@ -1,5 +1,5 @@
-# Alert rules for kvtierd's exporter. Every alert has a section with what to look at and what to do in
-# docs/observability.md, on a host with the package: /usr/share/doc/kvtierd/observability.md.
+# Alert rules for kvtierd's exporter. An alert's description is its runbook: what to look at and what to do.
+# docs/metrics.md is generated from them; on a host with the package it is /usr/share/doc/kvtierd/metrics.md.
 #
 # They expect a scrape job named "kvtierd". Where one Prometheus watches several clusters, give the targets of each a
 # label "cluster": masters are counted and hit rates summed by it.
@@ -14,35 +14,49 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: kvtierd's exporter on {{ $labels.instance }} does not answer
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierddown'
+          description: >-
+            The exporter does not answer. Units keep running, but nothing is restarted or decided. Read `journalctl -u kvtierd
+            -n 50`; `systemctl start kvtierd` adopts the units. If kvtierd runs, check `[observe] exporter` and its
+            certificates.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierddown'
       - alert: KvtierdPictureOld
         expr: kvtierd_picture_age_seconds > 30
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: kvtierd on {{ $labels.instance }} has not looked at its sources for {{ $value | humanizeDuration }}
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpictureold'
+          description: >-
+            kvtierd has taken no snapshot of its sources for 30 s: the daemon hangs or the host is overloaded. Check the load;
+            `systemctl restart kvtierd` stops no unit.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpictureold'
       - alert: KvtierdProblems
         expr: kvtierd_problems > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} problems; kvtierctl status names them"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdproblems'
+          description: >-
+            A problem has lasted 15 minutes. `kvtierctl status` lists problems, worst first.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdproblems'
       - alert: KvtierdPaused
         expr: kvtierd_paused == 1
         for: 4h
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has been paused for hours: nothing acts on its own there"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpaused'
+          description: >-
+            The node has been paused for 4 hours and takes no policy actions. Run `kvtierctl resume`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpaused'
       - alert: KvtierdSeriesLeftOut
         expr: kvtierd_exporter_left_out > 0
         for: 1h
         labels: { severity: info }
         annotations:
           summary: the exporter on {{ $labels.instance }} leaves out {{ $value }} units, segments or the like
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdseriesleftout'
+          description: >-
+            The node has more units, segments or the like than the exporter shows (metrics.md#limits). Nothing is broken, but
+            sums over the affected series are too small.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdseriesleftout'
       - alert: KvtierdValuesFlagged
         expr: >-
           increase(kvtierd_pool_flagged_values_total[15m]) > 0
@@ -51,7 +65,10 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.engine }}{{ if not $labels.engine }}the MetaService{{ end }} says values that cannot be"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdvaluesflagged'
+          description: >-
+            Implausible values were dropped; the status page names them. Look for another service on the port, a proxy or a new
+            engine version.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdvaluesflagged'
 
   - name: kvtierd-units
     rules:
@@ -61,20 +78,29 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.unit }} on {{ $labels.instance }} has failed and is not started again"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdunitfailed'
+          description: >-
+            A unit will not be restarted. Find the cause with `kvtierctl status` and `kvtierctl logs UNIT`, then run `kvtierctl
+            start UNIT`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdunitfailed'
       - alert: KvtierdUnitRestarts
         expr: increase(kvtierd_unit_restarts_total[30m]) > 3
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.unit }} on {{ $labels.instance }} restarts again and again"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdunitrestarts'
+          description: >-
+            A unit was restarted more than 3 times in 30 minutes, often for lack of memory. See `kvtierctl events`, `kvtierctl
+            logs UNIT` and `dmesg`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdunitrestarts'
       - alert: KvtierdTierDown
         expr: kvtierd_tier_state{state="joinable"} == 0
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: the pool is no tier on {{ $labels.instance }}; engines compute everything
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdtierdown'
+          description: >-
+            The pool accepts no clients, so engines recompute. `kvtierctl status` says what is missing, and recovery.md explains
+            the pool's states.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdtierdown'
 
   - name: kvtierd-pool
     rules:
@@ -84,14 +110,20 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: the MetaService on {{ $labels.instance }} has not answered for {{ $value | humanizeDuration }}
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdmetaservicehung'
+          description: >-
+            The MetaService does not answer. If kvtierd does not restart it, run `kvtierctl restart meta`. An unclean stop
+            purges the pool.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdmetaservicehung'
       - alert: KvtierdPoolMetricsUnread
         expr: kvtierd_pool_metrics_up == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: the MetaService's metrics on {{ $labels.instance }} cannot be read; evictions are not seen
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpoolmetricsunread'
+          description: >-
+            The MetaService's `/metrics` is unreadable, so the policy's rules see no evictions or failed allocations. Check
+            whether another process has taken `[meta] metrics_port`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpoolmetricsunread'
       - alert: KvtierdAllocationsFail
         expr: >-
           rate(kvtierd_pool_failed_allocations_total[5m])
@@ -100,7 +132,10 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: more than one allocation in a hundred finds no room in the pool of {{ $labels.instance }}
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdallocationsfail'
+          description: >-
+            Over 1 % of puts find no room. Lower `evict_high` and `evict_low`, so that eviction makes room sooner, or enlarge
+            the pool. While the MetaService's log cannot be read, puts of keys that exist count as failures too.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdallocationsfail'
       - alert: KvtierdPoolTooSmall
         # The hit rate is that of all engines of the cluster. For a node outside a cluster it is that of its own.
         expr: >-
@@ -122,35 +157,50 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: the pool of {{ $labels.instance }} is evicted {{ $value | humanize }} times an hour while its hit rate falls
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpooltoosmall'
+          description: >-
+            The pool turns over more than once an hour, and the hit rate of all its engines is a fifth below that of the last
+            hour. `kvtierctl why` predicts the gain. Raise `[pool] dram`, or set `dram_max`, where `kvtierd_host_room_bytes`
+            shows room (with SSDs: add disk space), or route requests with the same prefixes to the same cluster.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpooltoosmall'
       - alert: KvtierdSsdOff
         expr: kvtierd_ssd_on == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "the pool runs without {{ $labels.device }} on {{ $labels.instance }}"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdssdoff'
+          description: >-
+            The pool runs without a disk. `kvtierctl status` says why; `kvtierctl apply` uses it again. See ssd.md.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdoff'
       - alert: KvtierdSsdFailed
         expr: kvtierd_pool_ssd_failed_disks > 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "an SSD in the pool of {{ $labels.instance }} has I/O errors"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdssdfailed'
+          description: >-
+            MemCache stopped using a disk after I/O errors. Read `dmesg` on its host, then restart the holder that `kvtierctl
+            status` names on the master.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdfailed'
       - alert: KvtierdSsdUnhealthy
         expr: kvtierd_ssd_healthy == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.device }} on {{ $labels.instance }} fails its SMART check"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdssdunhealthy'
+          description: >-
+            A disk reports that it fails; `kvtierctl status` gives its reason. Replace it, then run `kvtierctl ssd prepare` and
+            `kvtierctl apply`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdunhealthy'
       - alert: KvtierdSsdTemperature
         expr: kvtierd_ssd_temperature_ok == 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.device }} on {{ $labels.instance }} is outside its temperature limits"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdssdtemperature'
+          description: >-
+            A disk has been outside its own temperature limits for 10 minutes, and may slow down. Check the host's fans and
+            airflow; `smartctl -x DISK` shows the temperature. The disk need not be replaced.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdtemperature'
       - alert: KvtierdSsdUnread
         # It looks back, because a restarted kvtierd cannot tell such a disk from one that never had SMART.
         expr: kvtierd_ssd_on == 1 and last_over_time(kvtierd_ssd_smart_up[7d]) unless kvtierd_ssd_smart_up == 1
@@ -158,14 +208,19 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.device }} on {{ $labels.instance }} no longer answers smartctl"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdssdunread'
+          description: >-
+            A disk in use answered smartctl within the last week and no longer does, so a failure would go unnoticed. `kvtierctl
+            status` has smartctl's message. Read `dmesg` for resets of the disk or its controller, and try `smartctl -x DISK`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdunread'
       - alert: KvtierdSsdWearsOut
         expr: kvtierd_ssd_life_left_seconds < 90 * 86400
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.device }} on {{ $labels.instance }} wears out within 90 days"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdssdwearsout'
+          description: >-
+            The disk's rated endurance ends within 90 days. Order a replacement; more disks share the writes.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdwearsout'
 
   - name: kvtierd-engines
     rules:
@@ -175,14 +230,19 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.engine }} on {{ $labels.instance }} is ready, but its metrics cannot be read"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdengineunread'
+          description: >-
+            A ready engine's metrics are unreadable; `kvtierctl status` says why. SGLang needs `--enable-metrics`. The followers
+            of a multi-host engine serve no metrics and do not raise it.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdengineunread'
       - alert: KvtierdEngineUnregistered
         expr: kvtierd_engine_registered == 0 and kvtierd_engine_uses_pool == 1 and kvtierd_engine_ready == 1
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.engine }} on {{ $labels.instance }} has lost its links with the MetaService"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdengineunregistered'
+          description: >-
+            An engine has not reconnected to the MetaService and gets no L3 hits. Run `kvtierctl restart ENGINE`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdengineunregistered'
       - alert: KvtierdLoadsFail
         # The second half is for the first failure of all: the counter of some engines is born with it.
         # It looks back a day, so that a counter that returns after missed scrapes is not taken for a new one.
@@ -193,14 +253,22 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: loads of KV from the pool fail in {{ $labels.engine }} on {{ $labels.instance }}
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdloadsfail'
+          description: >-
+            An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the
+            requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`)
+            or restart the engine.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdloadsfail'
       - alert: KvtierdNoHits
         expr: kvtierd_engine_hit_ratio{tier="L3",window="1h"} == 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.engine }} on {{ $labels.instance }} asks the pool and never finds anything"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdnohits'
+          description: >-
+            An engine has had no L3 hit for an hour. Engines must agree on PYTHONHASHSEED (see `kvtierctl peers`), model path
+            and block size, and prompts must share at least one block. `kvtierctl verify ENGINE` tests the path through the
+            pool.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdnohits'
       - alert: KvtierdPoolHarms
         expr: >-
           kvtierd_engine_l3_verdict{verdict="harms"} == 1
@@ -209,14 +277,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: the pool slows {{ $labels.engine }} on {{ $labels.instance }} down
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpoolharms'
+          description: >-
+            The first token comes later with the pool than without. `kvtierctl status` has figures and advice, which
+            observability.md explains.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpoolharms'
       - alert: KvtierdFirstTokenSlow
         expr: kvtierd_engine_ttft_p95_seconds > 3 * avg_over_time(kvtierd_engine_ttft_p95_seconds[1d])
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: the first token of {{ $labels.engine }} on {{ $labels.instance }} takes three times as long as in the last day
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdfirsttokenslow'
+          description: >-
+            The 95th percentile of TTFT is three times its daily mean. Check hit rates, waiting requests and other load on the
+            host.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdfirsttokenslow'
 
   - name: kvtierd-gateway
     rules:
@@ -226,21 +300,30 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: the gateway on {{ $labels.instance }} is down or its metrics cannot be read
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewaydown'
+          description: >-
+            The gateway is stopped, cannot start or hangs. See `kvtierctl status`, `kvtierctl logs gateway` and `kvtierctl
+            doctor --only gateway`. The engines still answer on their own ports.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewaydown'
       - alert: KvtierdGatewayNoWorkers
         expr: kvtierd_gateway_healthy_workers == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: the gateway on {{ $labels.instance }} has no healthy worker
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewaynoworkers'
+          description: >-
+            Every request fails. `kvtierctl why ENGINE` says why an engine is not in the gateway's list. If engines are ready,
+            check that the gateway's host reaches their ports.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewaynoworkers'
       - alert: KvtierdGatewayModelUnserved
         expr: kvtierd_gateway_model_workers == 0 and ignoring (model, role) kvtierd_gateway_healthy_workers > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: the gateway on {{ $labels.instance }} has no engine of role {{ $labels.role }} for {{ $labels.model }}
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewaymodelunserved'
+          description: >-
+            Requests for one model get status 503, while the gateway has engines of another model or role. `kvtierctl status`
+            lists that model's engines and says why they are not in the gateway's list.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewaymodelunserved'
       - alert: KvtierdGatewayRequestsFail
         expr: >-
           rate(kvtierd_gateway_failed_requests_total[5m])
@@ -249,7 +332,10 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: the gateway on {{ $labels.instance }} fails more than 1 % of its requests
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewayrequestsfail'
+          description: >-
+            More than 1 % of the requests get a 5xx status. See `kvtierctl logs gateway`, and `kvtierctl events` for engines
+            that crashed. A stream that breaks off after status 200 is not counted.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewayrequestsfail'
       - alert: KvtierdGatewayOverloaded
         expr: >-
           rate(kvtierd_gateway_rejected_requests_total[5m])
@@ -258,7 +344,10 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: the gateway on {{ $labels.instance }} rejects more than 1 % of its requests
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdgatewayoverloaded'
+          description: >-
+            More than 1 % of the requests find the queue full (429) or wait in it for too long (503). If
+            `kvtierd_engine_waiting_requests` is high, add engines; otherwise raise `[gateway] max_requests` or `queue_size`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewayoverloaded'
 
   - name: kvtierd-hosts
     rules:
@@ -268,21 +357,29 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has less memory left than its settings keep free: {{ $value | humanize1024 }}B"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdhostmemoryshort'
+          description: >-
+            Available memory is below `[pool] host_free`. Find what has grown (`systemd-cgtop`); shrink the pool or the engines'
+            L2.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdhostmemoryshort'
       - alert: KvtierdNpuUnhealthy
         expr: kvtierd_npu_healthy == 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: npu-smi does not call die {{ $labels.device }} (card {{ $labels.card }}) of {{ $labels.instance }} OK
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdnpuunhealthy'
+          description: >-
+            A die is not OK. See `npu-smi info -t health -i CARD`, and move the engine to another card.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdnpuunhealthy'
       - alert: KvtierdNpuSmiSilent
         expr: kvtierd_npu_smi_up == 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: npu-smi on {{ $labels.instance }} hangs or fails; the health of the NPUs is unknown
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdnpusmisilent'
+          description: >-
+            npu-smi has hung or failed for 15 minutes. The driver seldom recovers: read `dmesg` and its log, and plan
+            maintenance.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdnpusmisilent'
 
   - name: kvtierd-cluster
     rules:
@@ -292,32 +389,46 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} knows no master"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdnomaster'
+          description: >-
+            A node knows no master; its engines recompute. Run `kvtierctl peers` on several nodes and see cluster.md.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdnomaster'
       - alert: KvtierdTwoMasters
         expr: sum by (cluster) (kvtierd_cluster_is_master) > 1
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} nodes call themselves the master{{ if $labels.cluster }} of {{ $labels.cluster }}{{ end }}"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdtwomasters'
+          description: >-
+            Two nodes claim to be master, as can happen in a partition in mode static. Stop kvtierd and the MetaService on the
+            wrong one.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdtwomasters'
       - alert: KvtierdViewOld
         expr: kvtierd_cluster_view_age_seconds > 60 and kvtierd_cluster_is_master == 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has not heard from the master for {{ $value | humanizeDuration }}"
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdviewold'
+          description: >-
+            A node has heard nothing from the master for a minute. Check the network (`kvtierctl peers`) and whether a
+            certificate has expired (`kvtierctl certs show FILE`).
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdviewold'
       - alert: KvtierdCertificateExpires
         expr: kvtierd_cluster_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: the certificate of {{ $labels.instance }} or its CA expires within 30 days, or has expired
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdcertificateexpires'
+          description: >-
+            The node's certificate or its CA expires within 30 days, or has expired. Other nodes then refuse its new
+            connections. `kvtierctl status` says which of the two it is; renew the certificate or replace the CA as in
+            recipes.md.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdcertificateexpires'
       - alert: KvtierdPeerSilent
         expr: kvtierd_peer_age_seconds > 60
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: the master {{ $labels.instance }} has not heard of the memory of {{ $labels.node }} for {{ $value | humanizeDuration }}
-          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/observability.md#kvtierdpeersilent'
+          description: >-
+            A node has not reported its memory for a minute, so the master adds no pool holder there. See `kvtierctl peers`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpeersilent'

@@ -1,4 +1,5 @@
 # promtool test rules alerts_test.yaml: every alert fires when it should, and not before.
+# The descriptions are copied from the rules: UPDATE_GOLDENS=1 pytest tests/unit/packaging/test_metrics_page.py
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 tests:
@@ -16,7 +17,8 @@ tests:
           - exp_labels: { instance: 'a:9476', job: 'kvtierd', severity: 'critical' }
             exp_annotations:
               summary: 'kvtierd''s exporter on a:9476 does not answer'
-              runbook_url: https://docs.example.com/kvtierd/observability.md#kvtierddown
+              description: "The exporter does not answer. Units keep running, but nothing is restarted or decided. Read `journalctl -u kvtierd -n 50`; `systemctl start kvtierd` adopts the units. If kvtierd runs, check `[observe] exporter` and its certificates."
+              runbook_url: https://docs.example.com/kvtierd/metrics.md#kvtierddown
   - name: 'KvtierdPictureOld'
     interval: 15s
     input_series:
@@ -30,7 +32,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'kvtierd on a:9476 has not looked at its sources for 40s'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpictureold
+              description: "kvtierd has taken no snapshot of its sources for 30 s: the daemon hangs or the host is overloaded. Check the load; `systemctl restart kvtierd` stops no unit."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpictureold
   - name: 'KvtierdProblems'
     interval: 15s
     input_series:
@@ -44,7 +47,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'a:9476 has 2 problems; kvtierctl status names them'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdproblems
+              description: "A problem has lasted 15 minutes. `kvtierctl status` lists problems, worst first."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdproblems
   - name: 'KvtierdPaused'
     interval: 15s
     input_series:
@@ -58,7 +62,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'a:9476 has been paused for hours: nothing acts on its own there'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpaused
+              description: "The node has been paused for 4 hours and takes no policy actions. Run `kvtierctl resume`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpaused
   - name: 'KvtierdSeriesLeftOut'
     interval: 15s
     input_series:
@@ -72,7 +77,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'info' }
             exp_annotations:
               summary: 'the exporter on a:9476 leaves out 5 units, segments or the like'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdseriesleftout
+              description: "The node has more units, segments or the like than the exporter shows (metrics.md#limits). Nothing is broken, but sums over the affected series are too small."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdseriesleftout
   - name: 'KvtierdValuesFlagged'
     interval: 15s
     input_series:
@@ -87,7 +93,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'info' }
             exp_annotations:
               summary: 'a:9476: kvtier-engine-e says values that cannot be'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdvaluesflagged
+              description: "Implausible values were dropped; the status page names them. Look for another service on the port, a proxy or a new engine version."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdvaluesflagged
   - name: 'KvtierdUnitFailed'
     interval: 15s
     input_series:
@@ -102,7 +109,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-engine-e', kind: 'engine', state: 'failed', severity: 'critical' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 has failed and is not started again'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdunitfailed
+              description: "A unit will not be restarted. Find the cause with `kvtierctl status` and `kvtierctl logs UNIT`, then run `kvtierctl start UNIT`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdunitfailed
   - name: 'KvtierdUnitRestarts'
     interval: 15s
     input_series:
@@ -115,7 +123,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-engine-e', kind: 'engine', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 restarts again and again'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdunitrestarts
+              description: "A unit was restarted more than 3 times in 30 minutes, often for lack of memory. See `kvtierctl events`, `kvtierctl logs UNIT` and `dmesg`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdunitrestarts
   - name: 'KvtierdTierDown'
     interval: 15s
     input_series:
@@ -129,7 +138,8 @@ tests:
           - exp_labels: { instance: 'a:9476', state: 'joinable', severity: 'critical' }
             exp_annotations:
               summary: 'the pool is no tier on a:9476; engines compute everything'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdtierdown
+              description: "The pool accepts no clients, so engines recompute. `kvtierctl status` says what is missing, and recovery.md explains the pool's states."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdtierdown
   - name: 'KvtierdMetaServiceHung'
     interval: 15s
     input_series:
@@ -143,7 +153,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'the MetaService on a:9476 has not answered for 1m 15s'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdmetaservicehung
+              description: "The MetaService does not answer. If kvtierd does not restart it, run `kvtierctl restart meta`. An unclean stop purges the pool."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdmetaservicehung
   - name: 'KvtierdPoolMetricsUnread'
     interval: 15s
     input_series:
@@ -157,7 +168,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'the MetaService''s metrics on a:9476 cannot be read; evictions are not seen'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpoolmetricsunread
+              description: "The MetaService's `/metrics` is unreadable, so the policy's rules see no evictions or failed allocations. Check whether another process has taken `[meta] metrics_port`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpoolmetricsunread
   - name: 'KvtierdAllocationsFail'
     interval: 15s
     input_series:
@@ -172,7 +184,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'more than one allocation in a hundred finds no room in the pool of a:9476'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdallocationsfail
+              description: "Over 1 % of puts find no room. Lower `evict_high` and `evict_low`, so that eviction makes room sooner, or enlarge the pool. While the MetaService's log cannot be read, puts of keys that exist count as failures too."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdallocationsfail
   - name: 'KvtierdPoolTooSmall'
     interval: 15s
     input_series:
@@ -188,7 +201,8 @@ tests:
           - exp_labels: { instance: 'a:9476', window: '5m', severity: 'warning' }
             exp_annotations:
               summary: 'the pool of a:9476 is evicted 4 times an hour while its hit rate falls'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpooltoosmall
+              description: "The pool turns over more than once an hour, and the hit rate of all its engines is a fifth below that of the last hour. `kvtierctl why` predicts the gain. Raise `[pool] dram`, or set `dram_max`, where `kvtierd_host_room_bytes` shows room (with SSDs: add disk space), or route requests with the same prefixes to the same cluster."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpooltoosmall
   - name: 'KvtierdPoolTooSmall, with the engines on other nodes'
     interval: 1m
     # In cluster y only the few hits of the master's own engine fall.
@@ -213,7 +227,8 @@ tests:
           - exp_labels: { cluster: 'x', instance: 'a:9476', window: '5m', severity: 'warning' }
             exp_annotations:
               summary: 'the pool of a:9476 is evicted 4 times an hour while its hit rate falls'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpooltoosmall
+              description: "The pool turns over more than once an hour, and the hit rate of all its engines is a fifth below that of the last hour. `kvtierctl why` predicts the gain. Raise `[pool] dram`, or set `dram_max`, where `kvtierd_host_room_bytes` shows room (with SSDs: add disk space), or route requests with the same prefixes to the same cluster."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpooltoosmall
   - name: 'KvtierdEngineUnread'
     interval: 15s
     input_series:
@@ -228,7 +243,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 is ready, but its metrics cannot be read'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdengineunread
+              description: "A ready engine's metrics are unreadable; `kvtierctl status` says why. SGLang needs `--enable-metrics`. The followers of a multi-host engine serve no metrics and do not raise it."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdengineunread
   - name: 'KvtierdPoolHarms'
     interval: 15s
     input_series:
@@ -242,7 +258,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', verdict: 'harms', severity: 'warning' }
             exp_annotations:
               summary: 'the pool slows kvtier-engine-e on a:9476 down'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpoolharms
+              description: "The first token comes later with the pool than without. `kvtierctl status` has figures and advice, which observability.md explains."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpoolharms
       - { eval_time: 20m, alertname: KvtierdPoolHarms, exp_alerts: [] }
   - name: 'KvtierdEngineUnregistered'
     interval: 15s
@@ -259,7 +276,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 has lost its links with the MetaService'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdengineunregistered
+              description: "An engine has not reconnected to the MetaService and gets no L3 hits. Run `kvtierctl restart ENGINE`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdengineunregistered
   - name: 'KvtierdLoadsFail, one more than before'
     interval: 15s
     input_series:
@@ -272,7 +290,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+              description: "An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdloadsfail
   - name: 'KvtierdLoadsFail, the first of all'
     interval: 15s
     input_series:
@@ -285,7 +304,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+              description: "An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdloadsfail
   - name: 'KvtierdLoadsFail, not after one missed scrape'
     interval: 15s
     input_series:
@@ -309,7 +329,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdloadsfail
+              description: "An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdloadsfail
   - name: 'KvtierdNoHits'
     interval: 15s
     input_series:
@@ -323,7 +344,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', tier: 'L3', window: '1h', severity: 'warning' }
             exp_annotations:
               summary: 'kvtier-engine-e on a:9476 asks the pool and never finds anything'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnohits
+              description: "An engine has had no L3 hit for an hour. Engines must agree on PYTHONHASHSEED (see `kvtierctl peers`), model path and block size, and prompts must share at least one block. `kvtierctl verify ENGINE` tests the path through the pool."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdnohits
   - name: 'KvtierdFirstTokenSlow'
     interval: 15s
     input_series:
@@ -337,7 +359,8 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'warning' }
             exp_annotations:
               summary: 'the first token of kvtier-engine-e on a:9476 takes three times as long as in the last day'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdfirsttokenslow
+              description: "The 95th percentile of TTFT is three times its daily mean. Check hit rates, waiting requests and other load on the host."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdfirsttokenslow
   - name: 'KvtierdHostMemoryShort'
     interval: 15s
     input_series:
@@ -352,7 +375,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'a:9476 has less memory left than its settings keep free: 2GiB'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdhostmemoryshort
+              description: "Available memory is below `[pool] host_free`. Find what has grown (`systemd-cgtop`); shrink the pool or the engines' L2."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdhostmemoryshort
   - name: 'KvtierdNpuUnhealthy'
     interval: 15s
     input_series:
@@ -366,7 +390,8 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '1', card: '0', severity: 'critical' }
             exp_annotations:
               summary: 'npu-smi does not call die 1 (card 0) of a:9476 OK'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnpuunhealthy
+              description: "A die is not OK. See `npu-smi info -t health -i CARD`, and move the engine to another card."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdnpuunhealthy
   - name: 'KvtierdNpuSmiSilent'
     interval: 15s
     input_series:
@@ -380,7 +405,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'npu-smi on a:9476 hangs or fails; the health of the NPUs is unknown'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnpusmisilent
+              description: "npu-smi has hung or failed for 15 minutes. The driver seldom recovers: read `dmesg` and its log, and plan maintenance."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdnpusmisilent
   - name: 'KvtierdNoMaster'
     interval: 15s
     input_series:
@@ -394,7 +420,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'a:9476 knows no master'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdnomaster
+              description: "A node knows no master; its engines recompute. Run `kvtierctl peers` on several nodes and see cluster.md."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdnomaster
   - name: 'KvtierdTwoMasters'
     interval: 15s
     input_series:
@@ -410,7 +437,8 @@ tests:
           - exp_labels: { cluster: 'c', severity: 'critical' }
             exp_annotations:
               summary: '2 nodes call themselves the master of c'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdtwomasters
+              description: "Two nodes claim to be master, as can happen in a partition in mode static. Stop kvtierd and the MetaService on the wrong one."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdtwomasters
   - name: 'KvtierdViewOld'
     interval: 15s
     input_series:
@@ -425,7 +453,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'a:9476 has not heard from the master for 1m 40s'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdviewold
+              description: "A node has heard nothing from the master for a minute. Check the network (`kvtierctl peers`) and whether a certificate has expired (`kvtierctl certs show FILE`)."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdviewold
   - name: 'KvtierdCertificateExpires'
     interval: 15s
     input_series:
@@ -439,7 +468,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'the certificate of a:9476 or its CA expires within 30 days, or has expired'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdcertificateexpires
+              description: "The node's certificate or its CA expires within 30 days, or has expired. Other nodes then refuse its new connections. `kvtierctl status` says which of the two it is; renew the certificate or replace the CA as in recipes.md."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdcertificateexpires
       - { eval_time: 9m, alertname: KvtierdCertificateExpires, exp_alerts: [] }
   - name: 'KvtierdPeerSilent'
     interval: 15s
@@ -454,7 +484,8 @@ tests:
           - exp_labels: { instance: 'a:9476', node: 'host-b', severity: 'warning' }
             exp_annotations:
               summary: 'the master a:9476 has not heard of the memory of host-b for 1m 40s'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdpeersilent
+              description: "A node has not reported its memory for a minute, so the master adds no pool holder there. See `kvtierctl peers`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpeersilent
   - name: 'KvtierdGatewayDown'
     interval: 15s
     input_series:
@@ -468,7 +499,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 is down or its metrics cannot be read'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaydown
+              description: "The gateway is stopped, cannot start or hangs. See `kvtierctl status`, `kvtierctl logs gateway` and `kvtierctl doctor --only gateway`. The engines still answer on their own ports."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgatewaydown
   - name: 'KvtierdGatewayNoWorkers'
     interval: 15s
     input_series:
@@ -482,7 +514,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 has no healthy worker'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaynoworkers
+              description: "Every request fails. `kvtierctl why ENGINE` says why an engine is not in the gateway's list. If engines are ready, check that the gateway's host reaches their ports."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgatewaynoworkers
   - name: 'KvtierdGatewayModelUnserved'
     interval: 15s
     input_series:
@@ -499,7 +532,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'g', model: 'chat', role: 'decode', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 has no engine of role decode for chat'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewaymodelunserved
+              description: "Requests for one model get status 503, while the gateway has engines of another model or role. `kvtierctl status` lists that model's engines and says why they are not in the gateway's list."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgatewaymodelunserved
   - name: 'KvtierdGatewayRequestsFail'
     interval: 15s
     input_series:
@@ -515,7 +549,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'critical' }
             exp_annotations:
               summary: 'the gateway on a:9476 fails more than 1 % of its requests'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewayrequestsfail
+              description: "More than 1 % of the requests get a 5xx status. See `kvtierctl logs gateway`, and `kvtierctl events` for engines that crashed. A stream that breaks off after status 200 is not counted."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgatewayrequestsfail
   - name: 'KvtierdGatewayOverloaded'
     interval: 15s
     input_series:
@@ -531,7 +566,8 @@ tests:
           - exp_labels: { instance: 'a:9476', unit: 'kvtier-gateway-main', severity: 'warning' }
             exp_annotations:
               summary: 'the gateway on a:9476 rejects more than 1 % of its requests'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdgatewayoverloaded
+              description: "More than 1 % of the requests find the queue full (429) or wait in it for too long (503). If `kvtierd_engine_waiting_requests` is high, add engines; otherwise raise `[gateway] max_requests` or `queue_size`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgatewayoverloaded
   - name: 'KvtierdSsdOff'
     interval: 1m
     input_series:
@@ -545,7 +581,8 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: 'the pool runs without /dev/x on a:9476'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdoff
+              description: "The pool runs without a disk. `kvtierctl status` says why; `kvtierctl apply` uses it again. See ssd.md."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdoff
   - name: 'KvtierdSsdFailed'
     interval: 1m
     input_series:
@@ -559,7 +596,8 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'an SSD in the pool of a:9476 has I/O errors'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdfailed
+              description: "MemCache stopped using a disk after I/O errors. Read `dmesg` on its host, then restart the holder that `kvtierctl status` names on the master."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdfailed
   - name: 'KvtierdSsdUnhealthy'
     interval: 1m
     input_series:
@@ -573,7 +611,8 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 fails its SMART check'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdunhealthy
+              description: "A disk reports that it fails; `kvtierctl status` gives its reason. Replace it, then run `kvtierctl ssd prepare` and `kvtierctl apply`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdunhealthy
   - name: 'KvtierdSsdTemperature'
     interval: 1m
     input_series:
@@ -587,7 +626,8 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 is outside its temperature limits'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdtemperature
+              description: "A disk has been outside its own temperature limits for 10 minutes, and may slow down. Check the host's fans and airflow; `smartctl -x DISK` shows the temperature. The disk need not be replaced."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdtemperature
   - name: 'KvtierdSsdUnread'
     interval: 1m
     # On b, kvtierd was restarted too. The disk of c answers, that of d never has, and that of e was turned off.
@@ -609,11 +649,13 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 no longer answers smartctl'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdunread
+              description: "A disk in use answered smartctl within the last week and no longer does, so a failure would go unnoticed. `kvtierctl status` has smartctl's message. Read `dmesg` for resets of the disk or its controller, and try `smartctl -x DISK`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdunread
           - exp_labels: { instance: 'b:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on b:9476 no longer answers smartctl'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdunread
+              description: "A disk in use answered smartctl within the last week and no longer does, so a failure would go unnoticed. `kvtierctl status` has smartctl's message. Read `dmesg` for resets of the disk or its controller, and try `smartctl -x DISK`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdunread
   - name: 'KvtierdSsdWearsOut'
     interval: 1m
     input_series:
@@ -627,4 +669,5 @@ tests:
           - exp_labels: { instance: 'a:9476', device: '/dev/x', severity: 'warning' }
             exp_annotations:
               summary: '/dev/x on a:9476 wears out within 90 days'
-              runbook_url: file:///usr/share/doc/kvtierd/observability.md#kvtierdssdwearsout
+              description: "The disk's rated endurance ends within 90 days. Order a replacement; more disks share the writes."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdwearsout

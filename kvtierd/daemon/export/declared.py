@@ -2,7 +2,7 @@
 
 Names follow Prometheus' rules: base units, ``_total`` for counters, ratios from 0 to 1. What is unknown is not exported;
 zero means zero. Label values come from the plan and the pool, never from keys, requests or error texts.
-docs/observability.md has a line for each metric; a test compares.
+docs/metrics.md is generated from this table.
 """
 
 from __future__ import annotations
@@ -180,8 +180,8 @@ _NODE: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (
     Metric("kvtierd_paused", "1 while an operator has paused this node.", lambda n: n.cluster.paused),
     Age("kvtierd_picture_age_seconds", "Age of the latest snapshot.",
         lambda n: n.snapshot.now_seconds if n.snapshot else None),
-    Metric("kvtierd_policy_actions_total", "Policy actions and advice since kvtierd started, by rule and outcome.",
-           lambda n: n.actions, ("rule", "state")),
+    Metric("kvtierd_policy_actions_total", "Policy actions since kvtierd started, by rule and outcome: done, failed, undone,"
+           " half done, dry run, or said for advice.", lambda n: n.actions, ("rule", "state")),
     Metric("kvtierd_tier_state", "1 for the state the pool (L3) is in as a tier, 0 for the others.",
            _tier_state, ("state",)),
     Metric("kvtierd_tier_hit_ratio", "Hit tokens over looked-up tokens of all engines of the node, in a window.",
@@ -289,8 +289,8 @@ _POOL: Final[MetricGroup[PoolSnapshot]] = MetricGroup((), lambda state: _one(_po
            lambda p: {WINDOW_NAMES[seconds]: w.evicted_bytes_per_second for seconds, w in p.windows.items()}, ("window",)),
     Metric("kvtierd_pool_turnovers_per_hour", "How often an hour the pool's whole content is evicted.",
            lambda p: {WINDOW_NAMES[seconds]: w.turnovers_per_hour for seconds, w in p.windows.items()}, ("window",)),
-    Metric("kvtierd_pool_log_errors_total", "Error lines in the MetaService's log.",
-           lambda p: p.log_errors, ("kind",)),
+    Metric("kvtierd_pool_log_errors_total", "Error lines in the MetaService's log, by kind: miss, no-room, duplicate,"
+           " heartbeat, link or other.", lambda p: p.log_errors, ("kind",)),
     Metric("kvtierd_pool_log_evictions_total", "Lines in the MetaService's log that report an eviction.",
            lambda p: p.log_evictions),
     Metric("kvtierd_pool_flagged_values_total", "Values in the MetaService's metrics that were dropped as implausible.",
@@ -326,7 +326,7 @@ _DISKS: Final[MetricGroup[DiskSnapshot]] = MetricGroup(("device",), _disks, (
            lambda d: d.media_errors),
     Metric("kvtierd_ssd_wear_ratio", "Used share of the disk's rated endurance.",
            lambda d: _ratio(d.wear_used_percent)),
-    Metric("kvtierd_ssd_life_left_seconds", "Time until that is used up, at the last day's rate of writes.",
+    Metric("kvtierd_ssd_life_left_seconds", "Time until the disk wears out, at the last day's rate of writes.",
            lambda d: None if d.life_left_days is None else d.life_left_days * 86400),
 ))  # fmt: skip
 

@@ -1,6 +1,5 @@
 import dataclasses
 import re
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -8,15 +7,13 @@ from prometheus_client.openmetrics import parser
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.cluster.membership import ClusterState
-from kvtierd.daemon.export.declared import GROUPS, ExporterState
+from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.families import MAX_LABEL_CHARS, encode, metric_families
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.pool.machine import NO_POOL
 from kvtierd.units.unit_state import UnitState
 from tests.support.full_snapshot import DECLARED, NOW, engine, full, host, pool, snapshot, unit
 from tests.support.hostile_text import FEW, HOSTILE
-
-DOCS = Path(__file__).parents[3] / "docs" / "observability.md"
 
 
 def samples(shown):
@@ -140,24 +137,6 @@ def test_labels_are_escaped_and_bounded(name):
 def test_every_state_of_a_unit_is_told():
     told = {dict(labels)["state"] for name, labels in samples(full()) if name == "kvtierd_unit_state"}
     assert told == {state.value for state in UnitState}
-
-
-def test_every_metric_is_documented_with_its_type_and_labels_and_no_other():
-    rows = dict(re.findall(r"^\| `(kvtierd_\w+)` \| (.+) \|$", DOCS.read_text(), re.MULTILINE))
-    assert set(rows) == set(DECLARED)
-    for name, row in rows.items():
-        kind, labels, meaning = (cell.strip() for cell in row.split(" | "))
-        assert kind == DECLARED[name].kind, name
-        assert tuple(re.findall(r"`(\w+)`", labels)) == DECLARED[name].labels, name
-        assert len(meaning) > 6
-
-
-def test_the_bounds_are_documented():
-    text = DOCS.read_text()
-    words = {"numa": "NUMA nodes", "device": "dies", "node": "peers"}
-    for group in (group for group in GROUPS if group.max_items):
-        label = group.labels[0]
-        assert f"{group.max_items} {words.get(label, label + 's')}" in text, label
 
 
 def test_a_state_is_not_changed_by_being_shown():
