@@ -236,10 +236,11 @@ class Check:
     """One check: its id, its texts, and the function that runs it.
 
     Attributes:
-        id: ``group.name``, stable.
+        id: ``group.name``, in lower case and stable. A check whose id is taken is left out.
         title: The subject, such as "Free disk space". It is shown with every outcome, so it states no result.
         why: What goes wrong otherwise.
-        fix: How to fix it; a command where there is one.
+        fix: How to fix it; a command where there is one. An ``Outcome`` may name a better one.
+        examine: The function. The first paragraph of its docstring says what it looks at.
         blocks: Kinds of units that must not start when it fails: "meta", "pool", "engine".
         unless: Why it does not apply to this host; an empty text when it does. Called first, in a thread.
     """

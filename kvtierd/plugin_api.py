@@ -1,6 +1,6 @@
 """Everything that a plugin may import from kvtierd, beside ``kvtierd.quantities`` and ``kvtierd.testing``.
 
-These names keep working in every later release, and so do the modules that define them. docs/plugins.md explains them.
+These names keep working in every later release, and so do the modules that define them. docs/plugin-api.md lists them.
 """
 
 from kvtierd.checks import (

@@ -34,7 +34,7 @@ A `--conf` file counts as that of a standalone pool process, one per host, if an
 `dram.size = 0GB`, or if its name contains `standalone`.
 
 kvtierd also runs a check before it starts a unit of a kind listed under "Blocks". While the check fails, the unit is not
-started and `kvtierctl status` shows why. Running units are not affected. [Plugins](plugin-checks.md) can add checks.
+started and `kvtierctl status` shows why. Running units are not affected. [Plugins](plugins.md) can add checks.
 
 | Check | Subject | Expected | Blocks |
 |---|---|---|---|

@@ -28,7 +28,7 @@ from kvtierd.errors import PluginError
 
 ALL_SECONDS: Final = 9.0
 PAGE: Final = "docs/checks.md"
-PLUGIN_PAGE: Final = "docs/plugin-checks.md"
+PLUGIN_PAGE: Final = "docs/plugins.md#checks-for-doctor"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

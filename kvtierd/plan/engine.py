@@ -77,20 +77,37 @@ class PrefillEngine(Record):
 class EngineContext(Record):
     """Everything a driver may use to launch one engine. All paths are absolute.
 
-    ``local_conf_path`` is the mmc-local.conf this engine must use (environment ``MMC_LOCAL_CONFIG_PATH``).
-    ``local_conf`` and ``meta_conf`` are what that file and the MetaService's say, as values, for an engine that takes
-    MemCache's configuration in a form of its own (``meta_conf`` has the addresses behind the endpoint).
-    ``python`` is the interpreter the settings name for the engine, else the one kvtierd runs in.
-    ``memcache_env`` holds the library paths MemCache needs in that interpreter; merge it into ``env``.
-
-    ``version`` is that of the driver's ``package`` in ``python``, or what the settings say; ``None`` is unknown: say so
-    in a note, do not guess. ``index`` counts the engines of this node from 0. ``nodes`` are the nodes that run this
-    engine, in the settings' order (one that spans hosts has its head first), ``node_index`` is this node's place,
-    ``addresses`` their addresses by name, ``nic`` this node's interface for traffic between them. ``role`` is for
-    prefill/decode disaggregation. ``l2_bytes`` is the host memory for an engine's own second tier, for the whole engine.
-    ``runner`` "docker": ``argv`` is what runs inside the image; kvtierd wraps it. ``l3_switch``: the operator wants to
-    detach and attach L3 while the engine runs, so the launch has to make that possible. ``profile`` is what the installed
-    engine reports about its options (``EngineProfile.has`` is ``None`` where that is unknown); the launch is checked by it.
+    Attributes:
+        name, node: The engine's name in the settings, which is unique on its node, and the name of this node.
+        series: The hardware: ``300I-A2``, ``800I-A2``, ``A3``, ``A5``, or ``emulated`` (no NPU).
+        model: The model's path or name, as the settings say; it may be empty.
+        devices: The dies that it may use. Set ``ASCEND_RT_VISIBLE_DEVICES`` to them; kvtierd adapts that to a container.
+        host, port: Where its HTTP server must listen; ``0.0.0.0`` and ``::`` are every address. The port has no collision.
+        python: The interpreter that the settings name for the engine, else the one for MemCache or the image's own.
+        args: The engine's own options from the settings: name to value, as TOML gives them.
+        env: The environment from the settings. It must reach the engine, and wins over the driver's. Search paths that
+            refer to variables are not in it: kvtierd adds them to the launch.
+        memcache_env: Library paths and variables that MemCache needs in ``python``; merge them into the launch's ``env``.
+        local_conf_path: The mmc-local.conf that this engine must use, as ``MMC_LOCAL_CONFIG_PATH``.
+        local_conf, meta_conf: What that file and the MetaService's say, for an engine that takes it in another form.
+            ``meta_conf`` has the addresses behind the local endpoint.
+        meta_service_url, config_store_url: How this node's clients reach MemCache's two services: ``tcp://HOST:PORT``.
+        pool_placement: ``standalone``: a process of its own holds the pool's DRAM; ``engine``: the engine's workers do.
+        pool: This node's plan of the pool (bytes per provider, protocol, world size), for engines that take it as options.
+        work_dir: A directory of the engine's own, for the files of the launch.
+        inventory: What the host has: memory, NUMA nodes, NPUs, interfaces and installations of MemCache.
+        version: Of the driver's ``package``, as installed or set. ``None`` is unknown: say so in a note, do not guess.
+        index: Counts the engines of this node from 0, for ports and names that must differ.
+        nodes, node_index: The engine's nodes in the settings' order, head first, and this node's place among them from 0.
+        addresses, nic: All nodes' addresses by name, and this node's interface for traffic between them (``None``: unknown).
+        role: ``prefill`` or ``decode`` where those are separate engines.
+        l2_bytes: Host memory for the engine's own second tier, for the whole engine; ``None``: the engine's default.
+        runner: With ``docker``, ``argv`` is what runs inside the image, and kvtierd wraps it.
+        l3_switch: The operator wants to detach and attach L3 while the engine runs, so the launch must allow that.
+        profile: What the installed engine reports about its options. The launch is checked against it.
+        first_prefill: For what all prefill and decode engines of this plugin must share; ``None``: there is none.
+        ready_within_seconds: The operator's ``ready_within``, which replaces the launch's deadline; ``None``: not set.
+        gateway_host: Where this node's gateway listens, if it serves this model. It passes some routes on without a key.
     """
 
     name: str
@@ -124,9 +141,9 @@ class EngineContext(Record):
     runner: Literal["host", "docker"] = "host"
     l3_switch: bool = False
     profile: EngineProfile = EngineProfile()
-    first_prefill: PrefillEngine | None = None  # for what all prefill and decode engines must share
-    ready_within_seconds: float | None = None  # the operator's, which replaces the launch's deadline
-    gateway_host: str | None = None  # where this node's gateway listens, if it serves this engine's model
+    first_prefill: PrefillEngine | None = None
+    ready_within_seconds: float | None = None
+    gateway_host: str | None = None
 
     @property
     def url(self) -> str:
@@ -141,31 +158,47 @@ class EngineContext(Record):
 
 
 class KvInputs(Record):
-    """What an engine's KV depends on besides the tokens, as far as its own keys lack it."""
+    """What an engine's KV depends on besides the tokens, as far as its own keys lack it.
 
-    weights: tuple[str, ...] = ()  # the model and its adapters, as the engine is given them
-    options: dict[str, Any] = Field(default_factory=dict)  # JSON values that are the same on every host
+    ``weights`` are the model and its adapters, as the engine is given them. Absolute paths are sampled, and anything else
+    counts as a name; leave it empty if the engine's own keys name its weights. ``options`` are those that change KV, as JSON
+    values, without what differs between hosts or copies.
+    """
+
+    weights: tuple[str, ...] = ()
+    options: dict[str, Any] = Field(default_factory=dict)
 
 
 class EngineLaunch(Record):
-    """How to run the engine, as returned by its driver. ``env`` is complete, nothing is inherited."""
+    """How to run the engine, as returned by its driver.
+
+    Attributes:
+        argv: The command line, for execve: no shell reads it again. It is public (ps, status), so it holds no secret.
+        env: The complete environment; nothing is inherited. It is public too. Omit ``NOTIFY_SOCKET`` and ``WATCHDOG_*``.
+        files: Files to write before the start. Secrets belong here, with mode ``0600``.
+        extra_ports: Its TCP ports besides ``port``, by purpose. kvtierd refuses collisions between the engines of a host.
+        bootstrap_port: Role prefill: the port that a gateway passes on to decode engines. List it in ``extra_ports`` too.
+        handover: How a gateway gets KV from prefill to decode: ``transfer-params`` if the engines pass
+            ``kv_transfer_params`` as vLLM does, ``bootstrap`` as SGLang does, or empty if it cannot.
+        serves_http: ``False`` for a part without an HTTP interface, such as the headless follower of a multi-host engine.
+        clients: The MemCache ranks that it opens (``init_bm=False`` has none). ``None``: one a device, and at least one.
+        follows_conf: All its MemCache clients are full ones and read ``local_conf_path`` themselves, so it follows new
+            addresses in that file while it runs (``endpoint = "direct"``). Say ``False`` when in doubt.
+        kv_inputs: What ``IDENTITY_MARK`` is made from. ``None``: it cannot separate the keys of different weights.
+        readiness, restart, stop: When it counts as ready, how it is restarted, and how it is stopped.
+        notes, refusals: What ``kvtierctl plan`` tells the operator. The plan is not applied while there is a refusal.
+    """
 
     argv: tuple[str, ...]
     env: dict[str, str] = Field(default_factory=dict)
     files: tuple[FileSpec, ...] = ()
-    extra_ports: dict[str, int] = Field(default_factory=dict)  # purpose -> port
-    bootstrap_port: int | None = None  # role prefill: the port that a gateway passes on to decode engines
-    handover: Handover = (
-        ""  # roles prefill and decode: how a gateway must pass a request from one to the other
-    )
-    serves_http: bool = True  # False: a part without an API of its own, e.g. a headless follower
-    clients: int | None = (
-        None  # MemCache ranks it opens (init_bm=False has no rank); None: one a device, at least one
-    )
-    follows_conf: bool = (
-        False  # all its MemCache clients are full ones and read local_conf_path: a change in it reaches them
-    )
-    kv_inputs: KvInputs | None = None  # what IDENTITY_MARK stands for; None: it cannot separate keys
+    extra_ports: dict[str, int] = Field(default_factory=dict)
+    bootstrap_port: int | None = None
+    handover: Handover = ""
+    serves_http: bool = True
+    clients: int | None = None
+    follows_conf: bool = False
+    kv_inputs: KvInputs | None = None
     readiness: Readiness = Readiness()
     restart: RestartPolicy = RestartPolicy()
     stop: StopPolicy = StopPolicy()
@@ -176,26 +209,35 @@ class EngineLaunch(Record):
 class EngineObservation(Record):
     """An engine's metrics in a form common to all engines. ``None`` is unknown, never zero.
 
-    Token counters count since the engine's start. ``*_window_rate`` are the engine's own recent rates (0 to 1), as its
-    log line reports them: for display, never for decisions. ``kv_tokens`` is the capacity of the L1 cache in tokens,
-    ``kv_tokens_by_concurrency`` the same by its "maximum concurrency" figure where the two can differ (hybrid
-    models). ``kv_blocks`` is that capacity in blocks, from an engine that does not say how many tokens a block has.
-    ``kv_pool_tokens``: ``kv_memory_bytes`` is that of one of the engine's pools, which holds this many tokens (a
-    hybrid model has several). ``l3_written_tokens`` are those that L3 has taken since the engine's start. ``ttft_buckets``
-    is the histogram of the time to the first token since then: upper bound in seconds (infinity last) -> how many
-    requests took at most that. ``l3_load_buckets`` is that of the time which one load from L3 took, ``l3_load_keys`` how
-    many keys those loads asked for. ``l3_saving_requests`` have ended and keep ``l3_saving_blocks`` of L1 until L3 has
-    taken them. ``fatal`` is the engine's own message for an unrecoverable error.
+    Counters count since the engine's start. Leave out what your engine does not have.
 
-    ``progress`` is the sum of the engine's counters that grow only while it computes (tokens, steps); hangs are found by
-    it. ``paused`` says why the engine computes nothing on purpose: it then gets no probe and does not count as hung.
-    ``rank_progress`` is ``progress`` by data-parallel rank, for a driver with ``rank_header``.
-    ``failed_requests`` were refused or ended with an error since the engine's start; aborts by clients do not count.
-
-    Whether the pool pays is judged from ``ttft_count``, ``ttft_sum_seconds`` and the prompt tokens by source
-    (``prefill_*``; local is L1 and L2), counted with the first token or shortly before. ``queued`` are the waiting
-    requests that do not wait for a load. ``unfinished`` are all requests in the engine, if some can be neither
-    ``running`` nor ``waiting``; a drain waits for them.
+    Attributes:
+        l1_query_tokens, l2_query_tokens, l3_query_tokens: Prompt tokens looked up in HBM, its host memory and the pool.
+        l1_hit_tokens, l2_hit_tokens, l3_hit_tokens: Those of them that were found.
+        l3_written_tokens: Tokens that L3 has taken. ``kvtierctl verify`` waits for them instead of a fixed time.
+        l1_capacity_tokens, l2_capacity_tokens, l1_used_ratio: The tiers' room by the metrics, and L1's used share (0 to 1).
+        running, waiting, queued: Requests being worked on, in the queue, and in the queue without waiting for a load.
+        unfinished: All requests in the engine, if some can be neither running nor waiting. A drain waits for them.
+        l1_window_rate, l3_window_rate: Recent hit rates (0 to 1) from the engine's log; for display, never for decisions.
+        kv_tokens, kv_blocks: The room of the KV cache by the log at the start; in blocks if it does not say their size.
+        kv_tokens_by_concurrency: The same by the log's "maximum concurrency", where the two can differ (hybrid models).
+        kv_memory_bytes: The memory of the KV cache by the log: of one card, or of one of its pools.
+        kv_pool_tokens: The room of that pool, for an engine with several (hybrid models).
+        failed_loads: Loads from L2 or L3 that failed. From ``read_line``: those that the line tells of; kvtierd sums them.
+        ttft_buckets, l3_load_buckets: Histograms of the time to the first token and of one load from L3: upper bound in
+            seconds (infinity last) to how many took at most that. ``read_buckets`` makes them.
+        ttft_count, ttft_sum_seconds: The first histogram's count and sum. With ``prefill_*`` they show if the pool pays.
+        prefill_computed_tokens, prefill_local_tokens, prefill_l3_tokens: Prompt tokens that were computed, found in L1 or
+            L2, and loaded from L3. Count them with the first token or shortly before, not at a request's end.
+        l3_load_keys: Keys that the loads from L3 asked for.
+        l3_saving_requests, l3_saving_blocks: Requests that have ended, and the blocks they keep in L1 until L3 has them.
+        fatal: A sign that the engine cannot go on, in its own words; an ordinary error line is none. It makes the
+            exception before or after it the reason of the crash.
+        failed_requests: Requests refused or ended with an error, without aborts by clients. ``apply --wait`` compares it.
+        progress: The sum of the counters that grow only while it computes (tokens, steps); no queue length, clock or count
+            of HTTP requests. Without it, an engine is found hung only when its processes are seen not to compute.
+        rank_progress: ``progress`` by data-parallel rank, for a driver with ``rank_header``.
+        paused: Why the engine computes nothing on purpose (sleep mode). It then gets no probe and does not count as hung.
     """
 
     l1_query_tokens: int | None = None
@@ -248,22 +290,28 @@ class TierTokens(Record):
 
 
 class EngineDriver(Protocol):
-    """One kind of engine. Methods are pure or bounded: the daemon calls them with a time limit."""
+    """One kind of engine. Methods are pure or bounded: the daemon calls them with a time limit.
+
+    Attributes:
+        name: What ``[[engine]] plugin`` selects: lower-case words joined by hyphens, 40 characters at most.
+        api_version: The version of this API that the driver was written for. Write the number, do not import it.
+        default_port: The engine's HTTP port when the settings name none, from 1024 to 32767.
+        package: The distribution whose version in the engine's interpreter counts, such as ``"vllm-ascend"``, or ``None``.
+        versions: The versions of it that the driver knows, as a PEP 440 specifier; empty for any.
+    """
 
     name: str
     api_version: int
     default_port: int
-    package: (
-        str | None
-    )  # the distribution whose version in the engine's interpreter counts, e.g. "vllm-ascend"
-    versions: str  # the versions of it that this driver knows, a PEP 440 specifier; "" = any
+    package: str | None
+    versions: str
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         """The launch of one engine. Pure: no I/O."""
         ...
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """Where the engine's Prometheus metrics are, or ``None`` when it has none."""
+        """Where this host reaches the engine's Prometheus metrics, or ``None`` when it has none."""
         ...
 
     def observe(self, metrics_text: str) -> EngineObservation:
@@ -271,7 +319,7 @@ class EngineDriver(Protocol):
         ...
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """Parses one line of the engine's output; ``None`` if irrelevant. Pure and fast: it is called for every line."""
+        """Parses a line of output; ``None`` if irrelevant. It must be pure and fast and never raise: it sees every line."""
         ...
 
     def generation(self, context: EngineContext) -> HttpCall:
@@ -283,11 +331,11 @@ class EngineDriver(Protocol):
         ...
 
     def tokens(self, body: bytes) -> TierTokens:
-        """Which tier served the prompt of a completed request, from its (unstreamed) answer. Pure."""
+        """Which tier served a completed request's prompt, from its unstreamed answer. Raises ValueError if unreadable."""
         ...
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """The requests that empty these tiers of this engine.
+        """The requests that empty these tiers of this engine; none for a tier that it lacks.
 
         Raises:
             ValueError: it cannot flush one of them without the others; the text says which.

@@ -99,8 +99,9 @@ class ProfileSource(Record):
     Attributes:
         start: How its command line begins: ``("-m", "MODULE")``, or ``("PROGRAM", "SUBCOMMAND")`` with a program beside the
             interpreter. It must read its arguments with argparse.
-        tables: Option, or ``option.key``, that holds JSON -> the file or directory of an installed package that reads it.
-        recorded: The profile of the nearest version that the plugin brings.
+        tables: Option, or ``option.key``, that holds JSON -> the files or directories of an installed package that read it,
+            with blanks between. Their source is searched for keys, not run.
+        recorded: The profile to go by when the engine cannot be asked, from ``recorded_profile``.
     """
 
     start: tuple[str, ...] = ()

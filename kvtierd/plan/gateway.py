@@ -53,7 +53,7 @@ class GatewayLaunch(Record):
         env: In addition to ``PATH`` and ``LANG``.
         health_path: Answers a GET with 200 while the gateway works, without a key and also without workers.
         workers_call: Lists its workers, for ``read_workers``.
-        restarts_in_place: Its main process speaks the protocol of ``kvtierd.units.in_place``.
+        restarts_in_place: Its main process takes a new command line while it runs (``kvtierd.units.in_place``).
     """
 
     argv: tuple[str, ...] = Field(min_length=1)

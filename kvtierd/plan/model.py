@@ -67,7 +67,7 @@ class PortUse(Record):
 
 
 class HttpTls(Record):
-    """TLS settings for an ``https://`` URL: trusted CA, client certificate and expected server name."""
+    """TLS for an ``https://`` URL. The files ``cert`` and ``key`` are the client's; ``ca`` has signed ``server_name``."""
 
     ca: str
     cert: str
@@ -80,7 +80,7 @@ LOCAL_TLS: Final = HttpTls(ca="", cert="", key="", server_name="")
 
 
 class HttpProbe(Record):
-    """Ready when an HTTP GET answers ``status`` and (if set) the body contains ``body_contains``.
+    """Ready when a GET of ``url`` answers ``status`` and (if set) the body contains ``body_contains``.
 
     ``tls`` belongs to an ``https://`` address.
     """
@@ -93,7 +93,7 @@ class HttpProbe(Record):
 
 
 class TcpProbe(Record):
-    """Ready when the port accepts a connection. Weak: use it beside a stronger probe."""
+    """Ready when ``address`` accepts a connection on ``port``. Weak: use it beside a stronger probe."""
 
     kind: Literal["tcp"] = "tcp"
     address: str = "127.0.0.1"
@@ -101,7 +101,7 @@ class TcpProbe(Record):
 
 
 class LogProbe(Record):
-    """Ready when a captured output line contains this text (since the unit's start)."""
+    """Ready when a line of output since the unit's start has the text ``contains``."""
 
     kind: Literal["log"] = "log"
     contains: str
@@ -115,17 +115,19 @@ class Readiness(Record):
 
     ``deadline_seconds`` is from the start or, later, from the last sign of progress (new output, processor time,
     memory); when it passes, and after ``longest_seconds`` whatever it does, the unit is stopped and has failed to start.
+
+    Probes run every ``interval_seconds`` (at least 2 s once ready), and each may take ``timeout_seconds``. A ready unit
+    whose probes fail is degraded, and is restarted after ``liveness_seconds`` if that is set. ``kill_when_hung`` is for a
+    unit that needs no cleanup: it then gets SIGKILL at once, without the signal of its ``StopPolicy``.
     """
 
     probes: tuple[Probe, ...] = ()
     deadline_seconds: float = 30.0
     holdoff_seconds: float = 0.0
     interval_seconds: float = 0.2
-    timeout_seconds: float = 2.0  # of one probe
-    liveness_seconds: float | None = (
-        None  # once ready: probes failing this long get the unit restarted; None = only degraded
-    )
-    kill_when_hung: bool = False  # for a unit that needs no cleanup: SIGKILL at once, no SIGTERM first
+    timeout_seconds: float = 2.0
+    liveness_seconds: float | None = None
+    kill_when_hung: bool = False
 
     @property
     def longest_seconds(self) -> float:
@@ -136,7 +138,7 @@ class Readiness(Record):
 class RestartPolicy(Record):
     """Whether and how soon a unit is restarted after it exits.
 
-    The n-th delay is ``min(first * factor**n, longest)``, spread by +- ``jitter`` (a fraction). After
+    The n-th delay is ``min(first_seconds * factor**n, longest_seconds)``, spread by +- ``jitter`` (a fraction). After
     ``reset_after_seconds`` in ready the count is reset. More than ``limit`` tries in a row: failed.
     ``fatal_patterns`` are texts in the last output lines, ``fatal_exit_codes`` statuses, that retrying cannot fix:
     failed at once.
@@ -153,7 +155,7 @@ class RestartPolicy(Record):
 
 
 class StopPolicy(Record):
-    """How a unit is stopped: ``signal`` to the main process, then SIGKILL to the whole tree after the time-out."""
+    """How a unit is stopped: ``signal`` to the main process, then SIGKILL to the whole tree after ``timeout_seconds``."""
 
     signal: str = "SIGTERM"
     timeout_seconds: float = 20.0
@@ -163,11 +165,12 @@ Tier = Literal["L1", "L2", "L3"]
 
 
 class HttpCall(Record):
-    """One request to an engine, as a value: the daemon makes it, with a deadline.
+    """One request to an engine, as a value: the daemon sends it to the engine's host and port, with a deadline.
 
-    ``bearer_file`` is the absolute path of a file whose last word goes along as ``Authorization: Bearer WORD``. It is
-    read when the request is made; the word itself is in no value. ``needs_idle``: the engine must have no request
-    running or waiting, so whoever makes the call waits for that first.
+    ``path`` begins with a slash and may have a query, ``body`` is a JSON object, and ``ok`` are the statuses of success.
+    ``bearer_file`` is the absolute path of a file of mode 0600 whose last word goes along as ``Authorization: Bearer WORD``.
+    It is read when the request is made; the word itself is in no value. ``needs_idle``: the engine must have no request
+    running or waiting, so kvtierd waits for such a moment, and again when the engine refuses.
     """
 
     method: Literal["GET", "POST", "PUT", "DELETE"] = "POST"

@@ -173,7 +173,7 @@ def environment(subject: Subject) -> None:
 
 
 def no_secrets(subject: Subject) -> None:
-    """argv is public (ps, plan, status): keys and passwords go into a file or the environment."""
+    """argv is public (ps, plan, status): keys and passwords go into a private file."""
     for situation, _, launch in launches(subject):
         shown = redact(list(launch.argv))
         for place, item in enumerate(launch.argv):

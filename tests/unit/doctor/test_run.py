@@ -181,7 +181,7 @@ def test_the_documented_json(tmp_path):
     (one,) = asyncio.run(examine(context_of(tmp_path), [check(lambda _: warn("w", "do this"))]))
     assert one.as_dict() == {
         "id": "a.b", "group": "a", "severity": "warn", "title": "title", "found": "w", "why": "why", "fix": "do this",
-        "doc": "docs/plugin-checks.md",
+        "doc": "docs/plugins.md#checks-for-doctor",
     }  # fmt: skip
     assert anchor("hugepages.enough") == "hugepagesenough"
 
