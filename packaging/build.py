@@ -84,7 +84,7 @@ def main() -> None:
     if not own:
         print(
             f"These packages have no Python: they install only where the distribution has Python {stage.X_Y}."
-            " With micromamba on PATH, make packages builds ones that carry their own (docs/packages.md)."
+            " With micromamba on PATH, make packages builds ones that carry their own (packaging/README.md)."
         )
 
 

@@ -34,7 +34,7 @@ AUTHORITIES = {
     "rpm": {"cert.pem": "/etc/pki/tls/certs/ca-bundle.crt", "certs": "/etc/pki/tls/certs"},
 }
 _CHANNEL = ("--override-channels", "--channel", "conda-forge")
-HEADER = "# The Python in the packages, from conda-forge: platform, name, version, build, SHA-256. See docs/packages.md.\n"
+HEADER = "# The Python in the packages, from conda-forge: platform, name, version, build, SHA-256. See README.md.\n"
 
 
 def stage(root: Path, arch: str, cache: Path) -> None:

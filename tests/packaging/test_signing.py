@@ -70,7 +70,7 @@ def test_debsig_verify_is_content_with_the_documented_policy(tmp_path: Path, hom
         pytest.skip("debsig-verify is missing: apt-get install debsig-verify")
     listed = run("gpg", "--list-keys", "--with-colons", home=home)
     key_id = next(line.split(":")[4] for line in listed.splitlines() if line.startswith("pub"))
-    policy = re.search(r"```xml\n(.*?)```", (ROOT / "docs/packages.md").read_text(), re.DOTALL)
+    policy = re.search(r"```xml\n(.*?)```", (ROOT / "packaging/README.md").read_text(), re.DOTALL)
     assert policy is not None
     for path, content in (
         (f"etc/debsig/policies/{key_id}/kvtierd.pol", policy[1].replace("KEYID", key_id).encode()),
@@ -101,7 +101,7 @@ def test_a_passphrase_is_taken_from_the_environment(
 
 
 def test_the_documented_command_reaches_the_build() -> None:
-    text = (ROOT / "docs/packages.md").read_text()
+    text = (ROOT / "packaging/README.md").read_text()
     (command,) = re.findall(r"(?m)^\$ (make packages PACKAGES_ARGS=.*--sign-with.*)$", text)
     done = subprocess.run(
         [*shlex.split(command), "--dry-run", "--no-print-directory"],
