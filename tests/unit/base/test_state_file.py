@@ -97,6 +97,14 @@ def test_a_sealed_file_of_a_newer_kvtierd_is_refused(tmp_path):
 
 
 def test_the_page_lists_every_stored_file_with_its_version():
-    rows = dict(re.findall(r"^\| `([^`]+)` \| (.*) \|$", PAGE, re.MULTILINE))
-    for kind in FORMATS:
-        assert rows[kind.name] == f"{kind.version} | {kind.holds} | {kind.when_lost}", kind.name
+    assert [kind.name for kind in FORMATS if f"`{kind.name}`" not in PAGE] == []
+    assert {str(kind.version) for kind in FORMATS} == set(
+        re.findall(r"every format is at version (\d+)", PAGE)
+    )
+
+
+def test_the_page_tells_the_same_consequences_as_the_events():
+    rows = dict(re.findall(r"^\| `([^`]+\.json)` \| (.*) \|$", PAGE, re.MULTILINE))
+    told = {kind.name: f"{kind.holds} | {kind.when_lost}" for kind in FORMATS}
+    assert rows.items() <= told.items()
+    assert {kind.name for kind in FORMATS if kind.sealed} <= rows.keys()
