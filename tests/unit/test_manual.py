@@ -1,6 +1,8 @@
 """The manual's links resolve, its kvtierctl commands exist, and the quick start's settings give a plan."""
 
 import re
+import shutil
+import subprocess
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -12,8 +14,22 @@ from typer.testing import CliRunner
 from kvtierd.cli.app import app
 
 ROOT = Path(__file__).parents[2]
-PATTERNS = ("*.md", "docs/**/*.md", "plugins/*/*.md", "tests/**/*.md")
-PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
+
+
+def tracked() -> list[Path]:
+    """The files that git knows; in an export without git, all but those in hidden and built directories."""
+    if (ROOT / ".git").exists() and shutil.which("git"):
+        command = ["git", "-c", f"safe.directory={ROOT}", "ls-files", "-z"]
+        listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60)
+        found = [ROOT / name for name in listed.stdout.split("\0")]
+    else:
+        tops = [top for top in ROOT.iterdir() if top.name[0] != "." and top.name not in {"build", "dist"}]
+        found = [file for top in tops for file in (top, *top.rglob("*")) if file.suffix != ".pyc"]
+    return sorted(file for file in found if file.is_file())
+
+
+FILES = tracked()
+PAGES = [file for file in FILES if file.suffix == ".md"]
 KVTIERCTL = get_command(app)
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -63,6 +79,19 @@ def test_links_resolve(page):
     assert [link for link in links(page.read_text()) if not resolves(page, link)] == []
 
 
+def test_pages_that_other_files_mention_exist() -> None:
+    """Messages, comments and settings name a page by its path, perhaps with an anchor."""
+    records = [ROOT / "tests" / name for name in ("fixtures", "compat/released", "compat/stored")]
+    mentions = {
+        (str(file.relative_to(ROOT)), mention)
+        for file in FILES
+        if file != Path(__file__) and not any(map(file.is_relative_to, records))
+        for mention in re.findall(r"(?<![\w/])docs/[\w-]+\.md(?:#[\w-]+)?", file.read_text(errors="replace"))
+    }
+    assert len(mentions) > 20
+    assert sorted(one for one in mentions if not resolves(ROOT / "README.md", one[1])) == []
+
+
 @each_page
 def test_commands_exist(page):
     code = "\n".join(t.content for t in tokens(page.read_text()) if t.type in {"fence", "code_inline"})
@@ -79,7 +108,7 @@ def test_mistakes_are_found():
 
 def test_the_readme_lists_every_page():
     listed = links("\n".join(re.findall(r"(?m)^\|.*", (ROOT / "README.md").read_text())))
-    pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/*/README.md")}
+    pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/kvtierd-*/README.md")}
     assert pages - {ROOT / link for link in listed} == set()
 
 

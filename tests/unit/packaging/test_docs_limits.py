@@ -1,0 +1,40 @@
+"""The manual and the changelog stay short. tests/unit/test_manual.py checks their links."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+GENERATED = {"settings", "kvtierctl", "checks", "metrics", "plugin-api"}
+PAGES = {page.stem: page.read_text() for page in ROOT.glob("docs/*.md")}
+WORDS = {name: len(text.split()) for name, text in sorted(PAGES.items()) if name not in GENERATED}
+VERSIONS = dict(
+    re.findall(r"(?ms)^## \[(.+?)\][^\n]*\n(.*?)(?=^## |\Z)", (ROOT / "CHANGELOG.md").read_text())
+)
+
+
+def test_only_generated_pages_are_exempt() -> None:
+    says_so = {name for name, text in PAGES.items() if re.search(r"<!--.*(Generated|make docs-checks)", text)}
+    assert says_so == GENERATED
+
+
+def test_the_manual_has_at_most_20_pages() -> None:
+    assert len(WORDS) <= 20, list(WORDS)
+
+
+def test_the_manual_has_at_most_25000_words() -> None:
+    assert sum(WORDS.values()) <= 25_000, WORDS
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_version_in_the_changelog_has_at_most_40_lines(version: str) -> None:
+    lines = VERSIONS[version].strip().splitlines()
+    assert len(lines) <= 40
+    assert [line for line in lines if len(line) > 140] == []
+
+
+def test_every_version_but_the_first_begins_with_the_upgrade() -> None:
+    *later, first = VERSIONS
+    assert first == "0.1.0"
+    assert [version for version in later if not VERSIONS[version].startswith("\n### Upgrading\n")] == []
