@@ -90,7 +90,7 @@ def _definition(thing: Any) -> Any:
     return ast.parse(textwrap.dedent(inspect.getsource(thing))).body[0]
 
 
-def _default(kind: type, name: str, written: ast.expr | None) -> str:
+def _default(kind: type[Any], name: str, written: ast.expr | None) -> str:
     if isinstance(written, ast.Call) and ast.unparse(written.func).lower().endswith("field"):
         if issubclass(kind, BaseModel):
             field = kind.model_fields[name]
