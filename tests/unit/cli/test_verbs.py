@@ -277,10 +277,11 @@ def test_every_example_plans_on_some_recorded_host(run):
     hosts = {
         "single-host-a2": "a2-2cards", "two-hosts-a2": "a2-8cards", "a3-standalone": "a3-16dies",
         "sglang-a3": "a3-16dies", "emulation": "emulated-small",
+        "cluster-gateway-a2": "a2-8cards", "etcd": "a3-16dies", "direct": "a3-16dies",
     }  # fmt: skip
     assert set(hosts) == {p.stem for p in Path("examples").glob("*.toml")}
     for example, host in hosts.items():
-        node = ["--node", "host-a"] if example == "two-hosts-a2" else []
+        node = ["--node", "host-a"] if "[cluster]" in Path(f"examples/{example}.toml").read_text() else []
         code, out, err = run(
             "plan",
             "--settings",
