@@ -6,7 +6,7 @@
 #   ansible-playbook -i inventory.ini cluster.yml -e kvtierd_source=$PWD/kvtierd.toml --tags renew
 #
 # Hosts that are nodes already get a new certificate and these settings, and reload them; then the others join.
-# With --tags renew the nodes get only a new certificate. To change the voters, follow docs/cluster.md instead.
+# With --tags renew the nodes get only a new certificate. To change the voters, follow docs/recipes.md instead.
 #
 # kvtierd_source      the settings of all hosts, with all of them in [cluster] peers; keep a host's own in its conf.d
 # kvtierd_ca          the directory of the CA on this machine

@@ -1,12 +1,14 @@
 # Rolls out new settings one host at a time. The first host that is not proven good gets its old settings back,
-# and the rollout stops there. docs/apply.md explains the verdicts.
+# and the rollout stops there. docs/operator.md explains the verdicts. It needs only ansible-core.
+# If it is interrupted, or the old settings do not start either, kvtierd.toml.before-rollout stays on the host,
+# and the next run stops there until you remove it.
 #
 #   ansible-playbook -i inventory.ini rollout.yml -e kvtierd_template=$PWD/kvtierd.toml
 #
 # kvtierd_template    the new settings; a Jinja template, so it may use host variables
 # kvtierd_settings    the file on the host
 # kvtierd_wait_args   a list of options for kvtierctl apply --wait, such as ["--window", "120"]
-# kvtierd_accept      the verdicts that let the rollout go on
+# kvtierd_accept      the verdicts that let the rollout go on; add unproven to go on past idle hosts
 # kvtierd_ctl         the command kvtierctl, as a list
 - name: Roll out kvtierd's settings
   hosts: kvtierd

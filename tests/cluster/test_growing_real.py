@@ -1,4 +1,4 @@
-"""Hosts come and go, voters change and certificates are renewed, by the recipes of docs/cluster.md, under load."""
+"""Hosts come and go, voters change and certificates are renewed, by docs/recipes.md, under load."""
 
 import concurrent.futures
 import contextlib

@@ -234,7 +234,7 @@ def in_base64(text):
 
 
 async def test_an_etcd_with_users(program, tmp_path):
-    """The certificate's name is the user; what docs/etcd.md grants is enough, and nothing outside can be written."""
+    """The certificate's name is the user; what examples/etcd.toml grants is enough, and nothing outside can be written."""
     ca = trustme.CA()
     (tmp_path / "ca.pem").write_bytes(ca.cert_pem.bytes())
     names = {"server": "", "kvtierd": "kvtierd", "stranger": "stranger"}

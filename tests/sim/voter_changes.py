@@ -1,4 +1,4 @@
-"""A run in which an operator keeps changing the voters, by the recipe of docs/cluster.md, while the faults go on.
+"""A run in which an operator keeps changing the voters, by the recipe of docs/recipes.md, while the faults go on.
 
 The verbs are the real ``kvtierctl voters accept`` and ``recover``, on real files; only the settings and the question
 whether a voter answers come from the simulated world. The operator takes short cuts wherever the product must either

@@ -1,4 +1,4 @@
-"""docs/policy.md describes every rule with its settings, and none that is gone."""
+"""docs/observability.md describes every rule with its settings, and none that is gone."""
 
 import re
 from pathlib import Path
@@ -6,8 +6,8 @@ from pathlib import Path
 from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings
 
-PAGE = (Path(__file__).parents[3] / "docs" / "policy.md").read_text()
-SECTION = PAGE[PAGE.index("\n## Rules\n") : PAGE.index("\n## Actions\n")]
+PAGE = (Path(__file__).parents[3] / "docs" / "observability.md").read_text()
+SECTION = PAGE[PAGE.index("\n## Rules\n") : PAGE.index("\n## Limits on the policy\n")]
 
 
 def test_every_rule_is_documented_and_no_other():
