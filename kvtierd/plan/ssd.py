@@ -18,7 +18,7 @@ from kvtierd.settings import Settings
 if TYPE_CHECKING:
     from kvtierd.plan.node_context import NodeContext
 
-# Measured with MemCache 1.3.0 and rounded up; see docs/ssd.md.
+# Measured with MemCache 1.3.0 and rounded up.
 OVERHEAD_MEMORY_BYTES = 512 * MIB
 START_SECONDS_PER_GIB = 12.0  # UBS IO touches all of its memory
 RESERVED_DISK_BYTES = 384 * MIB

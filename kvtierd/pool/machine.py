@@ -292,10 +292,10 @@ class TierMachine:
             reasons.append(LOST_ROLE_REMEDY)
         if can_join and not reasons:
             # Said once, in the event: the pool is whole without them, or it would not be ready.
-            gone = () if self.view.state == "joinable" else self._given_up
+            gone = "" if self.view.state == "joinable" else ", ".join(map(str, self._given_up))
             self.view = self._make_view(
                 "joinable",
-                tuple(f"rank {rank} did not come back after the MetaService's restart" for rank in gone),
+                (f"these ranks did not come back after the MetaService's restart: {gone}",) if gone else (),
             )
         else:
             self.view = self._make_view("pool_ready", tuple(reasons))

@@ -270,9 +270,7 @@ def _times(path: str, certificate: dict[str, Any], now: float) -> list[IdentityP
 
 def _authority_times(path: str, own: OwnCertificate, now: float) -> list[IdentityProblem]:
     ends = own.authority_ends_unix_seconds
-    hint = (
-        "make a new CA with kvtierctl certs init, and move to it as cluster.md describes under Replace the CA"
-    )
+    hint = "make a new CA with kvtierctl certs init, and move to it as recipes.md describes under Renew certificates"
     if now >= ends:
         return [IdentityProblem("certs.authority-expired", f"{path} expired on {_day(ends)}", hint)]
     if ends - now < EXPIRES_SOON_SECONDS:

@@ -49,18 +49,9 @@ class ServerDriver:
         self.node = make_node(directory, plan_problem="a problem")
         quiet = mock.Mock(problems=list, notes=(), pool_memory=SimpleNamespace(note=""))
         observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
+        record = RestartRecord(self.node, print)
         self.status = NodeStatus(
-            self.node,
-            make_pool(self.node),
-            quiet,
-            quiet,
-            quiet,
-            quiet,
-            observer,
-            RestartRecord(self.node, print),
-            quiet,
-            "",
-            str,
+            self.node, make_pool(self.node), quiet, quiet, quiet, quiet, observer, record, quiet, "", str
         )
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}

@@ -138,6 +138,8 @@ def test_survivors_that_never_come_are_given_up():
     story.sample(pool=pool({5: "provider"}))
     assert story.state == "joinable"
     assert story.machine.view.reasons[0] == InOrder("back", "0, 1")
+    story.sample(pool=pool({5: "provider"}))
+    assert story.machine.view.reasons == ()
 
 
 def test_a_failed_purge_is_tried_again_after_a_pause_and_nothing_is_served_meanwhile():
