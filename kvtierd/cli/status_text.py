@@ -44,7 +44,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts: list[RenderableType] = [head]
     if reply.role:
         parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
-    parts += ["", _tiers(reply), *map(styled, _ssd_lines(reply, in_full=in_full))]
+    parts += ["", _tiers(reply, in_full=in_full), *map(styled, _ssd_lines(reply, in_full=in_full))]
     parts += ["", _units(reply, summed_up), ""]
     if reply.HasField("gateway"):
         parts.append(styled(_gateway_line(reply.gateway)))
@@ -125,12 +125,12 @@ def _role_line(reply: pb.StatusReply) -> str:
     return f"{reply.master} is the master, epoch {reply.epoch}{age}"
 
 
-def _tiers(reply: pb.StatusReply) -> FittedTable:
+def _tiers(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
+    details = ("HIT / ASKED TOKENS", "AGE") if in_full else ()
+    figures = ("CAPACITY", "USED", "HIT RATE", "LAST 5 MIN", *details)
     table = FittedTable(
-        "TIER", "WHERE", "STATE", "CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE",
-        right=("CAPACITY", "USED", "HIT RATE", "HIT / ASKED TOKENS", "LAST 5 MIN", "AGE"),
-        movable=("HIT / ASKED TOKENS", "LAST 5 MIN", "AGE", "WHERE"),
-    )  # fmt: skip
+        "TIER", "WHERE", "STATE", *figures, right=figures, movable=(*details, "LAST 5 MIN", "WHERE")
+    )
     for tier in reply.tiers:
         capacity = "-"
         if tier.HasField("capacity_bytes"):
@@ -140,6 +140,7 @@ def _tiers(reply: pb.StatusReply) -> FittedTable:
         tokens = "-"
         if tier.HasField("hit_tokens") and tier.HasField("query_tokens"):
             tokens = f"{tier.hit_tokens} / {tier.query_tokens}"
+        age = format_duration(max(0.0, tier.age_seconds)) if tier.HasField("age_seconds") else "-"
         table.add_row(
             tier.name,
             tier.where,
@@ -147,9 +148,8 @@ def _tiers(reply: pb.StatusReply) -> FittedTable:
             capacity,
             format_size(tier.used_bytes) if tier.HasField("used_bytes") else "-",
             f"{tier.hit_rate:.1%}" if tier.HasField("hit_rate") else "-",
-            tokens,
             f"{tier.hit_rate_5m:.1%}" if tier.HasField("hit_rate_5m") else "-",
-            format_duration(max(0.0, tier.age_seconds)) if tier.HasField("age_seconds") else "-",
+            *((tokens, age) if in_full else ()),
         )
     return table
 

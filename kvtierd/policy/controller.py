@@ -34,7 +34,7 @@ from kvtierd.plan.units import pool_id
 from kvtierd.policy.actions import NodeActions, restart_of
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.executor import ActionOutcome, Executor
-from kvtierd.policy.holders import HolderRequests, Holders
+from kvtierd.policy.holders import HolderRequests, PoolSizer
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, RestartUnit
@@ -75,7 +75,7 @@ class PolicyController:
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(node.settings.policy)
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
-        self._holders = Holders(actions)
+        self._holders = PoolSizer(actions)
         self._requests = HolderRequests(self._holders)
         self._executor = Executor(
             actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline

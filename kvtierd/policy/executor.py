@@ -19,7 +19,7 @@ from kvtierd.errors import ActionError, KvtierError
 from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.policy.holders import RESIZE_SECONDS, Holders
+from kvtierd.policy.holders import RESIZE_SECONDS, PoolSizer
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
 from kvtierd.policy.proposals import (
     AddHolder,
@@ -82,7 +82,7 @@ class Executor:
     def __init__(
         self,
         actions: ActionInterface,
-        holders: Holders,
+        holders: PoolSizer,
         record: ActionLog,
         *,
         deadline_seconds: float = 900.0,

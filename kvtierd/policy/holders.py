@@ -25,7 +25,7 @@ RESIZE_SECONDS = 2 * (RESTART_SECONDS + ADJUST_SECONDS)  # the restart of an eng
 POLL_SECONDS = 0.1
 
 
-class Holders:
+class PoolSizer:
     """This node's added pool holders and its engines' shares; one change at a time."""
 
     def __init__(self, actions: ActionInterface, *, join_seconds: float = JOIN_SECONDS) -> None:
@@ -180,7 +180,7 @@ class HolderRequests:
 
     MAX_KEPT = 32
 
-    def __init__(self, holders: Holders) -> None:
+    def __init__(self, holders: PoolSizer) -> None:
         self._holders = holders
         self._answers: dict[str, asyncio.Task[tuple[str, int]]] = {}
 

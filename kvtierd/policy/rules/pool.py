@@ -70,7 +70,8 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         text += f" ({before:.0%} over the last hour)" if before is not None else ""
     poor = rate < policy.grow_hit_rate or drop >= policy.grow_hit_rate_drop
     fine = rate >= policy.grow_hit_rate + CLEAR_HIT_RATE and drop < policy.grow_hit_rate_drop / 2
-    if curve is not None and isinstance(grow_engines(hosts, curve, policy, history).action, ResizeEngine):
+    by_engines = any(host.shares for host in hosts)
+    if curve and by_engines and isinstance(grow_engines(hosts, curve, policy, history).action, ResizeEngine):
         poor, fine = True, False  # dram_max asks for any gain that is worth a restart
     if turnovers < policy.grow_turnovers / 2 or fine:
         yield Finding(rule, POOL, "clear", text)
@@ -90,7 +91,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             "capacity_bytes": int(capacity),
             "query_keys": int(queries),
         }
-        grow = _grow_engines if any(host.shares for host in hosts) else _add_holder
+        grow = _grow_engines if by_engines else _add_holder
         yield grow(snapshot, policy, history, text, numbers)
 
 

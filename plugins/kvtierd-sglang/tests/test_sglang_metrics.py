@@ -141,3 +141,14 @@ def test_any_part_of_a_scrape_gives_the_same_or_nothing(lines: list[str]) -> Non
 def test_progress_is_the_sum_of_token_counters() -> None:
     assert observe("sglang:prompt_tokens_total 5\nsglang:generation_tokens_total 2\n").progress == 7
     assert observe("sglang:num_queue_reqs 5\n").progress is None
+
+
+def test_a_request_is_unfinished_in_every_queue_and_while_its_call_is_open() -> None:
+    idle = ('sglang:num_running_reqs{tp_rank="0"} 0', 'sglang:num_queue_reqs{tp_rank="0"} 0')
+    scraping = 'sglang:http_requests_active{endpoint="/metrics",method="GET"} 1'
+    prefill = 'sglang:http_requests_active{endpoint="/generate",method="POST"} 3'
+    transfer = [f'sglang:num_decode_transfer_queue_reqs{{tp_rank="{rank}"}} 2' for rank in (0, 1)]
+    assert observe(scrape(*idle, scraping)).unfinished == 0
+    assert observe(scrape(*idle, scraping, prefill)).unfinished == 3
+    assert observe(scrape(*idle, *transfer)).unfinished == 2
+    assert observe(scrape('sglang:prompt_tokens_total{model_name="m"} 1')).unfinished is None

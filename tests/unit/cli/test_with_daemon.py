@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -60,7 +61,10 @@ class Daemon(control_pb2_grpc.ControlServicer):
             context.set_trailing_metadata(pack(UnitError("there is no such unit", code="unit.unknown")))
             context.abort(grpc.StatusCode.NOT_FOUND, "")
         if request.unit == "fatal":
+            ended = threading.Event()
+            context.add_callback(ended.set)
             self.server.stop(0)
+            ended.wait(30)
         self.controlled.append(request.unit)
         state = "stopped" if request.action == request.ACTION_STOP else self.state_after_start
         return pb.ControlUnitReply(unit=pb.Unit(id=request.unit, state=state))
@@ -118,7 +122,10 @@ def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, c
     daemon.blocks = blocks
     ended, out, _ = daemon.run("apply", *flags)
     assert (ended, daemon.applied) == (code, applied)
-    assert "restarts         pool-0" in (json.loads(out)["stale_units"] if "--json" in flags else out)
+    if "--json" in flags:
+        assert json.loads(out)["stale_units"] == ["kvtier-pool-0"]
+    else:
+        assert "restarts         pool-0" in out
 
 
 def test_a_dry_run_never_makes_an_older_daemon_apply(daemon):

@@ -49,10 +49,8 @@ class ServerDriver:
         self.node = make_node(directory, plan_problem="a problem")
         quiet = mock.Mock(problems=list, notes=(), pool_memory=SimpleNamespace(note=""))
         observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
-        record = RestartRecord(self.node, print)
-        self.status = NodeStatus(
-            self.node, make_pool(self.node), quiet, quiet, quiet, quiet, observer, record, quiet, "", str
-        )
+        parts = (quiet, quiet, quiet, quiet, observer, RestartRecord(self.node, print), quiet)
+        self.status = NodeStatus(self.node, make_pool(self.node), *parts, "", str)
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}
         )

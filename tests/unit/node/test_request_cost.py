@@ -19,7 +19,9 @@ def plan(models, *, changed=(), gateway=()):
         unit_spec("kvtier-gateway-main", **{"ports": (80, 81), "restarts_in_place": True, **dict(gateway)})
     )
     workers = {u: Worker(id=u, url="http://x", model=m, served_name=m) for u, m in models.items()}
-    return NodePlan(node="n1", series="A3", units=units, gateway=GatewayPlan(driver="smg", workers=workers))
+    return NodePlan(
+        node="n1", series="A3", units=units, gateway=GatewayPlan(driver="smg", nodes=("n1",), workers=workers)
+    )
 
 
 def cost(before, after, *, together=(), elsewhere=(), out=()):

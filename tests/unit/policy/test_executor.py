@@ -12,7 +12,7 @@ from kvtierd.errors import ClusterError
 from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.policy.executor import ActionOutcome, Executor
-from kvtierd.policy.holders import Holders
+from kvtierd.policy.holders import PoolSizer
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.policy.proposals import (
     Action,
@@ -47,7 +47,7 @@ class World:
 
     def __init__(self) -> None:
         self.actions, self.record = FakeActions(), FakeRecord()
-        self.executor = Executor(self.actions, Holders(self.actions), self.record, deadline_seconds=900.0)
+        self.executor = Executor(self.actions, PoolSizer(self.actions), self.record, deadline_seconds=900.0)
 
     async def carry_out(self, action: Action) -> ActionOutcome:
         outcome = await self.executor.carry_out(proposal(action))

@@ -9,7 +9,7 @@ import pytest
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
-from kvtierd.policy.holders import ADJUST_SECONDS, HolderRequests, Holders
+from kvtierd.policy.holders import ADJUST_SECONDS, HolderRequests, PoolSizer
 from kvtierd.policy.interface import PartiallyAppliedError, UndoneError, UnitCondition
 from tests.support.act_lab import GIB, FakeActions, fault, use_loop_clock
 from tests.support.mentions import InOrder, raises_code
@@ -37,7 +37,7 @@ def with_one(actions: FakeActions) -> FakeActions:
 
 
 async def test_one_that_is_ready_is_there_with_the_lowest_free_number(actions: FakeActions) -> None:
-    holders = Holders(actions)
+    holders = PoolSizer(actions)
     assert await holders.add(4 * GIB) == (UNIT, 4 * GIB)
     assert await holders.add(2 * GIB) == ("kvtier-pool-added-1", 2 * GIB)
     await holders.remove(UNIT)
@@ -47,7 +47,7 @@ async def test_one_that_is_ready_is_there_with_the_lowest_free_number(actions: F
 async def test_no_room_in_the_plan(actions: FakeActions) -> None:
     actions.room = False
     with pytest.raises(ActionError, match="no room") as raised:
-        await Holders(actions).add(GIB)
+        await PoolSizer(actions).add(GIB)
     assert raised.value.stable_code == "act.no-room"
     assert actions.kept == NO_ADJUSTMENTS
 
@@ -55,7 +55,7 @@ async def test_no_room_in_the_plan(actions: FakeActions) -> None:
 async def test_hugepages_that_cannot_be_had(actions: FakeActions) -> None:
     actions.short = "asked for 512 pages, got 3"
     with raises_code(ActionError, "act.hugepages", actions.short):
-        await Holders(actions).add(GIB)
+        await PoolSizer(actions).add(GIB)
     assert actions.kept == NO_ADJUSTMENTS, "the pages that were had are given back with the plan"
     assert ("stop", UNIT) in actions.calls
 
@@ -72,7 +72,7 @@ async def test_one_that_does_not_come_up_is_taken_away(
 ) -> None:
     actions.starts_as = state
     with pytest.raises(ActionError, match=told) as raised:
-        await Holders(actions).add(GIB)
+        await PoolSizer(actions).add(GIB)
     assert (raised.value.stable_code, state.reason in raised.value.why) == (code, True)
     assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
     assert [c[0] for c in actions.calls] == ["adjust", "stop", "adjust"], "stopped before the plan forgets it"
@@ -81,7 +81,7 @@ async def test_one_that_does_not_come_up_is_taken_away(
 async def test_what_never_became_part_of_the_plan_is_not_taken_away(actions: FakeActions) -> None:
     actions.fails["adjust"] = fault("the plan is refused", "plan.refused")
     with pytest.raises(KvtierError, match="the plan is refused"):
-        await Holders(actions).add(GIB)
+        await PoolSizer(actions).add(GIB)
     assert [c[0] for c in actions.calls] == ["adjust"]
 
 
@@ -89,14 +89,14 @@ async def test_an_undo_that_does_not_undo_is_half_done(actions: FakeActions) -> 
     actions.starts_as = UnitCondition("failed", reason="no such device")
     actions.fails["stop"] = fault("it did not stop")
     with raises_code(PartiallyAppliedError, "act.half-done", UNIT, "it did not stop") as raised:
-        await Holders(actions).add(GIB)
+        await PoolSizer(actions).add(GIB)
     assert "no such device" in raised.value.why
     assert actions.kept.holders, "and that is true"
 
 
 async def test_a_caller_that_gives_up_leaves_nothing(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
-    adding = asyncio.ensure_future(Holders(actions).add(GIB))
+    adding = asyncio.ensure_future(PoolSizer(actions).add(GIB))
     await asyncio.sleep(0.02)
     assert actions.kept.holders
     adding.cancel()
@@ -115,7 +115,7 @@ async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: Fake
         await adjust(change)
 
     actions.adjust = slow  # type: ignore[method-assign]
-    adding = asyncio.ensure_future(Holders(actions).add(GIB))
+    adding = asyncio.ensure_future(PoolSizer(actions).add(GIB))
     await asyncio.sleep(0.02)
     adding.cancel()
     await asyncio.sleep(0.02)
@@ -128,7 +128,7 @@ async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: Fake
 
 async def test_a_plan_that_is_never_taken_over_is_not_waited_for_without_end(actions: FakeActions) -> None:
     actions.hangs.add("adjust")
-    adding = asyncio.ensure_future(Holders(actions).add(GIB))
+    adding = asyncio.ensure_future(PoolSizer(actions).add(GIB))
     await asyncio.sleep(0.02)
     adding.cancel()
     with pytest.raises(PartiallyAppliedError, match="still being applied"):
@@ -138,7 +138,7 @@ async def test_a_plan_that_is_never_taken_over_is_not_waited_for_without_end(act
 async def test_a_daemon_that_ends_does_not_wait_for_units_that_nobody_stops(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
     actions.hangs.add("stop")
-    holders = Holders(actions)
+    holders = PoolSizer(actions)
     adding = asyncio.ensure_future(holders.add(GIB))
     await asyncio.sleep(0.02)
     holders.closing = True
@@ -150,15 +150,15 @@ async def test_a_daemon_that_ends_does_not_wait_for_units_that_nobody_stops(acti
 
 async def test_only_what_was_added_is_removed(actions: FakeActions) -> None:
     with raises_code(ActionError, "act.not-added", "kvtier-pool-0"):
-        await Holders(with_one(actions)).remove("kvtier-pool-0")
+        await PoolSizer(with_one(actions)).remove("kvtier-pool-0")
     assert actions.calls == []
-    assert await Holders(actions).remove(UNIT) == (UNIT, 2 * GIB)
+    assert await PoolSizer(actions).remove(UNIT) == (UNIT, 2 * GIB)
     assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
 
 
 async def test_one_that_the_plan_left_out_can_be_removed(actions: FakeActions) -> None:
     actions.kept, actions.room = ONE, False
-    assert await Holders(actions).remove(UNIT) == (UNIT, 2 * GIB)
+    assert await PoolSizer(actions).remove(UNIT) == (UNIT, 2 * GIB)
     assert actions.kept == NO_ADJUSTMENTS
 
 
@@ -166,13 +166,13 @@ async def test_one_that_the_plan_left_out_can_be_removed(actions: FakeActions) -
 async def test_a_removal_that_stops_half_way_is_half_done(actions: FakeActions, call: str) -> None:
     with_one(actions).fails[call] = fault("it did not work")
     with raises_code(PartiallyAppliedError, "act.half-done", UNIT, "it did not work"):
-        await Holders(actions).remove(UNIT)
+        await PoolSizer(actions).remove(UNIT)
     assert actions.kept == ONE
 
 
 async def test_one_change_at_a_time(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
-    holders = Holders(actions, join_seconds=0.05)
+    holders = PoolSizer(actions, join_seconds=0.05)
     first, second = asyncio.ensure_future(holders.add(GIB)), asyncio.ensure_future(holders.add(GIB))
     await asyncio.sleep(0.02)
     assert len(actions.kept.holders) == 1
@@ -191,7 +191,7 @@ async def test_the_64_numbers_run_out_with_words() -> None:
 
 async def test_a_request_that_is_repeated_gets_the_first_answer(actions: FakeActions) -> None:
     said: list[str] = []
-    requests = HolderRequests(Holders(actions))
+    requests = HolderRequests(PoolSizer(actions))
     asked = [requests.take(asked_for("t", GIB, ""), said.append) for _ in range(2)]
     assert await asyncio.gather(*asked) == [(UNIT, GIB), (UNIT, GIB)]
     assert await requests.take(asked_for("t", GIB, ""), said.append) == (UNIT, GIB)
@@ -202,7 +202,7 @@ async def test_a_request_that_is_repeated_gets_the_first_answer(actions: FakeAct
 
 async def test_a_refusal_is_repeated_too_and_said_once(actions: FakeActions) -> None:
     actions.room, said = False, []
-    requests = HolderRequests(Holders(actions))
+    requests = HolderRequests(PoolSizer(actions))
     for _ in range(2):
         with pytest.raises(ActionError, match="no room"):
             await requests.take(asked_for("t", GIB, ""), said.append)
@@ -213,13 +213,13 @@ async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:
     said: list[str] = []
     with_one(actions).fails["stop"] = fault("it did not stop")
     with pytest.raises(PartiallyAppliedError):
-        await HolderRequests(Holders(actions)).take(asked_for("t", 0, UNIT), said.append)
+        await HolderRequests(PoolSizer(actions)).take(asked_for("t", 0, UNIT), said.append)
     assert "is partially applied" in said[0]
 
 
 async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
-    requests = HolderRequests(Holders(actions))
+    requests = HolderRequests(PoolSizer(actions))
     first = asyncio.ensure_future(requests.take(asked_for("t", GIB, ""), lambda _: None))
     await asyncio.sleep(0.02)
     first.cancel()
@@ -230,7 +230,7 @@ async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> 
 
 
 async def test_answers_are_not_kept_without_end(actions: FakeActions) -> None:
-    requests = HolderRequests(Holders(actions))
+    requests = HolderRequests(PoolSizer(actions))
     for number in range(HolderRequests.MAX_KEPT + 5):
         await requests.take(asked_for(f"add {number}", GIB, ""), lambda _: None)
         await requests.take(asked_for(f"remove {number}", 0, UNIT), lambda _: None)
@@ -261,7 +261,7 @@ def steps(actions):
 
 
 async def test_an_engine_is_restarted_after_the_plan_has_its_new_size(actions):
-    assert await Holders(with_engine(actions)).resize_engine(ENGINE, 8 * GIB, "why") == (ENGINE, 8 * GIB)
+    assert await PoolSizer(with_engine(actions)).resize_engine(ENGINE, 8 * GIB, "why") == (ENGINE, 8 * GIB)
     assert (steps(actions), actions.kept.engine_bytes) == (["adjust", "restart"], {ENGINE: 8 * GIB})
 
 
@@ -269,7 +269,7 @@ async def test_an_engine_is_restarted_after_the_plan_has_its_new_size(actions):
 async def test_an_engine_is_not_restarted_for_memory_that_it_would_not_get(actions, obstacle):
     vars(with_engine(actions)).update(obstacle)
     with pytest.raises(UndoneError, match="has its old size"):
-        await Holders(actions).resize_engine(ENGINE, 8 * GIB, "why")
+        await PoolSizer(actions).resize_engine(ENGINE, 8 * GIB, "why")
     assert (steps(actions), actions.kept) == (["adjust", "adjust"], NO_ADJUSTMENTS)
 
 
@@ -281,12 +281,12 @@ async def test_an_engine_that_fails_with_its_new_size_is_started_with_the_old_on
 
     with_engine(actions).react = fail_once
     with pytest.raises(UndoneError, match="does not come back"):
-        await Holders(actions).resize_engine(ENGINE, 8 * GIB, "why")
+        await PoolSizer(actions).resize_engine(ENGINE, 8 * GIB, "why")
     assert (steps(actions), actions.kept) == (["adjust", "restart"] * 2, NO_ADJUSTMENTS)
 
 
 async def test_an_engine_whose_turn_never_comes_keeps_its_size(actions):
     with_engine(actions).hangs.add("restart")
     with pytest.raises(UndoneError, match="too long"):
-        await Holders(actions).resize_engine(ENGINE, 8 * GIB, "why")
+        await PoolSizer(actions).resize_engine(ENGINE, 8 * GIB, "why")
     assert (steps(actions), actions.kept) == (["adjust", "restart", "adjust"], NO_ADJUSTMENTS)

@@ -1,0 +1,112 @@
+"""What kvtierctl says about a real node, healthy and in trouble. The manual's samples come from here."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.gateway_clients import Load, ask, reference_texts
+from tests.support.gateway_lab import TINY, GatewayNode, edit_settings, kvtierctl, wait_for_workers
+from tests.support.samples import check_sample
+from tests.support.waiting import wait_until
+
+FIRST, SECOND = "kvtier-engine-ref", "kvtier-engine-ref2"
+
+
+def sample(node, name, command, code=0):
+    """Runs the command in a terminal of 120 columns; the node's temporary directory stands for /opt."""
+    argv = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *command.split()]
+    env = os.environ | {"COLUMNS": "120"}
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False, env=env)
+    assert done.returncode == code, done.stdout + done.stderr
+    lines = done.stdout.replace(str(node.directory), "/opt").splitlines()
+    check_sample(name, command, "\n".join(line.rstrip() for line in lines))
+
+
+def state(node, unit_id):
+    return next(unit.state for unit in node.status().units if unit.id == unit_id)
+
+
+def test_the_samples_of_the_manual():
+    node = GatewayNode()
+    (python := node.directory / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    edit_settings(node, "[node]\n", '[node]\nname = "host-a"\n')
+    edit_settings(node, 'name = "ref2"\n', f'name = "ref2"\npython = "{python}"\n')
+    with node:
+        for url in 2 * [*node.engines.values()]:
+            for topic in "abc":
+                assert not ask(url, f"{topic} " * 200).error
+
+        def counted():
+            status = node.status()
+            return len(status.benefits) == 2 and all(t.hit_tokens and t.hit_rate_5m for t in status.tiers)
+
+        wait_until(counted, 90, "the hits are counted")
+        sample(node, "status", "status")
+        edit_settings(node, '"64MiB"', '"128MiB"')
+        sample(node, "apply", "apply --dry-run")
+
+        python.unlink()
+        os.kill(node.pid(SECOND), signal.SIGKILL)
+        wait_until(lambda: state(node, SECOND) == "failed", 60, "the engine has failed")
+        sample(node, "status-trouble", "status", code=1)
+        sample(node, "events", "events -u engine-ref2 -n 3")
+        sample(node, "why", "why engine-ref2")
+
+
+def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():
+    with GatewayNode() as node, Load(node.url, reference_texts(node.engines["ref"]), clients=2) as load:
+        old = {node.pid(FIRST), node.pid(SECOND)}
+        edit_settings(node, TINY, f'{TINY}env = {{ CHANGED = "1" }}\n')
+        said = kvtierctl(node, "apply")
+        assert "failed requests  none" in said
+        assert "still under way" in said
+        assert "note: restarts are under way: engine-ref and engine-ref2" in kvtierctl(node, "status")
+        node.stop_daemon(signal.SIGKILL)
+        node.start_daemon()
+        wait_for_workers(node, 1)
+        assert any("under way" in note for note in node.status().notes)
+        wait_until(lambda: not node.status().notes, 180, "the restarts are done")
+        wait_for_workers(node, 2)
+        assert not old & {node.pid(FIRST), node.pid(SECOND)}
+        load.wait_for_more(10)
+    assert [answer.error for answer in load.answers if answer.error] == []
+
+
+@pytest.mark.root
+def test_with_a_full_state_directory_a_dead_engine_leaves_the_gateway(record_property):
+    node = GatewayNode()
+    (directory := node.directory / "state").mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m,mode=755", "tmpfs", directory], check=True)
+    with contextlib.ExitStack() as stack:
+        stack.callback(subprocess.run, ["umount", "--lazy", directory], check=False)
+        stack.enter_context(node)
+        stack.callback(subprocess.run, ["umount", "--lazy", directory], check=True)
+        with contextlib.suppress(OSError):
+            (directory / "filler").write_bytes(bytes(16 << 20))
+        wait_until(lambda: any("is full" in p for p in node.status().problems), 30, "the status says it")
+        kvtierctl(node, "pause")
+        with Load(node.url, reference_texts(node.engines["ref"]), clients=2) as load:
+            os.kill(node.pid(SECOND), signal.SIGKILL)
+            workers = directory / "gateway/workers.json"
+            wait_until(lambda: "ref2" not in workers.read_text(), 10, "the engine has left the list")
+            wait_until(lambda: state(node, SECOND) == "ready", 120, "it is back")
+            wait_for_workers(node, 2)
+            load.wait_for_more(20)
+        failed = [answer.error for answer in load.answers if answer.error]
+        record_property(
+            "state directory full, an engine killed", f"{len(failed)} of {len(load.answers)} failed"
+        )
+        assert len(failed) <= 2, "only the streams that the killed engine had"
+        (directory / "filler").unlink()
+        kvtierctl(node, "resume")
+        wait_until(lambda: not node.status().problems, 30, "the problems are over")
+        events = map(json.loads, (directory / "events.jsonl").read_text().splitlines())
+        assert [event["id"] for event in events] == [event.id for event in node.client.events()]

@@ -1,0 +1,34 @@
+"""The samples of output in the manual: blocks after `<!-- sample: NAME -->`, held to what kvtierctl prints."""
+
+import os
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+BLOCK = re.compile(r"(?ms)^(<!-- sample: ([\w-]+) -->\n```console\n)(.*?)^```$")
+# Ids, times, sizes and rates differ from run to run, and the columns' widths with them.
+_FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b)?")
+
+
+def pages():
+    return [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+
+
+def wording(text):
+    return [" ".join(_FIGURE.sub("N", line).split()) for line in text.splitlines()]
+
+
+def check_sample(name, command, output):
+    """The manual shows this output, but for its figures. ``UPDATE_GOLDENS=1`` writes it there."""
+    shown, found = f"$ kvtierctl {command}\n{output.rstrip()}\n", 0
+    for page in pages():
+        text = page.read_text()
+        for block in [block for block in BLOCK.finditer(text) if block[2] == name]:
+            found += 1
+            if os.environ.get("UPDATE_GOLDENS") == "1":
+                page.write_text(text.replace(block[0], f"{block[1]}{shown}```"))
+            else:
+                assert wording(block[3]) == wording(shown), (
+                    f"{page.name}: run this test with UPDATE_GOLDENS=1"
+                )
+    assert found, f"no page has the sample {name}"
