@@ -37,7 +37,7 @@ def test_the_samples_of_the_manual():
     node = GatewayNode()
     (python := node.directory / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
-    edit_settings(node, "[node]\n", '[node]\nname = "host-a"\n')
+    edit_settings(node, 'name = "demo"', 'name = "host-a"')
     edit_settings(node, 'name = "ref2"\n', f'name = "ref2"\npython = "{python}"\n')
     with node:
         for url in 2 * [*node.engines.values()]:

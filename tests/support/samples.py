@@ -15,7 +15,7 @@ def pages():
 
 
 def wording(text):
-    return [" ".join(_FIGURE.sub("N", line).split()) for line in text.splitlines()]
+    return _FIGURE.sub("N", text).split()
 
 
 def check_sample(name, command, output):

@@ -244,7 +244,7 @@ def shown(reply, width=100, capsys=None):
     console = Console()
     console.width = width
     with console.capture() as capture:
-        console.print(render(reply))
+        console.print(render(reply, in_full=True))
     return capture.get()
 
 

@@ -272,7 +272,7 @@ def test_status_fits_80_columns_and_is_not_wrapped_in_a_pipe(daemon, monkeypatch
     piped = daemon.run("status")[1]
     assert any(line.startswith("engine-qwen") and line.endswith(REASON) for line in piped.splitlines())
     monkeypatch.setenv("COLUMNS", "80")
-    narrow = daemon.run("status")[1]
+    narrow = daemon.run("status", "--all")[1]
     assert max(map(len, narrow.splitlines())) <= 80
     assert REASON in " ".join(narrow.split())
     assert all(
