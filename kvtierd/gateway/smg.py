@@ -1,4 +1,7 @@
-"""The gateway driver for SMG (PyPI ``smg``). ``run_smg.py`` starts it with the options chosen here."""
+"""The gateway driver for SMG (PyPI ``smg``). ``run_smg.py`` starts it with the options chosen here.
+
+SMG is pinned to one minor version, because ``run_smg.py`` swaps the sockets inside its process.
+"""
 
 from __future__ import annotations
 

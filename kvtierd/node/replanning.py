@@ -1,4 +1,7 @@
-"""Makes the daemon's first plan, and retries while it is refused or the inventory is incomplete."""
+"""Makes the daemon's first plan, and retries while it is refused or the inventory is incomplete.
+
+The driver's cards can appear minutes after kvtierd has started, so pool holders and engines wait for them after a boot.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Diagnoses an ended run from its exit status and last output: cause, whether a retry can help, and remedy. Pure."""
+"""Diagnoses an ended run from its exit status and last output: cause, whether a retry can help, and remedy. Pure.
+
+The cause is a fatal pattern of the driver, else the first error of an announced crash, the newest error or the last line.
+Patterns count in the last ``RECENT_LINES`` only once a unit has served, since its output may then hold clients' text.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tracks the progress of a starting unit from its output and its CPU and memory usage."""
+"""Tracks the progress of a starting unit from its output and its CPU and memory usage.
+
+A start's deadline counts from its last progress, so that a long first compilation is not ended half-way.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""PURE: turns an engine's samples into a verdict. A comparison with L3 off goes before one of hits with misses."""
+"""PURE: turns an engine's samples into a verdict. A comparison with L3 off goes before one of hits with misses.
+
+Where there is always a queue, TTFT only follows the backlog, so the engine's time per request is compared instead. Only a
+trial with L3 off shows what writes cost, and the lookups that bypass the endpoint or that it gives up on.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rule that restarts hung engines. ``observe.hangs.detector`` detects them."""
+"""The rule that restarts hung engines. ``engines.hangs.detector`` detects them."""
 
 from __future__ import annotations
 
