@@ -61,7 +61,10 @@ def _connect(ctx: typer.Context) -> ControlClient:
 
 UnitArgument = Annotated[
     str,
-    typer.Argument(help="An engine's name, meta, endpoint, pool-0, or a full id.", autocompletion=unit_names),
+    typer.Argument(
+        help="A unit as status names it, such as engine-a or gateway-main; or a short form, such as a or meta.",
+        autocompletion=unit_names,
+    ),
 ]
 EngineArgument = Annotated[
     str, typer.Argument(metavar="ENGINE", help="An engine of this node.", autocompletion=engine_names)

@@ -104,7 +104,7 @@ def stop(
     wait: WaitOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Stop units in the order given. They stay stopped until they are started again.
+    """Stop units in the order given. They stay stopped until they are started again or the host reboots.
 
     JSON: as start; with several units or --all a list of them.
     """

@@ -29,7 +29,8 @@ class EngineSettings(RunnerSettings):
     )
     nodes: tuple[UnitName, ...] = Field(
         (),
-        description="nodes that run the engine; default: every node that reads this file",
+        description="nodes that run the engine: each a replica, or one part if its args span hosts; default: every node"
+        " that reads this file",
         examples=[["host-a"]],
     )
     devices: tuple[Annotated[int, Field(ge=0, le=63)], ...] = Field(
@@ -106,13 +107,13 @@ class EngineSettings(RunnerSettings):
         gt=0,
         description="a start fails after this time without progress, or after four times this time in total; default:"
         " set by the driver",
-        examples=["30min"],
+        examples=["30m"],
     )
     idle_probe: Annotated[Duration, BeforeValidator(lambda value: "0s" if value == "off" else value)] = Field(
         20.0,
         description="time without progress after which one token is requested to detect a hang; off: never, for"
         " engines that bill or log each request",
-        examples=["5min", "off"],
+        examples=["5m", "off"],
     )
     env: dict[str, str] = Field(
         default_factory=dict,

@@ -73,7 +73,7 @@ class GatewaySettings(Section):
         1800.0,
         gt=0,
         description="how long each attempt of a request may take, including its stream",
-        examples=["30min"],
+        examples=["30m"],
     )
     max_body: Size = Field(
         32 * 1024**2, gt=0, description="largest request body; larger ones get status 413", examples=["32MiB"]

@@ -179,7 +179,7 @@ class PoolSettings(Section):
         gt=0,
         description="how long a pool holder may take to join the pool; default: 10 minutes, plus a second for each of"
         " its GiB, plus the start time of its SSDs",
-        examples=["30min"],
+        examples=["30m"],
     )
     purge_on_unclean: bool = Field(
         True, description="empty the pool after the MetaService died under load, before it is used again"

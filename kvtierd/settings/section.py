@@ -63,7 +63,8 @@ class RunnerSettings(Section):
     """The keys that [meta] and [[engine]] share: run as a host process or in a container."""
 
     runner: Literal["host", "docker"] = Field(
-        "host", description="where it runs; host: as a process; docker: in a container"
+        "host",
+        description="where it runs; host: as a process; docker: in a container (for [meta], not in modes lease and etcd)",
     )
     image: str | None = Field(
         None, description="container image (runner = docker)",

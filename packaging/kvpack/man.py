@@ -122,7 +122,7 @@ def _settings(version: str, date: str) -> str:
         " An [[engine]] of a drop-in with a known name changes that engine, one with a new name adds one."
         " `kvtierctl conf check` names the file, line and key of everything that is wrong.",
         'A `size` is text such as "64GiB" or "500MB": KiB, MiB, GiB and TiB count by 1024; kB, MB, GB and TB by'
-        ' 1000. A `duration` is text such as "500ms", "10s" or "2min".',
+        ' 1000. A `duration` is text such as "500ms", "10s" or "2m".',
     )
     for table in tables():
         page.heading(table.header)

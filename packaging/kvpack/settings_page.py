@@ -13,12 +13,12 @@ kvtierd reads three sources; a later one overrides an earlier one:
 
 1. `/etc/kvtierd/kvtierd.toml`, or the file given with `--settings`. [examples/](../examples) has complete ones.
 2. `conf.d/*.toml` beside that file, in name order. An `[[engine]]` with a known name changes it; a new name adds one.
-3. Environment variables `KVTIERD_<TABLE>__<KEY>`, such as `KVTIERD_POOL__DRAM=64GiB`. Lists and tables are JSON there.
+3. Environment variables `KVTIERD_<SECTION>__<KEY>`, such as `KVTIERD_POOL__DRAM=64GiB`. Lists and tables are JSON there.
 
 `kvtierctl conf check FILE` reports each mistake with file, line and key. Unknown keys are errors.
 
 A **size** is text such as `"64GiB"`: KiB, MiB, GiB and TiB count by 1024; kB, MB, GB and TB by 1000.
-A **duration** is text such as `"500ms"`, `"10s"` or `"2min"`. The `args` of an engine are described by its plugin:
+A **duration** is text such as `"500ms"`, `"10s"` or `"2m"`. The `args` of an engine are described by its plugin:
 [vLLM](../plugins/kvtierd-vllm/README.md), [SGLang](../plugins/kvtierd-sglang/README.md),
 [reference engine](../plugins/kvtierd-refengine/README.md).
 """

@@ -134,6 +134,10 @@ def run(
 ) -> None:
     """Send a dataset to a server as streams and measure: TTFT, TPOT, throughput, errors, and hits by tier.
 
+    TTFT runs from before connecting to the first event with text or reasoning. TPOT is the time per token after the
+    first, by the server's count; inter-token is every gap between two events with text. A tier's hit_rate is of the
+    tokens that the tiers above missed; its share is of all prompt tokens.
+
     Exit 1 when all requests failed or more than the share allowed; 130 when interrupted. JSON: complete, ended, label,
     engine, salt, dataset, server, settings, summary {requests, succeeded, failed, seconds, prompt_tokens, output_tokens,
     requests_per_second, output_tokens_per_second, ttft_seconds {count, mean, std, min, max, p50, p75, p90, p95, p99},
