@@ -111,6 +111,6 @@ class ControlClient(ClientMethods):
             )
         return DaemonUnreachableError(
             f"no kvtierd answers at {self._path}",
-            why=details.rsplit("; last error:", maxsplit=1)[-1].strip(),
+            why=details.rpartition("error:")[2].strip(),
             hint="systemctl status kvtierd says whether it has ended, and why; its units run on without it",
         )

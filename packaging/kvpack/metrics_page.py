@@ -48,8 +48,8 @@ REMARKS: Final[Mapping[str, str]] = {
     " vllm-ascend 0.35 or later. If many requests are saving for a long time, writes to the pool are slow.",
     "The pool": "These exist only on the master. A high turnover with a falling hit rate means that the pool is too"
     " small.\n\nLayer-wise loads count in `kvtierd_engine_hit_tokens_total`, and under `LOADS` in the clients of"
-    " `kvtierctl status`. The MetaService does not count them as gets, and takes the two queries of each for lookups"
-    " that hit, so a hit rate computed from `kvtierd_pool_*` is too high.",
+    " `kvtierctl status --all`. The MetaService does not count them as gets, and takes the two queries of each for"
+    " lookups that hit, so a hit rate computed from `kvtierd_pool_*` is too high.",
     "SSDs": "Each node exports its own disks.",
     "The gateway": "These exist only where a gateway runs. kvtierd scrapes it every 5 s; what it answers after its last"
     " scrape before a restart is not counted.",

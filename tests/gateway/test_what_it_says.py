@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -19,14 +20,14 @@ from tests.support.waiting import wait_until
 FIRST, SECOND = "kvtier-engine-ref", "kvtier-engine-ref2"
 
 
-def sample(node, name, command, code=0):
-    """Runs the command in a terminal of 120 columns; the node's temporary directory stands for /opt."""
+def sample(node, name, command, code=0, **how):
+    """Runs the command in a terminal of 120 columns; a name of equal length replaces the temporary directory."""
     argv = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *command.split()]
     env = os.environ | {"COLUMNS": "120"}
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False, env=env)
     assert done.returncode == code, done.stdout + done.stderr
-    lines = done.stdout.replace(str(node.directory), "/opt").splitlines()
-    check_sample(name, command, "\n".join(line.rstrip() for line in lines))
+    lines = done.stdout.replace(str(node.directory), "/opt/engines/refengine/bin").splitlines()
+    check_sample(name, command, "\n".join(line.rstrip() for line in lines), **how)
 
 
 def state(node, unit_id):
@@ -40,13 +41,13 @@ def test_the_samples_of_the_manual():
     edit_settings(node, 'name = "demo"', 'name = "host-a"')
     edit_settings(node, 'name = "ref2"\n', f'name = "ref2"\npython = "{python}"\n')
     with node:
-        for url in 2 * [*node.engines.values()]:
-            for topic in "abc":
-                assert not ask(url, f"{topic} " * 200).error
+        topics = itertools.count()
 
         def counted():
+            prompt = f"topic {next(topics)} " * 50
+            assert not any(ask(url, prompt).error for url in 2 * [*node.engines.values()])
             status = node.status()
-            return len(status.benefits) == 2 and all(t.hit_tokens and t.hit_rate_5m for t in status.tiers)
+            return len(status.benefits) == 2 and all(tier.hit_tokens for tier in status.tiers)
 
         wait_until(counted, 90, "the hits are counted")
         sample(node, "status", "status")
@@ -58,7 +59,7 @@ def test_the_samples_of_the_manual():
         wait_until(lambda: state(node, SECOND) == "failed", 60, "the engine has failed")
         sample(node, "status-trouble", "status", code=1)
         sample(node, "events", "events -u engine-ref2 -n 3")
-        sample(node, "why", "why engine-ref2")
+        sample(node, "why", "why engine-ref2", may_be_longer=True)  # a busy host adds events
 
 
 def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():

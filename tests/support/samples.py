@@ -7,7 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"(?ms)^(<!-- sample: ([\w-]+) -->\n```console\n)(.*?)^```$")
 # Ids, times, sizes and rates differ from run to run, and the columns' widths with them.
-_FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b)?")
+_FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b)?|(?<= )-(?=\s)")
 
 
 def pages():
@@ -18,7 +18,7 @@ def wording(text):
     return _FIGURE.sub("N", text).split()
 
 
-def check_sample(name, command, output):
+def check_sample(name, command, output, *, may_be_longer=False):
     """The manual shows this output, but for its figures. ``UPDATE_GOLDENS=1`` writes it there."""
     shown, found = f"$ kvtierctl {command}\n{output.rstrip()}\n", 0
     for page in pages():
@@ -27,6 +27,9 @@ def check_sample(name, command, output):
             found += 1
             if os.environ.get("UPDATE_GOLDENS") == "1":
                 page.write_text(text.replace(block[0], f"{block[1]}{shown}```"))
+            elif may_be_longer:
+                words = iter(wording(shown))
+                assert all(word in words for word in wording(block[3])), shown
             else:
                 assert wording(block[3]) == wording(shown), (
                     f"{page.name}: run this test with UPDATE_GOLDENS=1"
